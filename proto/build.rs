@@ -1,5 +1,4 @@
-//! Compiles the gRPC protocols with `protox` (no `protoc` needed) when the `grpc` feature is
-//! enabled.
+//! Compiles the gRPC protocols with `protox` (no `protoc` needed) when the `grpc` feature is enabled.
 fn main() {
     println!("cargo:rerun-if-changed=proto");
     if std::env::var_os("CARGO_FEATURE_GRPC").is_none() {
@@ -12,8 +11,7 @@ fn main() {
     let config = tonic_prost_build::configure().type_attribute("nova.supervisor.v1.Limits", serde_attributes);
     // Sorted maps keep the serialized form of a pod deterministic.
     let config = config.btree_map(".nova.node.v1");
-    // These messages hold secrets, or may do so by user error. They have hand-written, redacting
-    // `Debug` impls.
+    // These messages hold secrets, or may do so by user error. They have hand-written, redacting `Debug` impls.
     let config = config.skip_debug([
         "nova.node.v1.ContainerSpec",
         "spire.api.agent.delegatedidentity.v1.X509SvidWithKey",

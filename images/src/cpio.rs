@@ -1,5 +1,5 @@
-//! Writer for `newc` cpio archives, the initramfs format. The kernel unpacks concatenated archives,
-//! so a per-pod segment can be appended to the base image.
+//! Writer for `newc` cpio archives, the initramfs format. The kernel unpacks concatenated archives, so a per-pod
+//! segment can be appended to the base image.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -14,8 +14,8 @@ const BLOCK_SIZE: usize = 512;
 
 /// An in-memory cpio archive.
 ///
-/// Paths have no leading slash, and parent directories are created implicitly. Entries are written
-/// in path order without timestamps, so the output is reproducible.
+/// Paths have no leading slash, and parent directories are created implicitly. Entries are written in path order
+/// without timestamps, so the output is reproducible.
 #[derive(Debug, Default)]
 pub struct Archive {
     entries: BTreeMap<String, Entry>,
@@ -81,8 +81,7 @@ impl Archive {
     }
 }
 
-/// Writes the header, name and data with four-byte padding, and returns the number of bytes
-/// written.
+/// Writes the header, name and data with four-byte padding, and returns the number of bytes written.
 fn write_entry(out: &mut impl Write, inode: usize, path: &str, entry: &Entry) -> io::Result<usize> {
     let too_large = |_| io::Error::new(io::ErrorKind::FileTooLarge, format!("{path} is too large for an initramfs"));
     let size = u32::try_from(entry.data.len()).map_err(too_large)?;

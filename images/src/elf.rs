@@ -3,8 +3,7 @@
 /// Program header type of the interpreter segment.
 const PT_INTERP: u32 = 3;
 
-/// Returns whether a 64-bit little-endian ELF file has an interpreter. Any other input is treated
-/// as dynamic.
+/// Returns whether a 64-bit little-endian ELF file has an interpreter. Any other input is treated as dynamic.
 pub(super) fn is_dynamic(file: &[u8]) -> bool {
     has_interpreter(file).unwrap_or(true)
 }

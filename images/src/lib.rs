@@ -1,5 +1,4 @@
-//! Builds the guest initramfs: a base image shared by all microVMs on a node, plus a small segment
-//! per pod.
+//! Builds the guest initramfs: a base image shared by all microVMs on a node, plus a small segment per pod.
 //!
 //! ```text
 //! base:  /init = nova-init   /nova/{nova-relay,nova-shim,nova-lab}   /nova/modules/*.ko   /bin/busybox + links
@@ -7,8 +6,7 @@
 //! pod:   /nova/guest.json (0600)
 //! ```
 //!
-//! The image is not compressed, because gzip decompression under emulation is slower than loading
-//! the larger file.
+//! The image is not compressed, because gzip decompression under emulation is slower than loading the larger file.
 
 pub mod cpio;
 mod elf;
@@ -139,8 +137,8 @@ impl ImageSpec {
 }
 
 impl BaseImage {
-    /// Writes the base image followed by a segment containing `guest_json` to `file`. The file has
-    /// mode 0600 because it contains the boot token.
+    /// Writes the base image followed by a segment containing `guest_json` to `file`. The file has mode 0600 because it
+    /// contains the boot token.
     pub fn write_with_pod_segment(&self, guest_json: &[u8], file: &Path) -> Result<(), ImageError> {
         let _ = fs::remove_file(file);
         let mut out = create(file, 0o600)?;
@@ -170,8 +168,7 @@ fn add_skeleton(archive: &mut cpio::Archive) {
     archive.file("etc/resolv.conf", 0o644, "# no resolver in the guest: names are resolved by the supervisor\n");
 }
 
-/// Adds a stripped copy of `program` at `dest`, and its shared libraries at the paths its loader
-/// expects.
+/// Adds a stripped copy of `program` at `dest`, and its shared libraries at the paths its loader expects.
 pub fn add_program(archive: &mut cpio::Archive, program: &Path, dest: &str) -> Result<(), ImageError> {
     let data = read_stripped(program)?;
     let is_dynamic = elf::is_dynamic(&data);
@@ -179,8 +176,8 @@ pub fn add_program(archive: &mut cpio::Archive, program: &Path, dest: &str) -> R
     if is_dynamic { add_libraries(archive, program) } else { Ok(()) }
 }
 
-/// Adds decompressed kernel modules from `dir` (a `/lib/modules/<version>`) to the directory
-/// `dest`. Returns their guest paths in the same order, omitting built-in modules.
+/// Adds decompressed kernel modules from `dir` (a `/lib/modules/<version>`) to the directory `dest`. Returns their
+/// guest paths in the same order, omitting built-in modules.
 ///
 /// # Errors
 /// Returns [`ImageError::NoModule`] if the kernel lacks one of the modules.
@@ -230,8 +227,8 @@ fn run(command: &mut Command) -> Result<String, ImageError> {
 
 /// Reads a stripped copy of a program, or the original if `strip` fails.
 ///
-/// Symbols and debug information make up most of a binary, and the image occupies guest memory
-/// twice while it is unpacked.
+/// Symbols and debug information make up most of a binary, and the image occupies guest memory twice while it is
+/// unpacked.
 fn read_stripped(path: &Path) -> Result<Vec<u8>, ImageError> {
     let temp_file = tempfile::NamedTempFile::new().map_err(io_error(path))?;
     let stripped = run(Command::new("strip").arg("-o").arg(temp_file.path()).arg(path));

@@ -18,8 +18,7 @@ pub enum Machine {
 }
 
 impl Machine {
-    /// Returns the required modules in load order. Despite the names, `virtio.ko` depends on
-    /// `virtio_ring.ko`.
+    /// Returns the required modules in load order. Despite the names, `virtio.ko` depends on `virtio_ring.ko`.
     pub(super) fn modules(self) -> &'static [&'static str] {
         /// Needed for pings from the app.
         const TUN: &str = "tun";

@@ -1,8 +1,8 @@
 //! The socket broker protocol.
 //!
-//! The broker owns the per-pod socket directories and opens sockets in them for unprivileged
-//! supervisors. Each request and each response is a single `SOCK_SEQPACKET` message. A successful
-//! response carries a file descriptor (`SCM_RIGHTS`).
+//! The broker owns the per-pod socket directories and opens sockets in them for unprivileged supervisors. Each request
+//! and each response is a single `SOCK_SEQPACKET` message. A successful response carries a file descriptor
+//! (`SCM_RIGHTS`).
 //!
 //! ```text
 //! supervisor --> broker   offset 0        1          2                  2+n
@@ -22,8 +22,7 @@ pub const MAX_REQUEST_LEN: usize = 512;
 /// Length of a response, in bytes.
 pub const RESPONSE_LEN: usize = 2;
 
-/// A request to the broker. It carries no identity: the broker authenticates the client by its peer
-/// credentials.
+/// A request to the broker. It carries no identity: the broker authenticates the client by its peer credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BrokerRequest {
     /// The operation to perform on the socket.
@@ -39,13 +38,11 @@ pub struct BrokerRequest {
 pub enum BrokerOperation {
     /// Connect to a socket that the app listens on.
     Dial,
-    /// Get the listener of a socket that the app uses for outbound calls. All clients share the
-    /// same listener.
+    /// Get the listener of a socket that the app uses for outbound calls. All clients share the same listener.
     Listen,
 }
 
-/// The reason a broker request yielded no descriptor. A closed set, used as a metric label and
-/// audit detail.
+/// The reason a broker request yielded no descriptor. A closed set, used as a metric label and audit detail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum BrokerError {
     /// The socket does not exist or has no listener, like a TCP port that is not open yet.

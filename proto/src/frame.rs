@@ -1,5 +1,4 @@
-//! Record format of the framed mode, which preserves half-close and reset across hybrid vsock
-//! muxers that drop them.
+//! Record format of the framed mode, which preserves half-close and reset across hybrid vsock muxers that drop them.
 //!
 //! ```text
 //! type u8 | length u16, big endian | payload
@@ -8,8 +7,8 @@
 //! RST  2  | 0                      | the sender's peer was reset; nothing follows
 //! ```
 //!
-//! EOF without a preceding FIN or RST means that the stream was truncated. The receiver treats it
-//! as a reset, never as a clean close.
+//! EOF without a preceding FIN or RST means that the stream was truncated. The receiver treats it as a reset, never as
+//! a clean close.
 
 /// Length of a record header, in bytes.
 pub const HEADER_LEN: usize = 3;
@@ -33,8 +32,7 @@ pub enum Record {
 pub struct InvalidRecordError;
 
 impl Record {
-    /// Encodes the header. A `Data` length is clamped to [`MAX_PAYLOAD`]; send the remainder in
-    /// another record.
+    /// Encodes the header. A `Data` length is clamped to [`MAX_PAYLOAD`]; send the remainder in another record.
     pub fn encode(self) -> [u8; HEADER_LEN] {
         let (kind, len) = match self {
             Self::Data(len) => (0, u16::try_from(len).unwrap_or(u16::MAX)),

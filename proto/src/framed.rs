@@ -6,11 +6,10 @@
 //!                 ... --dropped-------> the peer reads ConnectionReset (EOF without FIN is truncation)
 //! ```
 //!
-//! Reads are unbuffered: records land in the caller's buffer and their headers are stripped in
-//! place. Reads of large records are limited so that the next header falls at the end of the buffer
-//! and no payload has to move. Writes copy only the bytes that the inner stream does not accept
-//! immediately, into one reused buffer, so an idle connection needs no buffer memory. As with any
-//! buffered writer, call `flush` before waiting on anything else.
+//! Reads are unbuffered: records land in the caller's buffer and their headers are stripped in place. Reads of large
+//! records are limited so that the next header falls at the end of the buffer and no payload has to move. Writes copy
+//! only the bytes that the inner stream does not accept immediately, into one reused buffer, so an idle connection
+//! needs no buffer memory. As with any buffered writer, call `flush` before waiting on anything else.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -20,8 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::frame::{HEADER_LEN, MAX_PAYLOAD, Record};
 
-/// Record length from which shifting the payload within the buffer costs more than a separate read
-/// for its header.
+/// Record length from which shifting the payload within the buffer costs more than a separate read for its header.
 const LARGE_RECORD_LEN: usize = 8 * 1024;
 
 /// A stream with half-close and reset, implemented as records over `S`.
@@ -42,8 +40,7 @@ pub enum Channel<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
-    /// Wraps `inner`, which must be at a record boundary in both directions (after the hello and
-    /// status byte).
+    /// Wraps `inner`, which must be at a record boundary in both directions (after the hello and status byte).
     pub fn new(inner: S) -> Self {
         Self { inner, reader: Reader::default(), writer: Writer::default() }
     }
@@ -55,22 +52,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
 
     /// Sends RST so that the peer reads `ConnectionReset`. The stream should be dropped afterwards.
     ///
-    /// Buffered data is flushed first, so the caller should apply a timeout. No RST is sent in the
-    /// middle of an announced record; the peer then sees the truncation as a reset.
+    /// Buffered data is flushed first, so the caller should apply a timeout. No RST is sent in the middle of an
+    /// announced record; the peer then sees the truncation as a reset.
     ///
     /// # Errors
-    /// Returns errors from the underlying stream. The peer then sees EOF without FIN, which is also
-    /// a reset.
+    /// Returns errors from the underlying stream. The peer then sees EOF without FIN, which is also a reset.
     pub async fn abort(&mut self) -> io::Result<()> {
         self.writer.close_with(Record::Rst);
         std::future::poll_fn(|cx| self.poll_flush_all(cx)).await
     }
 
-    /// Starts a DATA record of `len` bytes (at most [`MAX_PAYLOAD`]) whose payload bypasses this
-    /// wrapper.
+    /// Starts a DATA record of `len` bytes (at most [`MAX_PAYLOAD`]) whose payload bypasses this wrapper.
     ///
-    /// Before any other write, the caller must flush, write exactly `len` bytes to the underlying
-    /// stream, and report them with [`FramedStream::advance_announced`].
+    /// Before any other write, the caller must flush, write exactly `len` bytes to the underlying stream, and report
+    /// them with [`FramedStream::advance_announced`].
     ///
     /// # Errors
     /// Returns errors from the underlying stream, or `BrokenPipe` after shutdown or abort.
@@ -84,8 +79,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Records that `bytes` of the announced payload were written directly to the underlying
-    /// stream.
+    /// Records that `bytes` of the announced payload were written directly to the underlying stream.
     pub fn advance_announced(&mut self, bytes: usize) {
         self.writer.announced = self.writer.announced.saturating_sub(bytes);
     }
@@ -136,8 +130,8 @@ impl Default for Reader {
 }
 
 impl Reader {
-    /// Returns the size limit for the next read. After a large record, reads stop at the end of the
-    /// next header so that no payload has to be shifted.
+    /// Returns the size limit for the next read. After a large record, reads stop at the end of the next header so that
+    /// no payload has to be shifted.
     fn read_limit(&self) -> usize {
         match self.state {
             ReadState::Header if self.last_record_len >= LARGE_RECORD_LEN => HEADER_LEN - self.header_len,
@@ -146,11 +140,10 @@ impl Reader {
         }
     }
 
-    /// Strips record headers from `bytes` in place and returns the length of the payload left at
-    /// the front.
+    /// Strips record headers from `bytes` in place and returns the length of the payload left at the front.
     ///
-    /// Stops at FIN, RST or an invalid header. Payload before that point is still delivered;
-    /// anything after it is ignored.
+    /// Stops at FIN, RST or an invalid header. Payload before that point is still delivered; anything after it is
+    /// ignored.
     fn strip_headers(&mut self, bytes: &mut [u8]) -> usize {
         let (mut pos, mut payload_len) = (0, 0);
         while pos < bytes.len() {
@@ -236,8 +229,8 @@ fn poll_read_limited<S: AsyncRead + Unpin>(
 
 #[derive(Debug, Default)]
 struct Writer {
-    /// `pending[sent..]` has not been written to the inner stream yet. Holds at most one DATA
-    /// record and one FIN or RST.
+    /// `pending[sent..]` has not been written to the inner stream yet. Holds at most one DATA record and one FIN or
+    /// RST.
     pending: Vec<u8>,
     sent: usize,
     /// Remaining payload bytes of an announced record, which the caller writes directly.
@@ -267,8 +260,7 @@ impl Writer {
         Poll::Ready(Ok(()))
     }
 
-    /// Writes `payload` as one record, buffering any part that `inner` does not accept. `pending`
-    /// must be empty.
+    /// Writes `payload` as one record, buffering any part that `inner` does not accept. `pending` must be empty.
     fn poll_record<S: AsyncWrite + Unpin>(
         &mut self,
         inner: &mut S,

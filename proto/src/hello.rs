@@ -5,14 +5,13 @@
 //!        magic version kind  flags   target len n token (16) target (n bytes)
 //! ```
 //!
-//! The header has a fixed layout and the target is at most 255 bytes, so a receiver reads
-//! [`HEADER_LEN`] bytes and then `n` more. A hello carries no identity: the guest is identified by
-//! its CID or socket path, which the host controls. The token only proves that the guest belongs to
-//! the endpoint's current boot.
+//! The header has a fixed layout and the target is at most 255 bytes, so a receiver reads [`HEADER_LEN`] bytes and then
+//! `n` more. A hello carries no identity: the guest is identified by its CID or socket path, which the host controls.
+//! The token only proves that the guest belongs to the endpoint's current boot.
 //!
-//! The relay replies to a host-to-guest hello with one [`HelloStatus`] byte. A guest-to-host hello
-//! gets no reply: the supervisor either serves the connection or closes it. See [`crate::trust`]
-//! for the data sent on a [`HelloKind::Trust`] connection.
+//! The relay replies to a host-to-guest hello with one [`HelloStatus`] byte. A guest-to-host hello gets no reply: the
+//! supervisor either serves the connection or closes it. See [`crate::trust`] for the data sent on a
+//! [`HelloKind::Trust`] connection.
 
 /// The first four bytes of every hello.
 pub const MAGIC: [u8; 4] = *b"NOVR";
@@ -33,14 +32,13 @@ pub enum HelloKind {
     Dependency = 2,
     /// Guest to host: [`crate::icmp`] messages; the target is empty.
     Icmp = 3,
-    /// Guest to host: a connection to the guest's egress socket, served like [`HelloKind::Proxy`];
-    /// the target is the socket's file name. Sockets of fixed dependencies use
-    /// [`HelloKind::Dependency`].
+    /// Guest to host: a connection to the guest's egress socket, served like [`HelloKind::Proxy`]; the target is the
+    /// socket's file name. Sockets of fixed dependencies use [`HelloKind::Dependency`].
     Unix = 4,
     /// Guest to host: held open for the lifetime of the guest; the target is empty.
     Presence = 5,
-    /// Guest to host: subscribes to the CA certificates that the guest should trust; the target is
-    /// empty. See [`crate::trust`].
+    /// Guest to host: subscribes to the CA certificates that the guest should trust; the target is empty. See
+    /// [`crate::trust`].
     Trust = 6,
     /// Guest to host, on a dedicated port: [`crate::syscalls`] messages; the target is empty.
     Syscalls = 7,
@@ -79,8 +77,8 @@ impl HelloKind {
     }
 }
 
-/// Flag bit indicating that [`crate::frame`] records, not raw bytes, follow the hello and status
-/// byte. Used with muxers that drop half-close.
+/// Flag bit indicating that [`crate::frame`] records, not raw bytes, follow the hello and status byte. Used with muxers
+/// that drop half-close.
 pub const FLAG_FRAMED: u8 = 1;
 
 /// A complete hello message.

@@ -1,5 +1,4 @@
-//! Messages exchanged on an ICMP connection between the relay and the supervisor. Both directions
-//! use the same layout:
+//! Messages exchanged on an ICMP connection between the relay and the supervisor. Both directions use the same layout:
 //!
 //! ```text
 //! offset 0    1            5       7
@@ -7,10 +6,9 @@
 //!        u8   IPv4 address u16     u16          numbers are big endian
 //! ```
 //!
-//! Echo payloads are never forwarded: the relay keeps the app's payload and the supervisor sends
-//! its own. The ID and sequence number are the app's. They only match replies to requests and do
-//! not leave the supervisor. A ping that is denied or times out produces no message, so the app
-//! cannot tell the two apart; the audit log records which it was.
+//! Echo payloads are never forwarded: the relay keeps the app's payload and the supervisor sends its own. The ID and
+//! sequence number are the app's. They only match replies to requests and do not leave the supervisor. A ping that is
+//! denied or times out produces no message, so the app cannot tell the two apart; the audit log records which it was.
 
 use std::net::Ipv4Addr;
 

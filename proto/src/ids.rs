@@ -97,8 +97,8 @@ pub fn is_sha256(text: &str) -> bool {
 
 /// Validates against section 2 of the SPIFFE ID specification.
 ///
-/// IDs are compared as strings, so only the canonical form is accepted. The `spiffe` crate alone
-/// would also accept upper case in the scheme and trust domain, an empty path, and any length.
+/// IDs are compared as strings, so only the canonical form is accepted. The `spiffe` crate alone would also accept
+/// upper case in the scheme and trust domain, an empty path, and any length.
 fn is_spiffe_id(text: &str) -> bool {
     const MAX_LEN: usize = 2048;
     text.len() <= MAX_LEN && spiffe::SpiffeId::new(text).is_ok_and(|id| !id.path().is_empty() && id.to_string() == text)

@@ -1,7 +1,7 @@
 //! Default vsock ports and the hybrid vsock handshake of the guest link.
 //!
-//! Guest ports are configurable. The supervisor never connects to a guest port below
-//! [`MIN_GUEST_PORT`], because ports 1024 to 1027 control kata-agent.
+//! Guest ports are configurable. The supervisor never connects to a guest port below [`MIN_GUEST_PORT`], because ports
+//! 1024 to 1027 control kata-agent.
 
 /// Host port of the supervisor in slot 0. The supervisor in slot 1 uses the next port.
 pub const HOST_PORT: u32 = 15001;
@@ -15,11 +15,10 @@ pub const CONFIG_PORT: u32 = 15079;
 pub const GUEST_PORT: u32 = 15080;
 /// Lowest guest port that the supervisor may dial.
 pub const MIN_GUEST_PORT: u32 = 15000;
-/// Maximum length of a hybrid vsock handshake line in bytes, including the line feed. Cloud
-/// Hypervisor and Firecracker use 32.
+/// Maximum length of a hybrid vsock handshake line in bytes, including the line feed. Cloud Hypervisor and Firecracker
+/// use 32.
 pub const MAX_HYBRID_LINE_LEN: usize = 32;
-/// The line that nova-init prints to the microVM console once the relay is listening. The node
-/// agent waits for it.
+/// The line that nova-init prints to the microVM console once the relay is listening. The node agent waits for it.
 pub const RELAY_READY: &str = "nova-init: relay ready";
 
 /// Returns the request line that asks a hybrid vsock muxer to connect to guest port `port`.
@@ -27,8 +26,7 @@ pub fn hybrid_connect(port: u32) -> String {
     format!("CONNECT {port}\n")
 }
 
-/// Parses the port from a hybrid vsock request line (without its line feed). Case-insensitive,
-/// because muxers differ.
+/// Parses the port from a hybrid vsock request line (without its line feed). Case-insensitive, because muxers differ.
 pub fn parse_hybrid_connect(line: &[u8]) -> Option<u32> {
     let text = std::str::from_utf8(line).ok()?;
     let (command, port) = text.split_once(' ')?;
@@ -38,8 +36,7 @@ pub fn parse_hybrid_connect(line: &[u8]) -> Option<u32> {
     port.parse().ok()
 }
 
-/// Returns `true` if a muxer's response line (without its line feed) is `OK <number>`, which
-/// accepts the connection.
+/// Returns `true` if a muxer's response line (without its line feed) is `OK <number>`, which accepts the connection.
 pub fn parse_hybrid_ok(line: &[u8]) -> bool {
     line.strip_prefix(b"OK ")
         .is_some_and(|rest| !rest.is_empty() && rest.len() <= 10 && rest.iter().all(u8::is_ascii_digit))

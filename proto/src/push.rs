@@ -1,5 +1,5 @@
-//! Configuration delivery for guests that boot without one. The node agent pushes it once and the
-//! guest reports the outcome.
+//! Configuration delivery for guests that boot without one. The node agent pushes it once and the guest reports the
+//! outcome.
 //!
 //! ```text
 //! agent --> guest    offset 0                4
@@ -9,10 +9,10 @@
 //!                           0 ready, 1 rejected (the text is the reason), 2 already configured
 //! ```
 //!
-//! Lengths are big endian. A configuration is 1 to [`MAX_CONFIG_LEN`] bytes. Only a rejection has a
-//! text, of at most [`MAX_TEXT_LEN`] bytes. The guest responds once all its services are up, which
-//! may take as long as the configuration allows. A connection that closes before its first byte is
-//! ignored, because the kernel also delivers connections that the client has abandoned.
+//! Lengths are big endian. A configuration is 1 to [`MAX_CONFIG_LEN`] bytes. Only a rejection has a text, of at most
+//! [`MAX_TEXT_LEN`] bytes. The guest responds once all its services are up, which may take as long as the configuration
+//! allows. A connection that closes before its first byte is ignored, because the kernel also delivers connections that
+//! the client has abandoned.
 //!
 //! The sender is not identified: a guest accepts connections only from its host.
 

@@ -1,8 +1,7 @@
 //! The protocol of a [`crate::hello::HelloKind::Trust`] connection.
 //!
-//! The supervisor sends the CA certificates that the guest should trust, and the guest acknowledges
-//! each update. The connection stays open, and the supervisor sends another update whenever the set
-//! changes.
+//! The supervisor sends the CA certificates that the guest should trust, and the guest acknowledges each update. The
+//! connection stays open, and the supervisor sends another update whenever the set changes.
 //!
 //! ```text
 //! supervisor --> guest    offset 0              4
@@ -10,13 +9,12 @@
 //! guest --> supervisor    one byte per update: 1 installed, 0 not installed
 //! ```
 //!
-//! The length is big endian and at most [`MAX_PEM_LEN`]. Zero means that no rule of the pod allows
-//! TLS inspection, so there is nothing to install. Each update holds the complete set of
-//! certificates and replaces the previous one. Keys are never sent on this channel.
+//! The length is big endian and at most [`MAX_PEM_LEN`]. Zero means that no rule of the pod allows TLS inspection, so
+//! there is nothing to install. Each update holds the complete set of certificates and replaces the previous one. Keys
+//! are never sent on this channel.
 //!
-//! EOF in the middle of an update means that it is not available yet; the guest reconnects after
-//! any EOF. A guest may also read a single update and close the connection without acknowledging
-//! it.
+//! EOF in the middle of an update means that it is not available yet; the guest reconnects after any EOF. A guest may
+//! also read a single update and close the connection without acknowledging it.
 
 /// Length of the update header, in bytes.
 pub const HEADER_LEN: usize = 4;

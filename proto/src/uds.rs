@@ -1,5 +1,4 @@
-//! Delivery to an app's Unix socket: parses a pod's request and resolves it to a path on the node.
-//! Performs no I/O.
+//! Delivery to an app's Unix socket: parses a pod's request and resolves it to a path on the node. Performs no I/O.
 //!
 //! ```text
 //! request       <volume>/<file>           from a pod annotation, or the EndpointPolicy of its service
@@ -7,8 +6,8 @@
 //! node path     <root>/<pod uid>/<file>   one directory per pod, regardless of the volume's name
 //! ```
 //!
-//! The admission webhook, the node agent, the CSI plugin and the supervisor all use this module, so
-//! they cannot disagree about a pod.
+//! The admission webhook, the node agent, the CSI plugin and the supervisor all use this module, so they cannot
+//! disagree about a pod.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -22,8 +21,7 @@ pub const DRIVER: &str = "csi.aether.io";
 pub const ROOT: &str = "/run/aether/uds";
 /// The pod annotation that requests delivery to a Unix socket.
 pub const ANNOTATION: &str = "endpoint.aether.io/uds-socket";
-/// The label that marks a pod as part of the mesh. The annotation is ignored unless this label is
-/// `true`.
+/// The label that marks a pod as part of the mesh. The annotation is ignored unless this label is `true`.
 pub const MANAGED_LABEL: &str = "aether.io/managed";
 /// Maximum length of a Unix socket path in bytes (`sun_path` without the terminating NUL).
 pub const MAX_SOCKET_PATH_LEN: usize = 107;
@@ -33,8 +31,8 @@ pub const UID_LEN: usize = 36;
 pub const MAX_FILE_NAME_LEN: usize = MAX_SOCKET_PATH_LEN - ROOT.len() - 1 - UID_LEN - 1;
 /// The socket in a pod's directory on which its app makes outbound HTTP calls.
 pub const EGRESS_SOCKET: &str = "mesh.sock";
-/// Name prefix reserved for egress sockets. Apps may not serve on one, because their callers could
-/// then make outbound calls with the app's identity.
+/// Name prefix reserved for egress sockets. Apps may not serve on one, because their callers could then make outbound
+/// calls with the app's identity.
 const EGRESS_PREFIX: &str = "mesh.";
 
 /// A pod's request for delivery to a socket in one of its volumes.
@@ -78,8 +76,7 @@ pub enum UdsRejectReason {
     BadFile,
     /// The socket path would exceed the kernel's limit.
     PathTooLong,
-    /// The pod is a virtual machine, so its sockets are in the guest kernel and unreachable from
-    /// the node.
+    /// The pod is a virtual machine, so its sockets are in the guest kernel and unreachable from the node.
     RuntimeMismatch,
 }
 
@@ -125,8 +122,8 @@ impl SocketFile {
     /// Validates `name` as a single path segment.
     ///
     /// # Errors
-    /// Returns [`UdsRejectReason::BadFile`] if `name` is empty, `.` or `..`, or contains a slash or
-    /// a control character.
+    /// Returns [`UdsRejectReason::BadFile`] if `name` is empty, `.` or `..`, or contains a slash or a control
+    /// character.
     pub fn new(name: &str) -> Result<Self, UdsRejectReason> {
         if is_segment(name) { Ok(Self(name.to_owned())) } else { Err(UdsRejectReason::BadFile) }
     }
@@ -204,8 +201,7 @@ pub fn socket_path(root: &Path, pod: &PodUid, file: &SocketFile) -> Result<PathB
     if path.as_os_str().len() > MAX_SOCKET_PATH_LEN { Err(UdsRejectReason::PathTooLong) } else { Ok(path) }
 }
 
-/// Validates a request before a pod exists: checks its syntax and that the path would fit under
-/// [`ROOT`].
+/// Validates a request before a pod exists: checks its syntax and that the path would fit under [`ROOT`].
 pub fn check_request(request: &str) -> Result<SocketRequest, UdsRejectReason> {
     let request: SocketRequest = request.parse()?;
     if request.file.0.len() > MAX_FILE_NAME_LEN { Err(UdsRejectReason::PathTooLong) } else { Ok(request) }
@@ -220,8 +216,7 @@ pub enum Origin<'a> {
     Policy(&'a str),
 }
 
-/// Selects the request that applies to a pod: its annotation, or else the policy whose name sorts
-/// first.
+/// Selects the request that applies to a pod: its annotation, or else the policy whose name sorts first.
 ///
 /// `policies` yields `(name, request)` pairs.
 pub fn select_request<'a>(

@@ -1,5 +1,4 @@
-//! Types shared by the guest configuration, which `nova-init` reads, and the subset that it passes
-//! to the relay.
+//! Types shared by the guest configuration, which `nova-init` reads, and the subset that it passes to the relay.
 //!
 //! Validation reports all errors at once.
 
@@ -99,8 +98,7 @@ impl Diagnostics {
     }
 }
 
-/// Returns whether `text` has only host name characters, so that it cannot inject a hosts file line
-/// or a target field.
+/// Returns whether `text` has only host name characters, so that it cannot inject a hosts file line or a target field.
 pub(crate) fn is_host_name(text: &str) -> bool {
     (1..=253).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b'_'))

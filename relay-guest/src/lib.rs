@@ -1,8 +1,7 @@
 //! The programs that run inside a guest alongside the app.
 //!
-//! `nova-init` prepares the guest and supervises its processes. `nova-relay` proxies between the
-//! app's sockets and the single link to the host. `nova-shim` forwards the app's syscalls to the
-//! node for a decision.
+//! `nova-init` prepares the guest and supervises its processes. `nova-relay` proxies between the app's sockets and the
+//! single link to the host. `nova-shim` forwards the app's syscalls to the node for a decision.
 //!
 //! ```text
 //!  app --HTTP_PROXY / SOCKS5--> 127.0.0.1:3128  \                      / host port 15001 (slot A)
@@ -12,10 +11,9 @@
 //!  app <------------------------ 127.0.0.1:8080  /                      \ guest port 15080 <-- supervisor
 //! ```
 //!
-//! The relay has no TLS, policy or HTTP parser, and holds no secret except the boot token. It
-//! trusts neither the app nor data from the link: every wait for a peer has a timeout, and every
-//! size and count is bounded. It never establishes identity, which the host derives from the link
-//! itself.
+//! The relay has no TLS, policy or HTTP parser, and holds no secret except the boot token. It trusts neither the app
+//! nor data from the link: every wait for a peer has a timeout, and every size and count is bounded. It never
+//! establishes identity, which the host derives from the link itself.
 //!
 //! Start reading at [`relay`], then [`init`] and [`shim`].
 

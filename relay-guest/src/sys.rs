@@ -1,5 +1,5 @@
-//! Unsafe wrappers for TUN devices, scheduling, socket options and descriptor registration. The
-//! only other `unsafe` in this crate is in the shim's `sys` module.
+//! Unsafe wrappers for TUN devices, scheduling, socket options and descriptor registration. The only other `unsafe` in
+//! this crate is in the shim's `sys` module.
 #![allow(unsafe_code, reason = "TUN ioctls, AsyncFd registration, scheduling and SO_PASSRIGHTS have no safe wrapper")]
 
 use std::io;
@@ -11,8 +11,8 @@ use nix::libc::{self, c_char, c_int, c_short, socklen_t};
 const PASS_RIGHTS: c_int = 83;
 
 nix::ioctl_readwrite_bad!(
-    /// `TUNSETIFF`: attaches the descriptor to a device. The kernel writes the `ifreq` back, even
-    /// though the request code is declared as write-only.
+    /// `TUNSETIFF`: attaches the descriptor to a device. The kernel writes the `ifreq` back, even though the request
+    /// code is declared as write-only.
     tun_set_iff,
     nix::request_code_write!(b'T', 202, size_of::<libc::c_int>()),
     libc::ifreq
@@ -23,11 +23,10 @@ nix::ioctl_write_int_bad!(
     nix::request_code_write!(b'T', 204, size_of::<libc::c_int>())
 );
 
-/// Gives this thread the lowest `SCHED_FIFO` priority, ahead of all normal threads. The priority
-/// survives `execve` but is not inherited by new threads or processes.
+/// Gives this thread the lowest `SCHED_FIFO` priority, ahead of all normal threads. The priority survives `execve` but
+/// is not inherited by new threads or processes.
 ///
-/// Fails if the thread has neither this priority nor `CAP_SYS_NICE`, or if its cgroup has no
-/// real-time budget.
+/// Fails if the thread has neither this priority nor `CAP_SYS_NICE`, or if its cgroup has no real-time budget.
 pub(crate) fn set_realtime_priority() -> io::Result<()> {
     let (policy, priority): (c_int, c_int) = (libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK, 1);
     // SAFETY: the kernel's `sched_param` is a single `int`, and `priority` outlives the call.
@@ -35,8 +34,8 @@ pub(crate) fn set_realtime_priority() -> io::Result<()> {
     if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Attaches `file`, an open `/dev/net/tun`, to a new TUN device without packet information. The
-/// device is removed when its last descriptor closes.
+/// Attaches `file`, an open `/dev/net/tun`, to a new TUN device without packet information. The device is removed when
+/// its last descriptor closes.
 pub(crate) fn attach_tun(file: &OwnedFd, name: &str, owner: Option<u32>) -> io::Result<()> {
     let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_TUN_EXCL;
     let mut request = libc::ifreq {
@@ -51,8 +50,8 @@ pub(crate) fn attach_tun(file: &OwnedFd, name: &str, owner: Option<u32>) -> io::
     for (dst, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *dst = c_char::from_ne_bytes([byte]);
     }
-    // SAFETY: the pointer refers to a writable, fully initialized `ifreq` that outlives the call.
-    // The length check above keeps the name NUL-terminated.
+    // SAFETY: the pointer refers to a writable, fully initialized `ifreq` that outlives the call. The length check
+    // above keeps the name NUL-terminated.
     unsafe { tun_set_iff(file.as_raw_fd(), &raw mut request) }?;
     if let Some(owner) = owner {
         // SAFETY: the ioctl takes an integer and accesses no user memory.
@@ -61,11 +60,11 @@ pub(crate) fn attach_tun(file: &OwnedFd, name: &str, owner: Option<u32>) -> io::
     Ok(())
 }
 
-/// Disables `SCM_RIGHTS` on a Unix socket and on the connections it accepts from now on. Has no
-/// effect before Linux 6.16.
+/// Disables `SCM_RIGHTS` on a Unix socket and on the connections it accepts from now on. Has no effect before Linux
+/// 6.16.
 ///
-/// Reading bytes that carry a descriptor closes that descriptor even if it was not requested, and
-/// the sender can make the close block indefinitely.
+/// Reading bytes that carry a descriptor closes that descriptor even if it was not requested, and the sender can make
+/// the close block indefinitely.
 pub(crate) fn disable_fd_passing(socket: BorrowedFd<'_>) {
     set_pass_rights(socket, 0);
 }
@@ -92,7 +91,7 @@ pub(crate) fn unacked_bytes(socket: BorrowedFd<'_>) -> u32 {
 /// Makes `fd` non-blocking and registers it with the current Tokio runtime.
 pub(crate) fn register(fd: OwnedFd) -> io::Result<tokio::io::unix::AsyncFd<OwnedFd>> {
     rustix::io::ioctl_fionbio(fd.as_fd(), true)?;
-    // SAFETY: the `AsyncFd` owns the `OwnedFd` for its whole lifetime, so the descriptor cannot be
-    // closed or replaced while registered.
+    // SAFETY: the `AsyncFd` owns the `OwnedFd` for its whole lifetime, so the descriptor cannot be closed or replaced
+    // while registered.
     unsafe { tokio::io::unix::AsyncFd::register(fd) }.map_err(io::Error::from)
 }

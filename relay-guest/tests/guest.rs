@@ -1,5 +1,5 @@
-//! Tests the network that `nova-init` sets up for an app: dependencies, egress sockets and ping.
-//! The test acts as the host.
+//! Tests the network that `nova-init` sets up for an app: dependencies, egress sockets and ping. The test acts as the
+//! host.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -68,8 +68,8 @@ impl Guest {
     }
 }
 
-/// Responds to the first line of each connection with the hello's target. Returns a channel of the
-/// received hellos and lines.
+/// Responds to the first line of each connection with the hello's target. Returns a channel of the received hellos and
+/// lines.
 fn spawn_line_responder(mut host: Host) -> mpsc::Receiver<(Hello, String)> {
     let (tx, received) = mpsc::channel();
     std::thread::spawn(move || {
@@ -179,8 +179,7 @@ fn guest_with_icmp(command: &[&str]) -> Guest {
     guest
 }
 
-/// Replies twice to every echo request. Returns a channel of the requests, which closes when the
-/// guest exits.
+/// Replies twice to every echo request. Returns a channel of the requests, which closes when the guest exits.
 fn spawn_ping_responder(mut host: Host) -> mpsc::Receiver<Echo> {
     let (tx, received) = mpsc::channel();
     std::thread::spawn(move || {
@@ -231,8 +230,7 @@ fn run_ping_app() {
         send_icmp(&ping, REMOTE_IP, 8, sequence, &payload);
         assert_eq!(receive_reply(&ping), (REMOTE_IP, sequence, payload), "{size} bytes");
     }
-    // The kernel fragments this packet and the relay drops both fragments, so the next reply is for
-    // sequence 7.
+    // The kernel fragments this packet and the relay drops both fragments, so the next reply is for sequence 7.
     send_icmp(&ping, REMOTE_IP, 8, 6, &[0; MAX_PAYLOAD_LEN + 1]);
     send_icmp(&ping, REMOTE_IP, 8, 7, b"next");
     assert_eq!(
@@ -278,9 +276,9 @@ fn receive_reply(mut ping: &Socket) -> (Ipv4Addr, u16, Vec<u8>) {
 fn system_ping_works_in_guest() {
     Command::new("ping").arg("-V").output().expect("ping is not on PATH: run `cargo xtask test --ci`");
     require_tun();
-    // Copy the binary to strip its file capabilities, which would make `execve` fail in a guest.
-    // All three requests are sent at once (`-l 3`) with a long interval, because once it has a
-    // reply, ping waits at most one interval after its last request.
+    // Copy the binary to strip its file capabilities, which would make `execve` fail in a guest. All three requests are
+    // sent at once (`-l 3`) with a long interval, because once it has a reply, ping waits at most one interval after
+    // its last request.
     let script = "cp \"$(command -v ping)\" \"$DIR\" && exec \"$DIR/ping\" -c 3 -l 3 -i 20 -W 20 -s 1400 198.51.100.7";
     let guest = guest_with_icmp(&["/bin/sh", "-c", script]);
     let received = spawn_ping_responder(Host::bind(&guest.path("host_15001")));

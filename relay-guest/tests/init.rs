@@ -249,8 +249,7 @@ fn stop_request_requires_boot_token() {
     wait_for("the app to start", || read_complete(&guest.path("pid")));
     let send_hello = |kind, token| {
         let hello = Hello { kind, framed: false, token, target: String::new() }.encode().unwrap();
-        // Retry, because `nova-init` drops a client that stays silent for 2 s, which can happen on
-        // a loaded machine.
+        // Retry, because `nova-init` drops a client that stays silent for 2 s, which can happen on a loaded machine.
         wait_for("a status byte", || {
             let mut agent = UnixStream::connect(guest.path(&format!("guest_{STOP_PORT}"))).unwrap();
             agent.set_read_timeout(Some(TIMEOUT)).unwrap();

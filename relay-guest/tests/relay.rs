@@ -92,8 +92,7 @@ fn closes_silently_on_malformed_hello() {
         let mut stream = guest.dial();
         stream.write_all(&hello).unwrap();
         let mut response = Vec::new();
-        // Closing a Unix socket with unread data causes a reset. EOF and reset are both acceptable;
-        // a response is not.
+        // Closing a Unix socket with unread data causes a reset. EOF and reset are both acceptable; a response is not.
         let _ = stream.read_to_end(&mut response);
         assert_eq!(response, b"", "{hello:?}");
     }

@@ -1,5 +1,5 @@
-//! Tests `nova-init` in service mode, where another runtime starts the app and the configuration is
-//! pushed once over a socket.
+//! Tests `nova-init` in service mode, where another runtime starts the app and the configuration is pushed once over a
+//! socket.
 
 use std::fs;
 use std::io::{Read, Write};

@@ -10,8 +10,8 @@ use nova_proto::hello::HelloKind;
 use crate::common::{FIN, Guest, RST, TOKEN, data_record, read_exact, read_to_end};
 
 const MEBIBYTE: usize = 1 << 20;
-/// Larger than the host's socket buffer, but smaller than that buffer, the relay's buffer and the
-/// relay's socket buffer combined.
+/// Larger than the host's socket buffer, but smaller than that buffer, the relay's buffer and the relay's socket buffer
+/// combined.
 const BUFFERED_LEN: usize = 256 * 1024;
 
 fn pattern(length: usize) -> Vec<u8> {
@@ -94,8 +94,8 @@ fn delivers_response_despite_unread_data() {
     assert!(read_slowly_while_writing(&mut app) == response, "egress response differs");
     sender.join().unwrap();
 
-    // Ingress: the app responds and closes. Data still in its send buffer would be lost, so the
-    // response must fit in the buffers along the path.
+    // Ingress: the app responds and closes. Data still in its send buffer would be lost, so the response must fit in
+    // the buffers along the path.
     let response = pattern(BUFFERED_LEN);
     let (mut supervisor, app) = guest.ingress();
     supervisor.write_all(&data_record(b"req")).unwrap();
@@ -121,8 +121,7 @@ fn delivers_response_despite_unread_data() {
     sender.join().unwrap();
 }
 
-/// Returns whether the peer has acknowledged all data and the FIN, that is, whether `stream` is in
-/// FIN-WAIT-2.
+/// Returns whether the peer has acknowledged all data and the FIN, that is, whether `stream` is in FIN-WAIT-2.
 fn has_sent_all(stream: &TcpStream) -> bool {
     let port = format!(":{:04X}", stream.local_addr().unwrap().port());
     let sockets = std::fs::read_to_string("/proc/net/tcp").unwrap();

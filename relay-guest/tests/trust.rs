@@ -43,8 +43,7 @@ impl Guest {
         self.dir.path().join(name)
     }
 
-    /// Runs a mock supervisor that sends `pem` once. It closes the first request without a response
-    /// to force a retry.
+    /// Runs a mock supervisor that sends `pem` once. It closes the first request without a response to force a retry.
     fn serve_ca(&self, port: u32, pem: &str) {
         let pem = pem.to_owned();
         self.serve_trust(port, move |attempt, connection| {
@@ -60,8 +59,7 @@ impl Guest {
         });
     }
 
-    /// Runs a mock supervisor that calls `handler` for each trust request with its 1-based attempt
-    /// number.
+    /// Runs a mock supervisor that calls `handler` for each trust request with its 1-based attempt number.
     fn serve_trust(&self, port: u32, handler: impl Fn(usize, &mut TrustConnection) + Send + Sync + 'static) {
         let listener = UnixListener::bind(self.path(&format!("host_{port}"))).unwrap();
         let handler = Arc::new(handler);
@@ -101,8 +99,7 @@ impl TrustConnection {
         let _ = self.0.write_all(&data_record(&encode(pem).unwrap()));
     }
 
-    /// Reads the guest's acknowledgement (1 if installed), or returns `None` if the guest has
-    /// disconnected.
+    /// Reads the guest's acknowledgement (1 if installed), or returns `None` if the guest has disconnected.
     fn read_ack(&mut self) -> Option<u8> {
         let mut record = [0; 4];
         self.0.read_exact(&mut record).ok()?;
@@ -111,8 +108,7 @@ impl TrustConnection {
     }
 }
 
-/// App script that exits with 42 once its bundle contains `OTHER_CA`. Every poll checks that the
-/// bundle is complete.
+/// App script that exits with 42 once its bundle contains `OTHER_CA`. Every poll checks that the bundle is complete.
 const WAIT_FOR_OTHER_CA: &str = r#"
 echo started > $DIR/started
 for _ in $(seq 6000); do
@@ -193,8 +189,7 @@ fn fetches_ca_from_each_instance() {
     let guest = Guest::new(PRINT_TRUST, &[15001, 15002]);
     guest.serve_ca(15001, CA);
     guest.serve_ca(15002, OTHER_CA);
-    // Retry, because the guest waits only briefly for the second instance, which may be slow on a
-    // loaded machine.
+    // Retry, because the guest waits only briefly for the second instance, which may be slow on a loaded machine.
     wait_for("both CAs to be installed at startup", || {
         let output = guest.run();
         assert_eq!(output.status.code(), Some(42), "{output:?}");

@@ -1,8 +1,7 @@
-//! The closed set of reasons for the outcome of a connection or request, used as both audit field
-//! and metric label.
+//! The closed set of reasons for the outcome of a connection or request, used as both audit field and metric label.
 //!
-//! Clients see only the coarser [`PublicReason`], which tells users how to fix a problem without
-//! revealing details to outsiders.
+//! Clients see only the coarser [`PublicReason`], which tells users how to fix a problem without revealing details to
+//! outsiders.
 
 /// The reason a connection or request was allowed, denied or closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr, strum::VariantNames)]
@@ -64,8 +63,7 @@ pub enum Reason {
     LimitRate,
     /// The endpoint has exhausted its share of the process-wide connection limit.
     LimitProcess,
-    /// The connection exceeded its memory budget, or the caller's other connections have exhausted
-    /// it.
+    /// The connection exceeded its memory budget, or the caller's other connections have exhausted it.
     LimitMemory,
     /// The endpoint's DNS lookup rate limit was exceeded.
     LimitNames,
@@ -73,8 +71,7 @@ pub enum Reason {
     LimitPorts,
     /// TLS: the client sent no certificate.
     NoClientCert,
-    /// TLS: the peer's certificate does not chain to a trusted root, or claims an identity that its
-    /// CA may not issue.
+    /// TLS: the peer's certificate does not chain to a trusted root, or claims an identity that its CA may not issue.
     PeerUntrusted,
     /// TLS: the peer's certificate is expired or not yet valid.
     PeerExpired,
@@ -298,8 +295,7 @@ impl PublicReason {
         }
     }
 
-    /// Like [`PublicReason::message`], but for guests, whose forward proxy supports different
-    /// methods.
+    /// Like [`PublicReason::message`], but for guests, whose forward proxy supports different methods.
     pub(crate) fn guest_message(self) -> &'static str {
         match self {
             Self::Unsupported => {

@@ -1,7 +1,7 @@
 //! Crash consistency of the bundle store under SIGKILL.
 //!
-//! This is a separate test binary because a child forked by an unrelated test would hold the
-//! store's lock between `fork` and `exec`.
+//! This is a separate test binary because a child forked by an unrelated test would hold the store's lock between
+//! `fork` and `exec`.
 
 #![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -26,8 +26,7 @@ fn serialize_tests() -> MutexGuard<'static, ()> {
     TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Wherever the kill lands, the store contains only complete bundles and the newest one is
-/// activated.
+/// Wherever the kill lands, the store contains only complete bundles and the newest one is activated.
 #[test]
 fn store_survives_kill_during_save() {
     // The test re-executes itself as the child to be killed.
@@ -48,8 +47,7 @@ fn store_survives_kill_during_save() {
             .stderr(std::process::Stdio::null())
             .spawn();
         let mut child = child.unwrap();
-        // Wait for the first write, then a little longer each round so that the kill hits different
-        // steps.
+        // Wait for the first write, then a little longer each round so that the kill hits different steps.
         let deadline = Instant::now() + Duration::from_secs(60);
         while !node.config.store.join("bundle-2.tar.gz").exists() && Instant::now() < deadline {
             std::thread::yield_now();
@@ -90,9 +88,8 @@ fn run_store_loop_if_child() {
     }
 }
 
-/// Kills an activation at the entry and exit of each of its syscalls. A restart activates the old
-/// bundle if the kill came before the rename and the new one otherwise, and no partial file
-/// remains.
+/// Kills an activation at the entry and exit of each of its syscalls. A restart activates the old bundle if the kill
+/// came before the rename and the new one otherwise, and no partial file remains.
 #[test]
 fn activation_survives_kill_at_any_syscall() {
     run_activation_if_child();
@@ -143,8 +140,7 @@ const IGNORED_SYSCALLS: [i64; 8] = [
     libc::SYS_getrandom,
 ];
 
-/// Starts an activation and kills it at syscall stop `step` (zero-based). Returns `true` if it
-/// finished first.
+/// Starts an activation and kills it at syscall stop `step` (zero-based). Returns `true` if it finished first.
 fn kill_at(step: usize, dir: &Path) -> bool {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "activation_survives_kill_at_any_syscall", "--include-ignored", "--nocapture"])

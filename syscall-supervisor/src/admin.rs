@@ -180,8 +180,7 @@ impl AdminState {
 
     /// Returns the command that proposes a profile covering the app's denials.
     ///
-    /// Returns `None` for an image that was never recorded, since the log has too few of its
-    /// syscalls.
+    /// Returns `None` for an image that was never recorded, since the log has too few of its syscalls.
     fn propose_command(&self, app: &AppIdentity) -> Option<String> {
         let (from, serial) = self.decider.newest_profile(app);
         if from.is_none() && !self.decider.is_recording() {

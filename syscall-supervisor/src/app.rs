@@ -127,8 +127,7 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), AppError
     let decider = Arc::new(SyscallDecider::new(&profiles, config.record, config.hold, required_log));
     let pressure = AcceptPressure::default();
     let guests = GuestRegistry::new(config, &decider, &log, &pressure);
-    // Load profiles before accepting guests, so that none is rejected for a profile that is still
-    // loading.
+    // Load profiles before accepting guests, so that none is rejected for a profile that is still loading.
     for diagnostic in profiles.refresh_and_persist() {
         tracing::error!("profiles: {diagnostic}");
     }

@@ -1,5 +1,4 @@
-//! Syscalls held for operator approval on a dev node with `[node] hold`. Production nodes never
-//! hold syscalls.
+//! Syscalls held for operator approval on a dev node with `[node] hold`. Production nodes never hold syscalls.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -49,8 +48,8 @@ impl Drop for QueueGuard<'_> {
 
 impl ApprovalQueue {
     pub(crate) fn new(hold_timeout: Option<Duration>) -> Self {
-        // Seed IDs from the clock, so that an approval for an ID from before a restart cannot match
-        // a different syscall.
+        // Seed IDs from the clock, so that an approval for an ID from before a restart cannot match a different
+        // syscall.
         let now_millis = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis();
         let last_id = u64::try_from(now_millis).unwrap_or_default();
         Self { hold_timeout, state: Mutex::new(State { last_id, calls: BTreeMap::new() }) }

@@ -17,8 +17,7 @@ pub struct Config {
     pub node: String,
     /// Whether syscalls outside the profile are recorded and allowed instead of denied.
     pub record: bool,
-    /// How long a syscall outside the profile waits for operator approval. `None` denies it
-    /// immediately.
+    /// How long a syscall outside the profile waits for operator approval. `None` denies it immediately.
     pub(crate) hold: Option<Duration>,
     /// The UID and GID to switch to after startup. Requires starting as root.
     pub run_as: Option<(u32, u32)>,
@@ -43,8 +42,7 @@ pub struct ProfileConfig {
     pub dir: PathBuf,
     /// Public keys that verify profiles and bundles.
     pub(crate) keys: PathBuf,
-    /// The node's policy bundle, or a directory of bundles. The newest supplies the revocation
-    /// list.
+    /// The node's policy bundle, or a directory of bundles. The newest supplies the revocation list.
     pub(crate) bundle: Option<PathBuf>,
     /// File that persists the highest serials across restarts. `None` disables persistence.
     pub serials: Option<PathBuf>,

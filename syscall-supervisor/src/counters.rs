@@ -19,8 +19,7 @@ pub(crate) struct SyscallCounters {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct CounterKey {
     arch: u32,
-    /// `None` for unknown syscalls. This bounds label cardinality, since a guest can send any
-    /// 32-bit number.
+    /// `None` for unknown syscalls. This bounds label cardinality, since a guest can send any 32-bit number.
     number: Option<u32>,
     verdict: Verdict,
     reason: &'static str,

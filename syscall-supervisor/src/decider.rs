@@ -26,8 +26,7 @@ pub(crate) mod reason {
     pub(crate) const LOG_UNWRITABLE: &str = "log_unwritable";
     /// There are no filters for the guest's architecture.
     pub(crate) const FOREIGN_ARCH: &str = "foreign_arch";
-    /// The guest denied the syscall itself, because no profile can allow it or the exec target
-    /// could not be inspected.
+    /// The guest denied the syscall itself, because no profile can allow it or the exec target could not be inspected.
     pub(crate) const REFUSED_IN_GUEST: &str = "refused_in_guest";
     /// The guest denied the syscall because no verdict arrived in time.
     pub(crate) const UNANSWERED: &str = "unanswered";
@@ -81,8 +80,7 @@ impl SyscallDecider {
         self.profiles.get(app)
     }
 
-    /// Returns the path of the app's newest profile, active or not, and the serial that its
-    /// successor must use.
+    /// Returns the path of the app's newest profile, active or not, and the serial that its successor must use.
     pub(crate) fn newest_profile(&self, app: &AppIdentity) -> (Option<PathBuf>, u64) {
         self.profiles.newest(app)
     }
@@ -123,8 +121,7 @@ impl SyscallDecider {
         }
     }
 
-    /// Returns whether a denied syscall should be held for approval: the profile does not list it,
-    /// but could.
+    /// Returns whether a denied syscall should be held for approval: the profile does not list it, but could.
     pub(crate) fn should_hold(&self, call: &PendingCall, outcome: &SyscallOutcome) -> bool {
         let is_unlisted = [SyscallReason::CallNotListed, SyscallReason::ProgramNotListed]
             .map(SyscallReason::as_str)

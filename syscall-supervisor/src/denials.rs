@@ -1,5 +1,4 @@
-//! Denial totals since startup, including removed guests, grouped by workload, syscall, program and
-//! reason.
+//! Denial totals since startup, including removed guests, grouped by workload, syscall, program and reason.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::SystemTime;
@@ -10,8 +9,7 @@ use crate::journal::Journal;
 
 /// Maximum groups per workload. When full, the least recently updated is evicted.
 const MAX_GROUPS_PER_WORKLOAD: usize = 256;
-/// Maximum workloads tracked after their guest was removed. When full, the earliest removed is
-/// evicted.
+/// Maximum workloads tracked after their guest was removed. When full, the earliest removed is evicted.
 const MAX_REMOVED_WORKLOADS: usize = 1000;
 
 /// The grouping key: workload, syscall, program and reason.

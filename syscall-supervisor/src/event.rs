@@ -1,5 +1,4 @@
-//! The audit representation of a syscall and its outcome. [`AuditEvent::to_call`] reconstructs the
-//! syscall for replay.
+//! The audit representation of a syscall and its outcome. [`AuditEvent::to_call`] reconstructs the syscall for replay.
 
 use std::sync::Arc;
 
@@ -75,8 +74,7 @@ pub(crate) struct AuditEvent {
     arguments: Vec<String>,
     pub(crate) verdict: String,
     pub(crate) reason: String,
-    /// Whether the decision relied on the app's memory, which another thread may have changed
-    /// since.
+    /// Whether the decision relied on the app's memory, which another thread may have changed since.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     advisory: bool,
 }
@@ -172,8 +170,8 @@ fn format_arguments(arguments: &[Vec<u8>]) -> Vec<String> {
     arguments.iter().map(|argument| escape(argument)).collect()
 }
 
-/// Converts guest-supplied bytes to a string, escaping anything but plain text so that distinct
-/// inputs never look alike.
+/// Converts guest-supplied bytes to a string, escaping anything but plain text so that distinct inputs never look
+/// alike.
 fn escape(bytes: &[u8]) -> String {
     let is_plain = |text: &&str| text.chars().all(|ch| nova_profile::is_printable_char(ch) && ch != '\\');
     let plain = std::str::from_utf8(bytes).ok().filter(is_plain);

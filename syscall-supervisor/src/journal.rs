@@ -1,8 +1,8 @@
 //! Per-guest audit logging with deduplication and an hourly quota.
 //!
-//! Repeats of an event within a minute are counted rather than written, so a guest that makes a
-//! million syscalls a second cannot fill the disk and the totals stay accurate. Denials have a
-//! separate quota so that allowed syscalls cannot crowd them out.
+//! Repeats of an event within a minute are counted rather than written, so a guest that makes a million syscalls a
+//! second cannot fill the disk and the totals stay accurate. Denials have a separate quota so that allowed syscalls
+//! cannot crowd them out.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -23,8 +23,7 @@ use crate::event::{self, AuditEvent, SyscallOutcome, Verdict};
 const DEDUP_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum distinct events tracked per guest. When full, the least recently seen is evicted.
 const MAX_TRACKED_EVENTS: usize = 128;
-/// Minimum time between summaries of over-quota events. This bounds their volume, so they are not
-/// charged to the quota.
+/// Minimum time between summaries of over-quota events. This bounds their volume, so they are not charged to the quota.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
 /// The quota window. The whole quota may be used in one burst.
 const QUOTA_WINDOW: Duration = Duration::from_hours(1);
@@ -130,8 +129,7 @@ struct AuditRecord<'a> {
 }
 
 impl Journal {
-    /// Creates a journal in which allowed and denied syscalls each have a quota of
-    /// `bytes_per_hour`.
+    /// Creates a journal in which allowed and denied syscalls each have a quota of `bytes_per_hour`.
     pub(crate) fn new(log: &AuditLog, node: &str, endpoint: &Endpoint, bytes_per_hour: u64) -> Self {
         Self {
             node: node.to_owned(),
@@ -142,8 +140,7 @@ impl Journal {
         }
     }
 
-    /// Records `count` occurrences of an event. On return they are either queued for writing or
-    /// counted.
+    /// Records `count` occurrences of an event. On return they are either queued for writing or counted.
     pub(crate) fn record(&self, key: EventKey, count: u64, build_event: impl FnOnce(AuditEvent) -> AuditEvent) {
         let mut state = self.lock();
         if !state.recent.contains_key(&key) && state.recent.len() >= MAX_TRACKED_EVENTS {
@@ -207,8 +204,7 @@ impl Journal {
         }
     }
 
-    /// Writes a record with the outstanding count, or counts it as dropped if the quota is
-    /// exhausted.
+    /// Writes a record with the outstanding count, or counts it as dropped if the quota is exhausted.
     fn write(&self, buffer: &mut RecordBuffer, stats: &mut EventStats, quotas: &mut LogQuotas) {
         let is_denial = stats.event.verdict == Verdict::Deny.as_str();
         let quota = if is_denial { &mut quotas.denied } else { &mut quotas.allowed };
@@ -273,8 +269,7 @@ impl Default for LogQuota {
 }
 
 impl Drop for Journal {
-    /// Flushes again, since an aborted connection may have recorded events after the explicit
-    /// flush.
+    /// Flushes again, since an aborted connection may have recorded events after the explicit flush.
     fn drop(&mut self) {
         self.finish();
         self.log.finish(std::mem::take(&mut self.lock().buffer));

@@ -1,5 +1,5 @@
-//! `nova-syscall-supervisor`: the node daemon that decides syscalls which an app's seccomp filter
-//! does not allow outright.
+//! `nova-syscall-supervisor`: the node daemon that decides syscalls which an app's seccomp filter does not allow
+//! outright.
 //!
 //! ```text
 //! guest --hello, requests--> guests --> decider --> profiles (signed files)
@@ -7,8 +7,7 @@
 //!                              '--> journal --> audit log
 //! ```
 //!
-//! Node agents use [`Config`] and `profiles` to avoid starting an app that this daemon would
-//! reject.
+//! Node agents use [`Config`] and `profiles` to avoid starting an app that this daemon would reject.
 
 mod admin;
 mod app;

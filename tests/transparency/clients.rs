@@ -1,5 +1,4 @@
-//! The clients under test. Most are small programs that read requests from a file and print one
-//! JSON line per response.
+//! The clients under test. Most are small programs that read requests from a file and print one JSON line per response.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -87,8 +86,8 @@ fn parse_results(output: &ProcessOutput) -> Vec<Value> {
     results
 }
 
-/// Runs the Java client. The JDK has no JSON parser, so the task is tab-separated, and name
-/// overrides need a hosts file.
+/// Runs the Java client. The JDK has no JSON parser, so the task is tab-separated, and name overrides need a hosts
+/// file.
 fn java(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     let Target { base, connect, proxy, ca, cert, key, .. } = task.target;
     let mut text = String::new();

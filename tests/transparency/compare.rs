@@ -17,8 +17,7 @@ const IGNORED_HEADERS: [&str; 10] = [
     "alt-svc",
     "date",
 ];
-/// Request headers that the supervisor sets or consumes, including the client's identity and the
-/// host.
+/// Request headers that the supervisor sets or consumes, including the client's identity and the host.
 const PROXY_MANAGED_HEADERS: [&str; 6] =
     ["host", "x-forwarded-for", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-client-cert", "expect"];
 
@@ -80,8 +79,8 @@ fn first_difference(direct: &ResponseView, proxied: &ResponseView) -> Option<Str
     })
 }
 
-/// Returns whether the request had an empty body and a method that expects none, in which case
-/// `Content-Length` is irrelevant.
+/// Returns whether the request had an empty body and a method that expects none, in which case `Content-Length` is
+/// irrelevant.
 fn is_bodyless_request(view: &ResponseView) -> bool {
     let method = view.get("received method").map_or("", |method| method.trim_matches('"'));
     ["GET", "HEAD", "DELETE", "OPTIONS"].contains(&method)

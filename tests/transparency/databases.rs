@@ -13,8 +13,8 @@ use crate::server_env::ServerEnv;
 use crate::task::Task;
 use crate::tools::find;
 
-/// Returns the Redis server command. `redis-check-rdb` ships in the client package and acts as the
-/// server when invoked as `redis-server`.
+/// Returns the Redis server command. `redis-check-rdb` ships in the client package and acts as the server when invoked
+/// as `redis-server`.
 pub(crate) fn redis(env: &ServerEnv) -> Command {
     let program = env.path().join("redis-server");
     symlink(find("redis-check-rdb"), &program).unwrap();
@@ -31,8 +31,7 @@ pub(crate) fn redis(env: &ServerEnv) -> Command {
     command
 }
 
-/// Initializes a cluster and returns the server command. PostgreSQL will not run as root, so root
-/// drops to UID 65534.
+/// Initializes a cluster and returns the server command. PostgreSQL will not run as root, so root drops to UID 65534.
 pub(crate) fn postgres(env: &ServerEnv) -> Command {
     let (data, user) = (env.path().join("data"), nix::unistd::Uid::from_raw(65_534));
     let is_root = nix::unistd::geteuid().is_root();

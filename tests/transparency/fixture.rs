@@ -1,5 +1,5 @@
-//! Runs a cleartext and a TLS instance of a server, and a node with a real supervisor and relays
-//! between them and the clients.
+//! Runs a cleartext and a TLS instance of a server, and a node with a real supervisor and relays between them and the
+//! clients.
 
 use std::fmt::Write as _;
 use std::fs;

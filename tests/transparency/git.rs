@@ -74,8 +74,7 @@ pub(crate) fn client(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     ] {
         results.push(to_result(name, &run(dir.path(), &mut git(args))));
     }
-    // Larger than `http.postBuffer`, so the push is chunked. If the clone failed, the following
-    // commands report it.
+    // Larger than `http.postBuffer`, so the push is chunked. If the clone failed, the following commands report it.
     let _ = fs::write(dir.path().join("clone/more"), pseudo_random_bytes(2_500_000));
     for (name, args) in [
         ("add", &["-C", &clone, "add", "."][..]),

@@ -1,5 +1,5 @@
-//! Transparency tests: real clients call real servers both directly and through the supervisor, and
-//! must see no difference.
+//! Transparency tests: real clients call real servers both directly and through the supervisor, and must see no
+//! difference.
 //!
 //! `table` lists the pairs. CI runs a sample, one test per row; `--all` runs the full table, one test per server.
 //! `cargo xtask transparency` prints the full table.

@@ -62,14 +62,13 @@ impl Route {
         }
     }
 
-    /// Returns whether an HTTP/2-capable client reaches the server over HTTP/2. Apps behind `http`
-    /// ports receive HTTP/1.1, and TLS ports with an opaque protocol negotiate HTTP/1.1.
+    /// Returns whether an HTTP/2-capable client reaches the server over HTTP/2. Apps behind `http` ports receive
+    /// HTTP/1.1, and TLS ports with an opaque protocol negotiate HTTP/1.1.
     pub(crate) fn preserves_http2(self) -> bool {
         !matches!(self, Self::In(_, Protocol::Http) | Self::In(Mode::Mtls | Mode::Tls, Protocol::Tcp))
     }
 
-    /// Returns whether the supervisor uses HTTP/2 with a server that supports it, regardless of the
-    /// client's version.
+    /// Returns whether the supervisor uses HTTP/2 with a server that supports it, regardless of the client's version.
     pub(crate) fn upgrades_to_http2(self) -> bool {
         matches!(self, Self::In(_, Protocol::Grpc) | Self::Out(_, TlsMode::Originate | TlsMode::Intercept))
     }

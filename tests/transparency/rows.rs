@@ -86,8 +86,7 @@ fn compare(fixture: &Fixture, row: &Row, requests: &[RequestSpec], baselines: &m
     let client = row.client;
     let requests = &applicable_requests(client, requests);
     let uses_tls = row.route.server_uses_tls();
-    // Responses depend on the HTTP version, so the direct run uses the version that the server sees
-    // when proxied.
+    // Responses depend on the HTTP version, so the direct run uses the version that the server sees when proxied.
     let has_http2 = if uses_tls { row.server.http2.1 } else { row.server.http2.0 };
     let http2 = client.http2 && has_http2 && row.route.preserves_http2();
     let run_direct = || client.run(&fixture.direct(uses_tls), http2, requests, fixture.dir());

@@ -52,8 +52,8 @@ impl ServerEnv {
         args
     }
 
-    /// Writes a config file from the template `text` and returns its path. Substitutes `@DIR`,
-    /// `@PORT`, `@CERT` and `@KEY`, and replaces `@LISTEN` with `plain` or `secure`.
+    /// Writes a config file from the template `text` and returns its path. Substitutes `@DIR`, `@PORT`, `@CERT` and
+    /// `@KEY`, and replaces `@LISTEN` with `plain` or `secure`.
     pub(crate) fn write_config(&self, text: &str, plain: &str, secure: &str) -> PathBuf {
         let (cert, key) = self.tls_files.clone().unwrap_or_default();
         let text = text

@@ -17,12 +17,10 @@ const DEFAULT_KERNEL_PACKAGE: &str = "linux-image-cloud-amd64";
 const MIN_KERNEL: (u32, u32) = (6, 12);
 const KERNEL_CACHE: &str = "kernel-6.12";
 
-/// Node components other than Kubernetes itself. `busybox-static` is the only content of the test
-/// containers.
+/// Node components other than Kubernetes itself. `busybox-static` is the only content of the test containers.
 const NODE_PACKAGES: [&str; 5] = ["etcd-server", "containerd", "runc", "containernetworking-plugins", "busybox-static"];
 
-/// Install script. A temporary `policy-rc.d` keeps Debian from starting services. An existing one
-/// is left untouched.
+/// Install script. A temporary `policy-rc.d` keeps Debian from starting services. An existing one is left untouched.
 const INSTALL_SCRIPT: &str = r#"
 policy=/usr/sbin/policy-rc.d
 if [ ! -e "$policy" ]; then
@@ -75,8 +73,7 @@ fn manual_command(packages: &[&str]) -> String {
     format!("apt-get install --no-install-recommends {}", packages.join(" "))
 }
 
-/// Installs all packages at once, falling back to one at a time so that an unavailable package does
-/// not block the rest.
+/// Installs all packages at once, falling back to one at a time so that an unavailable package does not block the rest.
 fn install_with_fallback(
     packages: &[&'static str],
     install: impl Fn(&[&'static str]) -> anyhow::Result<()>,

@@ -1,7 +1,7 @@
 //! `cargo xtask policy-wasm`: compiles the Rego policy with OPA into the committed `policy.wasm`.
 //!
-//! The output is reproducible for a given OPA version, so `--check` is a byte comparison. A
-//! `sha256sum` file records the source, which lets a test detect a stale module without OPA.
+//! The output is reproducible for a given OPA version, so `--check` is a byte comparison. A `sha256sum` file records
+//! the source, which lets a test detect a stale module without OPA.
 
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -51,8 +51,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Builds in a separate directory with a relative source path, because OPA embeds paths in its
-/// output.
+/// Builds in a separate directory with a relative source path, because OPA embeds paths in its output.
 fn build(opa: &Path, dir: &Path) -> anyhow::Result<Vec<u8>> {
     let work = paths::work_dir("policy-wasm")?;
     std::fs::copy(dir.join(REGO_FILE), work.join(REGO_FILE))?;

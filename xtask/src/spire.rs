@@ -1,7 +1,7 @@
 //! Builds the SPIRE server and agent for tests and the demo.
 //!
-//! They are built from source once and cached. Unused plugins are removed first, since the cloud
-//! plugins account for most of the code and build time.
+//! They are built from source once and cached. Unused plugins are removed first, since the cloud plugins account for
+//! most of the code and build time.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -70,8 +70,7 @@ fn remove_unused_plugins(source: &str) -> String {
     source.lines().filter(|line| !is_unused(line)).flat_map(|line| [line, "\n"]).collect()
 }
 
-/// Returns the name that a plugin import binds: its alias, or `disk` for
-/// `"…/plugin/keymanager/disk"`.
+/// Returns the name that a plugin import binds: its alias, or `disk` for `"…/plugin/keymanager/disk"`.
 fn imported_plugin(line: &str) -> Option<&str> {
     let (alias, path) = line.trim().strip_suffix('"')?.split_once('"')?;
     let (_, kind_and_name) = path.split_once("/plugin/")?;

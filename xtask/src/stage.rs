@@ -20,8 +20,7 @@ pub(crate) struct Stage {
 }
 
 impl Stage {
-    /// Returns the environment variables. `NOVA_STAGE` holds the tool paths as JSON, which the lab
-    /// deserializes.
+    /// Returns the environment variables. `NOVA_STAGE` holds the tool paths as JSON, which the lab deserializes.
     pub(crate) fn env(&self) -> anyhow::Result<Vec<(&'static str, OsString)>> {
         let (kernel, modules) = apt::kernel().unzip();
         let kubernetes = KUBERNETES.find().zip(apt::node_dir());

@@ -112,8 +112,7 @@ impl Tool {
         }
     }
 
-    /// Installs the tool if necessary. Debian packages are installed in one batch by
-    /// [`apt::install`] instead.
+    /// Installs the tool if necessary. Debian packages are installed in one batch by [`apt::install`] instead.
     pub(crate) fn install(&self) -> anyhow::Result<()> {
         match self {
             Package(..) => Ok(()),

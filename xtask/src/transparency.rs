@@ -1,5 +1,4 @@
-//! `cargo xtask transparency`: runs each client and server pair both directly and through the
-//! supervisor.
+//! `cargo xtask transparency`: runs each client and server pair both directly and through the supervisor.
 
 use std::process::ExitCode;
 

@@ -1,7 +1,7 @@
 //! A global allocator that wraps [`System`] and attributes each block to an owner.
 //!
-//! Most of a connection's memory (decoded headers, frames, TLS buffers) is allocated by libraries.
-//! Counting in the allocator captures all of it without their cooperation.
+//! Most of a connection's memory (decoded headers, frames, TLS buffers) is allocated by libraries. Counting in the
+//! allocator captures all of it without their cooperation.
 //!
 //! ```text
 //!   +-------+----------------------+
@@ -9,12 +9,11 @@
 //!   +-------+----------------------+
 //! ```
 //!
-//! Blocks allocated inside [`MemoryOwner::run`] are charged to that owner until they are freed, on
-//! any thread. Changes for the thread's current owner accumulate in a thread-local, which avoids an
-//! atomic operation per block.
+//! Blocks allocated inside [`MemoryOwner::run`] are charged to that owner until they are freed, on any thread. Changes
+//! for the thread's current owner accumulate in a thread-local, which avoids an atomic operation per block.
 //!
-//! The low bit of the owner pointer marks blocks that are zeroed when freed. Threads that handle
-//! secrets set it, because the HTTP and gRPC libraries free their buffers without clearing them.
+//! The low bit of the owner pointer marks blocks that are zeroed when freed. Threads that handle secrets set it,
+//! because the HTTP and gRPC libraries free their buffers without clearing them.
 
 #![warn(missing_docs)]
 #![allow(unsafe_code, reason = "implements GlobalAlloc; each block states its invariant")]
@@ -27,23 +26,20 @@ use std::sync::atomic::{AtomicIsize, Ordering, fence};
 
 use zeroize::Zeroize;
 
-/// The accounting allocator. Unless it is installed as the `#[global_allocator]`, every owner
-/// reports zero bytes.
+/// The accounting allocator. Unless it is installed as the `#[global_allocator]`, every owner reports zero bytes.
 pub struct AccountingAllocator;
 
 /// An entity that allocations are charged to, such as a connection.
 pub struct MemoryOwner(NonNull<ByteCounter>);
 
-/// The total size of an owner's blocks. It doubles as a reference count: it is freed once the owner
-/// and all its blocks are gone.
+/// The total size of an owner's blocks. It doubles as a reference count: it is freed once the owner and all its blocks
+/// are gone.
 struct ByteCounter(AtomicIsize);
 
-/// Added to a counter while its owner is alive, so that the counter reaches zero only with no owner
-/// and no blocks.
+/// Added to a counter while its owner is alive, so that the counter reaches zero only with no owner and no blocks.
 const OWNER_BIAS: isize = isize::MAX / 2;
 
-/// The thread's current owner, and the change in its bytes that has not been committed to its
-/// counter yet.
+/// The thread's current owner, and the change in its bytes that has not been committed to its counter yet.
 struct ThreadState {
     owner: Cell<*const ByteCounter>,
     pending: Cell<isize>,
@@ -51,18 +47,16 @@ struct ThreadState {
     tag: Cell<usize>,
 }
 
-/// Header bit that marks a block to be zeroed. A [`ByteCounter`] is aligned, so the low bit of its
-/// address is free.
+/// Header bit that marks a block to be zeroed. A [`ByteCounter`] is aligned, so the low bit of its address is free.
 const WIPE_TAG: usize = 1;
 
 thread_local! {
-    // Const-initialized and without a destructor, so it never allocates and is accessible
-    // throughout the thread's lifetime.
+    // Const-initialized and without a destructor, so it never allocates and is accessible throughout the thread's
+    // lifetime.
     static THREAD_STATE: ThreadState = const { ThreadState { owner: Cell::new(ptr::null()), pending: Cell::new(0), tag: Cell::new(0) } };
 }
 
-/// Causes every block that this thread allocates from now on to be zeroed when it is freed, on any
-/// thread.
+/// Causes every block that this thread allocates from now on to be zeroed when it is freed, on any thread.
 pub fn enable_wipe_on_free() {
     THREAD_STATE.with(|state| state.tag.set(WIPE_TAG));
 }
@@ -116,8 +110,7 @@ impl Default for MemoryOwner {
 
 impl Drop for MemoryOwner {
     fn drop(&mut self) {
-        // SAFETY: this removes the bias added in `new`, and the owner does not access the counter
-        // afterwards.
+        // SAFETY: this removes the bias added in `new`, and the owner does not access the counter afterwards.
         unsafe { commit_delta(self.0.as_ptr(), -OWNER_BIAS) };
     }
 }
@@ -131,8 +124,7 @@ unsafe fn run_with_owner<T>(owner: *const ByteCounter, f: impl FnOnce() -> T) ->
     struct RestoreGuard(*const ByteCounter);
     impl Drop for RestoreGuard {
         fn drop(&mut self) {
-            // SAFETY: the enclosing call for the previous owner is still running, and that owner
-            // outlives it.
+            // SAFETY: the enclosing call for the previous owner is still running, and that owner outlives it.
             unsafe { swap_owner(self.0) };
         }
     }
@@ -183,8 +175,8 @@ unsafe fn commit_delta(owner: *const ByteCounter, delta: isize) {
     if previous.wrapping_add(delta) == 0 {
         // As in `Arc`: all other uses of the counter must happen before it is freed.
         fence(Ordering::Acquire);
-        // SAFETY: the counter was boxed in `MemoryOwner::new`, and zero means that neither the
-        // owner nor any block refers to it.
+        // SAFETY: the counter was boxed in `MemoryOwner::new`, and zero means that neither the owner nor any block
+        // refers to it.
         drop(unsafe { Box::from_raw(owner.cast_mut()) });
     }
 }
@@ -194,8 +186,7 @@ fn header_len(layout: Layout) -> usize {
     layout.align().max(size_of::<*const ByteCounter>())
 }
 
-/// Returns the layout to request from [`System`] for `size` bytes plus the header, or `None` on
-/// overflow.
+/// Returns the layout to request from [`System`] for `size` bytes plus the header, or `None` on overflow.
 fn outer_layout(layout: Layout, size: usize) -> Option<Layout> {
     Layout::from_size_align(size.checked_add(header_len(layout))?, header_len(layout)).ok()
 }
@@ -220,19 +211,17 @@ unsafe fn read_header(start: *mut u8) -> (*const ByteCounter, bool) {
 /// # Safety
 /// `start` must point to `size` writable bytes that the caller has exclusive access to.
 unsafe fn wipe(start: *mut u8, size: usize) {
-    // SAFETY: guaranteed by the caller; a `MaybeUninit<u8>` slice does not require initialized
-    // bytes.
+    // SAFETY: guaranteed by the caller; a `MaybeUninit<u8>` slice does not require initialized bytes.
     unsafe { std::slice::from_raw_parts_mut(start.cast::<MaybeUninit<u8>>(), size) }.zeroize();
 }
 
 /// Reallocates a block and zeroes the old one, which `System.realloc` would leave intact.
 ///
 /// # Safety
-/// `start` must point to a live [`System`] block of `old_layout`, and `new_layout` must have room
-/// for the header.
+/// `start` must point to a live [`System`] block of `old_layout`, and `new_layout` must have room for the header.
 unsafe fn realloc_wiped(start: *mut u8, old_layout: Layout, new_layout: Layout) -> *mut u8 {
-    // SAFETY: `new_layout` has a non-zero size. The copy fits in both blocks, which are distinct,
-    // and the caller owns the old block until it is freed here.
+    // SAFETY: `new_layout` has a non-zero size. The copy fits in both blocks, which are distinct, and the caller owns
+    // the old block until it is freed here.
     unsafe {
         let moved = System.alloc(new_layout);
         if !moved.is_null() {
@@ -244,19 +233,17 @@ unsafe fn realloc_wiped(start: *mut u8, old_layout: Layout, new_layout: Layout) 
     }
 }
 
-/// Writes the header of a new block and returns a pointer to the requested part, or null if `start`
-/// is null.
+/// Writes the header of a new block and returns a pointer to the requested part, or null if `start` is null.
 ///
 /// # Safety
-/// `start` must be null or a new block of layout `outer`, which must be the [`outer_layout`] of
-/// `layout`.
+/// `start` must be null or a new block of layout `outer`, which must be the [`outer_layout`] of `layout`.
 unsafe fn init_block(start: *mut u8, outer: Layout, layout: Layout) -> *mut u8 {
     if start.is_null() {
         return start;
     }
     let (owner, tag) = THREAD_STATE.with(|state| (state.owner.get(), state.tag.get()));
-    // SAFETY: the header is large enough and aligned for a pointer. `owner` is the thread's current
-    // owner, so it is null or alive.
+    // SAFETY: the header is large enough and aligned for a pointer. `owner` is the thread's current owner, so it is
+    // null or alive.
     unsafe {
         start.cast::<*const ByteCounter>().write(owner.map_addr(|address| address | tag));
         record_delta(owner, signed(outer.size()));
@@ -264,8 +251,8 @@ unsafe fn init_block(start: *mut u8, outer: Layout, layout: Layout) -> *mut u8 {
     }
 }
 
-// SAFETY: every block comes from `System`, with additional space and alignment for the header. None
-// of these methods panic.
+// SAFETY: every block comes from `System`, with additional space and alignment for the header. None of these methods
+// panic.
 unsafe impl GlobalAlloc for AccountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let Some(outer) = outer_layout(layout, layout.size()) else { return ptr::null_mut() };
@@ -281,9 +268,9 @@ unsafe impl GlobalAlloc for AccountingAllocator {
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         let Some(outer) = outer_layout(layout, layout.size()) else { return };
-        // SAFETY: the caller passes one of our blocks with its original layout, so `init_block`
-        // wrote its header for the same outer layout. The block keeps its counter alive until
-        // `record_delta`, after which the counter is not accessed.
+        // SAFETY: the caller passes one of our blocks with its original layout, so `init_block` wrote its header for
+        // the same outer layout. The block keeps its counter alive until `record_delta`, after which the counter is not
+        // accessed.
         unsafe {
             let start = block.sub(header_len(layout));
             let (owner, is_wiped) = read_header(start);
@@ -365,17 +352,16 @@ mod tests {
 
     #[test]
     fn wipes_on_free_and_realloc() {
-        /// Counts `secret` bytes that survive a free. Freed memory cannot be read directly, so this
-        /// inspects the next allocation of the same size, which usually reuses the block.
+        /// Counts `secret` bytes that survive a free. Freed memory cannot be read directly, so this inspects the next
+        /// allocation of the same size, which usually reuses the block.
         fn count_leftover(secret: u8) -> usize {
             let mut count = 0;
             for _ in 0..100 {
                 let block = vec![secret; 3000];
                 drop(block);
                 let next: Vec<MaybeUninit<u8>> = Vec::with_capacity(3000);
-                // Skip the first bytes, where the system allocator stores free-list pointers.
-                // SAFETY: test only. The reads are within the allocation, and are volatile because
-                // the memory is uninitialized.
+                // Skip the first bytes, where the system allocator stores free-list pointers. SAFETY: test only. The
+                // reads are within the allocation, and are volatile because the memory is uninitialized.
                 count += (32..2900)
                     .filter(|index| unsafe { next.as_ptr().add(*index).cast::<u8>().read_volatile() } == secret)
                     .count();

@@ -1,7 +1,7 @@
 //! A complete example daemon that checks words against an allowlist and audits each query.
 //!
-//! It demonstrates configuration validation, dropping privileges, file watching, the audit log, and
-//! an admin socket with its commands.
+//! It demonstrates configuration validation, dropping privileges, file watching, the audit log, and an admin socket
+//! with its commands.
 //!
 //! ```text
 //! minimal run --config minimal.toml        minimal ready --socket ./minimal.sock

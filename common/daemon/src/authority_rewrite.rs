@@ -1,18 +1,15 @@
 //! Rewrites socket paths in the HTTP/2 `:authority` header, in place.
 //!
-//! When they are given no host name, some gRPC libraries send the Unix socket's path as
-//! `:authority`, with `/` or `%2F`. The h2 crate resets such a stream before an error can be
-//! reported, so the value is rewritten to one that h2 accepts and that cannot be a host name:
-//! `/run/mesh.sock` becomes `=run=mesh.sock`.
+//! When they are given no host name, some gRPC libraries send the Unix socket's path as `:authority`, with `/` or
+//! `%2F`. The h2 crate resets such a stream before an error can be reported, so the value is rewritten to one that h2
+//! accepts and that cannot be a host name: `/run/mesh.sock` becomes `=run=mesh.sock`.
 //!
-//! Go clients, including the kubelet, Huffman-encode the value. A server that ignores the authority
-//! can use [`AuthorityRewriter::rewrite_all`], which replaces every authority with a valid host
-//! without decoding it.
+//! Go clients, including the kubelet, Huffman-encode the value. A server that ignores the authority can use
+//! [`AuthorityRewriter::rewrite_all`], which replaces every authority with a valid host without decoding it.
 //!
-//! [`AuthorityRewriter`] is sans-io and only substitutes individual bytes. Header blocks and their
-//! fields keep their length, so the HPACK dynamic tables of both peers (RFC 7541, section 2.3.2)
-//! stay the same size. In the default mode, Huffman-encoded values are left unchanged; the
-//! libraries that this mode targets send paths unencoded.
+//! [`AuthorityRewriter`] is sans-io and only substitutes individual bytes. Header blocks and their fields keep their
+//! length, so the HPACK dynamic tables of both peers (RFC 7541, section 2.3.2) stay the same size. In the default mode,
+//! Huffman-encoded values are left unchanged; the libraries that this mode targets send paths unencoded.
 
 /// Replaces bytes that are invalid in an authority. It never occurs in a host name.
 const REPLACEMENT: u8 = b'=';
@@ -33,8 +30,7 @@ const AUTHORITY: &[u8] = b":authority";
 /// Index of `:authority` in the HPACK static table.
 const AUTHORITY_INDEX: usize = 1;
 
-/// Returns `true` if an authority received over a Unix socket refers to that socket rather than to
-/// a host.
+/// Returns `true` if an authority received over a Unix socket refers to that socket rather than to a host.
 pub fn is_socket_authority(authority: &[u8]) -> bool {
     // Clients append the port from their URL, if it has one.
     let host = authority.split(|byte| *byte == b':').next().unwrap_or_default();
@@ -77,8 +73,7 @@ enum HpackState {
 /// The role of a string literal in a header field.
 #[derive(Debug, Clone, Copy)]
 enum StringKind {
-    /// A field name. Holds the number of bytes that match [`AUTHORITY`] so far, or `None` after a
-    /// mismatch.
+    /// A field name. Holds the number of bytes that match [`AUTHORITY`] so far, or `None` after a mismatch.
     Name(Option<usize>),
     /// A field value.
     Value { is_authority: bool },
@@ -178,8 +173,8 @@ impl HpackState {
     fn next(self, byte: &mut u8, replace_all: bool) -> Self {
         match self {
             Self::Field => {
-                // RFC 7541, section 6: indexed field, literal with incremental indexing, table size
-                // update, other literals.
+                // RFC 7541, section 6: indexed field, literal with incremental indexing, table size update, other
+                // literals.
                 let (bits, is_literal) = match *byte {
                     0x80.. => (7, false),
                     0x40.. => (6, true),
@@ -197,8 +192,8 @@ impl HpackState {
             },
             Self::StringStart(kind) => {
                 if replace_all && kind.is_authority() {
-                    // The value is about to be replaced with unencoded bytes. Its dynamic table
-                    // entry shrinks, which is harmless.
+                    // The value is about to be replaced with unencoded bytes. Its dynamic table entry shrinks, which is
+                    // harmless.
                     *byte &= !HUFFMAN_FLAG;
                 }
                 let is_plain = *byte & HUFFMAN_FLAG == 0;
@@ -261,8 +256,7 @@ impl StringKind {
 }
 
 impl PartialInt {
-    /// Decodes an integer with a `bits`-bit prefix. Returns `Err` with the partial state if more
-    /// bytes follow.
+    /// Decodes an integer with a `bits`-bit prefix. Returns `Err` with the partial state if more bytes follow.
     fn from_prefix(byte: u8, bits: u32) -> Result<usize, Self> {
         let prefix_max = (1 << bits) - 1;
         let value = usize::from(byte) & prefix_max;
@@ -305,8 +299,7 @@ mod tests {
 
     #[test]
     fn rewrites_only_authority_paths() {
-        // `:authority` as a literal name, as the gRPC C library sends it, and as an index into the
-        // static table.
+        // `:authority` as a literal name, as the gRPC C library sends it, and as an index into the static table.
         let named = [&[0x84, 0x40][..], &text(":authority"), &text("%2Frun%2Fmesh.sock")].concat();
         let indexed = [&[0x41][..], &text("/run/mesh.sock"), &[0x04], &text("/a/b%20c")].concat();
         let other = [&[0x00][..], &text(":authoritx"), &text("/x"), &[0x00], &text(":author"), &text("/y")].concat();

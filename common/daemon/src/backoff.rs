@@ -6,8 +6,8 @@ use tokio::time::Instant;
 
 /// The retry delay of one operation.
 ///
-/// The delay resets only after an attempt that lasted longer than the next delay, so an operation
-/// that repeatedly succeeds briefly and then fails still backs off.
+/// The delay resets only after an attempt that lasted longer than the next delay, so an operation that repeatedly
+/// succeeds briefly and then fails still backs off.
 #[derive(Debug, Clone)]
 pub struct Backoff {
     initial: Duration,

@@ -1,16 +1,14 @@
 //! Converts wall-clock times to monotonic deadlines and detects clock steps.
 //!
-//! Certificates and tokens expire by the wall clock, and a connection is admitted under the clock
-//! that was trusted at the time. A later step by an operator or NTP must not close all connections
-//! at once.
+//! Certificates and tokens expire by the wall clock, and a connection is admitted under the clock that was trusted at
+//! the time. A later step by an operator or NTP must not close all connections at once.
 
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Upper bound on one sleep. Timers pause during system suspend, while `CLOCK_BOOTTIME` keeps
-/// running.
+/// Upper bound on one sleep. Timers pause during system suspend, while `CLOCK_BOOTTIME` keeps running.
 const MAX_SLEEP: Duration = Duration::from_mins(10);
 /// Interval between comparisons of the wall clock with `CLOCK_BOOTTIME`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -28,8 +26,7 @@ fn uptime() -> Duration {
 pub struct Deadline(Duration);
 
 impl Deadline {
-    /// Returns the deadline at which the wall clock will read `at`, assuming that it is not
-    /// stepped.
+    /// Returns the deadline at which the wall clock will read `at`, assuming that it is not stepped.
     pub fn at(at: SystemTime) -> Self {
         Self(uptime() + at.duration_since(SystemTime::now()).unwrap_or_default())
     }
@@ -65,8 +62,8 @@ pub async fn log_clock_jumps() -> Infallible {
     }
 }
 
-/// Returns the size (in seconds) and direction of the step between two samples of both clocks, if
-/// it exceeds the threshold.
+/// Returns the size (in seconds) and direction of the step between two samples of both clocks, if it exceeds the
+/// threshold.
 fn detect_jump(previous: (SystemTime, Duration), now: (SystemTime, Duration)) -> Option<(u64, &'static str)> {
     let expected = previous.0 + now.1.saturating_sub(previous.1);
     let (offset, direction) = match now.0.duration_since(expected) {

@@ -41,8 +41,7 @@ pub trait Component: Send + Sync + 'static {
     /// Reloads the watched files. A failed reload must leave the component unchanged.
     ///
     /// # Errors
-    /// Describes the failure and the state that remains in effect. It is shown as a warning until a
-    /// reload succeeds.
+    /// Describes the failure and the state that remains in effect. It is shown as a warning until a reload succeeds.
     fn reload(&self) -> Result<(), BoxError> {
         Ok(())
     }

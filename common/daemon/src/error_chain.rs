@@ -18,8 +18,7 @@ impl MultiError {
     }
 }
 
-/// Formats `error` and its sources as `outer: inner`, skipping any source whose message is already
-/// included.
+/// Formats `error` and its sources as `outer: inner`, skipping any source whose message is already included.
 pub fn format_error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

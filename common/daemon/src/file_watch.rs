@@ -1,8 +1,8 @@
 //! Polling change detection for files written by other processes.
 //!
-//! A partially written file can still parse (half a list is a valid list), so a change is reported
-//! only after two consecutive polls agree. Polling uses stat(2), because an inotify watch on the
-//! file would miss renames and the symlink swaps that Kubernetes performs.
+//! A partially written file can still parse (half a list is a valid list), so a change is reported only after two
+//! consecutive polls agree. Polling uses stat(2), because an inotify watch on the file would miss renames and the
+//! symlink swaps that Kubernetes performs.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -17,8 +17,8 @@ use crate::files::{self, FileError, remedy};
 
 /// Interval between polls.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Delay before unusable files are reread. By then a certificate may have become valid, or
-/// descriptors may be available.
+/// Delay before unusable files are reread. By then a certificate may have become valid, or descriptors may be
+/// available.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// An error reading a watched file.
@@ -51,8 +51,7 @@ pub enum ReadError {
     ChangedDuringRead(PathBuf),
 }
 
-/// File metadata that identifies one version of a file. Renaming another file over the path changes
-/// the inode.
+/// File metadata that identifies one version of a file. Renaming another file over the path changes the inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint {
     device: u64,
@@ -74,8 +73,8 @@ impl From<&Metadata> for Fingerprint {
     }
 }
 
-/// Returns the current fingerprint of `path`. Follows symlinks, since mounted configuration is
-/// updated by swapping them.
+/// Returns the current fingerprint of `path`. Follows symlinks, since mounted configuration is updated by swapping
+/// them.
 pub fn fingerprint(path: &Path) -> Option<Fingerprint> {
     std::fs::metadata(path).ok().map(|meta| Fingerprint::from(&meta))
 }
@@ -137,8 +136,8 @@ pub struct FileWatcher {
 impl FileWatcher {
     /// Waits until the files listed by `snapshot` must be read.
     ///
-    /// Returns immediately on the first call, and afterwards when the files have changed or a retry
-    /// from [`Self::schedule_retry`] is due.
+    /// Returns immediately on the first call, and afterwards when the files have changed or a retry from
+    /// [`Self::schedule_retry`] is due.
     pub async fn next(&mut self, snapshot: impl Fn() -> FileVersions) -> ReloadReason {
         loop {
             if let Some(reason) = self.observe(snapshot()) {

@@ -1,8 +1,7 @@
 //! Bounded reads of files written by other processes.
 //!
-//! A file is opened once and checked through its descriptor, which avoids a time-of-check race.
-//! Pipes, devices and directories are rejected immediately, since reading one could block forever
-//! or exhaust memory.
+//! A file is opened once and checked through its descriptor, which avoids a time-of-check race. Pipes, devices and
+//! directories are rejected immediately, since reading one could block forever or exhaust memory.
 
 use std::fs::{File, FileType, OpenOptions};
 use std::io::{self, Read};
@@ -68,15 +67,13 @@ pub fn read_bounded(source: impl Read, max_bytes: u64) -> Result<Vec<u8>, FileEr
     if size as u64 > max_bytes { Err(FileError::TooLarge(max_bytes)) } else { Ok(content) }
 }
 
-/// Checks with `eaccess` that the process can currently write to a file, or create files in a
-/// directory.
+/// Checks with `eaccess` that the process can currently write to a file, or create files in a directory.
 pub fn check_writable(path: &Path) -> io::Result<()> {
     let search = if path.is_dir() { AccessFlags::X_OK } else { AccessFlags::empty() };
     eaccess(path, AccessFlags::W_OK | search).map_err(io::Error::from)
 }
 
-/// Suggests a fix for `error`, falling back to `permission_remedy` if the errno has no more
-/// specific one.
+/// Suggests a fix for `error`, falling back to `permission_remedy` if the errno has no more specific one.
 pub fn remedy(error: &io::Error, permission_remedy: &'static str) -> &'static str {
     match error.raw_os_error().map(Errno::from_raw) {
         Some(Errno::EMFILE) => "out of file descriptors: raise the open file limit",

@@ -14,9 +14,8 @@ use tonic::codegen::http::Uri;
 use crate::peer;
 use crate::unix::UnixStream;
 
-/// A connector for
-/// [`Endpoint::connect_with_connector`](tonic::transport::Endpoint::connect_with_connector) that
-/// dials one Unix socket and verifies the server's UID. The endpoint's URI is ignored.
+/// A connector for [`Endpoint::connect_with_connector`](tonic::transport::Endpoint::connect_with_connector) that dials
+/// one Unix socket and verifies the server's UID. The endpoint's URI is ignored.
 #[derive(Clone)]
 pub struct UnixConnector {
     socket: Arc<Path>,
@@ -25,8 +24,8 @@ pub struct UnixConnector {
 }
 
 impl UnixConnector {
-    /// Creates a connector for `socket`, which must be served by root or `uid`. `remedy` is added
-    /// to the error if it is not.
+    /// Creates a connector for `socket`, which must be served by root or `uid`. `remedy` is added to the error if it is
+    /// not.
     pub fn new(socket: PathBuf, uid: u32, remedy: &'static str) -> Self {
         Self { socket: socket.into(), uid, remedy }
     }

@@ -1,7 +1,7 @@
 //! Diagnostic logging to stderr, as text or JSON. Audit records are written separately.
 //!
-//! `RUST_LOG` selects the events and `NOVA_LOG_FORMAT` the format. Both are environment variables
-//! so that the daemons started by the node agent inherit them. See `docs/reference/logging.md`.
+//! `RUST_LOG` selects the events and `NOVA_LOG_FORMAT` the format. Both are environment variables so that the daemons
+//! started by the node agent inherit them. See `docs/reference/logging.md`.
 
 use std::env;
 use std::fmt::Write as _;
@@ -62,16 +62,16 @@ fn subscriber<W: Write>(
 
 /// Rejects the debug and trace output of dependencies, whatever `RUST_LOG` asks for.
 ///
-/// That output quotes protocol data. For example, h2 logs a malformed `:path` with its query
-/// string, and the debug data of GOAWAY frames. Any release can add more, so none is exempt.
+/// That output quotes protocol data. For example, h2 logs a malformed `:path` with its query string, and the debug data
+/// of GOAWAY frames. Any release can add more, so none is exempt.
 fn is_safe_to_log(metadata: &Metadata<'_>) -> bool {
     *metadata.level() <= Level::INFO || metadata.target().starts_with("nova_")
 }
 
 /// A writer that keeps each event on one line and free of terminal escape sequences.
 ///
-/// The `fmt` layer passes one whole event to each `write`. The `\uXXXX` form is also valid inside a
-/// JSON string, where serde_json escapes only the C0 controls.
+/// The `fmt` layer passes one whole event to each `write`. The `\uXXXX` form is also valid inside a JSON string, where
+/// serde_json escapes only the C0 controls.
 struct EscapingWriter<W>(W);
 
 impl<W: Write> Write for EscapingWriter<W> {

@@ -1,9 +1,8 @@
 //! The HTTP server for `/metrics`, `/healthz` and `/readyz`.
 //!
-//! The server has no authentication, and workloads must not learn about each other. It therefore
-//! accepts only clients in `allow_from`, and resets connections to or from a known workload address.
-//! Egress connections always have the workload's address as their source, so this also holds when a
-//! rule permits the destination.
+//! The server has no authentication, and workloads must not learn about each other. It therefore accepts only clients
+//! in `allow_from`, and resets connections to or from a known workload address. Egress connections always have the
+//! workload's address as their source, so this also holds when a rule permits the destination.
 
 use std::convert::Infallible;
 use std::io;
@@ -41,8 +40,7 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time after which an unanswered liveness probe fails `/healthz`.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum blocking tasks. They outlive a client that disconnects, so [`MAX_CONNECTIONS`] does not
-/// bound them.
+/// Maximum blocking tasks. They outlive a client that disconnects, so [`MAX_CONNECTIONS`] does not bound them.
 const MAX_BLOCKING_TASKS: usize = 2;
 const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -59,8 +57,7 @@ pub struct MetricsServer {
 impl MetricsServer {
     /// Creates a server that starts listening in [`Self::run`].
     ///
-    /// `is_workload` is called for both addresses of every connection, and `is_alive` for every
-    /// request to `/healthz`.
+    /// `is_workload` is called for both addresses of every connection, and `is_alive` for every request to `/healthz`.
     pub fn new<F: Future<Output = bool> + Send + 'static>(
         config: MetricsConfig,
         is_workload: impl Fn(IpAddr) -> bool + Send + Sync + 'static,
@@ -97,8 +94,8 @@ impl MetricsServer {
         }
     }
 
-    /// Retries instead of failing, so that a port in use or a missing address cannot keep the
-    /// daemon from serving workloads.
+    /// Retries instead of failing, so that a port in use or a missing address cannot keep the daemon from serving
+    /// workloads.
     async fn bind(&self) -> TcpListener {
         loop {
             match TcpListener::bind(self.address).await {

@@ -12,8 +12,8 @@ use crate::unix::UnixStream;
 /// Connects to `socket` and verifies that it is served by root or `uid`.
 ///
 /// # Errors
-/// Returns errors from connect(2), or [`io::ErrorKind::PermissionDenied`] with `remedy` appended if
-/// another user serves it.
+/// Returns errors from connect(2), or [`io::ErrorKind::PermissionDenied`] with `remedy` appended if another user serves
+/// it.
 pub async fn connect(socket: &Path, uid: u32, remedy: &str) -> io::Result<UnixStream> {
     let stream = UnixStream::connect(socket).await?;
     let server_uid = stream.peer_cred()?.uid();

@@ -1,11 +1,10 @@
-//! Symlink-safe access to an app's socket in its pod directory. Used by the supervisor, or by the
-//! broker on behalf of an unprivileged supervisor.
+//! Symlink-safe access to an app's socket in its pod directory. Used by the supervisor, or by the broker on behalf of
+//! an unprivileged supervisor.
 //!
-//! The app owns that directory. It could replace its socket with a symlink to the socket of another
-//! pod or of a node service, and a process that connected by path would then reach that socket with
-//! its own credentials. Two independent defenses prevent this: the directory's file system is
-//! mounted `nosymfollow`, and the socket is opened with `O_PATH`, checked, and then connected to
-//! through that descriptor, which a rename cannot redirect.
+//! The app owns that directory. It could replace its socket with a symlink to the socket of another pod or of a node
+//! service, and a process that connected by path would then reach that socket with its own credentials. Two independent
+//! defenses prevent this: the directory's file system is mounted `nosymfollow`, and the socket is opened with `O_PATH`,
+//! checked, and then connected to through that descriptor, which a rename cannot redirect.
 
 use std::ffi::c_long;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -25,8 +24,7 @@ const TMPFS_MAGIC: c_long = 0x0102_1994;
 /// `ST_NOSYMFOLLOW` of `linux/statfs.h`.
 const ST_NOSYMFOLLOW: c_long = 0x2000;
 
-/// Opens a pod's socket directory. Do not cache the descriptor: it would outlive the pod and pin
-/// its file system.
+/// Opens a pod's socket directory. Do not cache the descriptor: it would outlive the pod and pin its file system.
 ///
 /// # Errors
 /// Returns [`BrokerError::Absent`] if the directory does not exist.
@@ -45,8 +43,8 @@ pub fn connect_in(dir: BorrowedFd<'_>, file: &SocketFile) -> Result<OwnedFd, Bro
     connect_to(find_in(dir, file)?.as_fd())
 }
 
-/// Opens an `O_PATH` descriptor for an app's socket in `dir`. It refers to the same inode even if
-/// the app replaces the path.
+/// Opens an `O_PATH` descriptor for an app's socket in `dir`. It refers to the same inode even if the app replaces the
+/// path.
 ///
 /// # Errors
 /// Fails if `file` is missing, a symlink, not a socket, or reserved for egress.

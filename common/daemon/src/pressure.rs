@@ -1,7 +1,7 @@
 //! Exponential backoff for accept loops that run out of descriptors or memory.
 //!
-//! The error persists as long as the shortage does, so a loop that retried immediately would spin.
-//! The node is not ready while any loop is backing off.
+//! The error persists as long as the shortage does, so a loop that retried immediately would spin. The node is not
+//! ready while any loop is backing off.
 
 use std::io;
 use std::sync::Arc;
@@ -49,8 +49,7 @@ impl Component for AcceptPressure {
     }
 }
 
-/// The backoff state of one accept loop. Dropping it removes the loop from the [`AcceptPressure`]
-/// count.
+/// The backoff state of one accept loop. Dropping it removes the loop from the [`AcceptPressure`] count.
 #[derive(Debug)]
 pub struct AcceptBackoff {
     pressure: AcceptPressure,
@@ -58,8 +57,8 @@ pub struct AcceptBackoff {
 }
 
 impl AcceptBackoff {
-    /// Returns the next connection from `accept`, backing off on resource errors. `listener` names
-    /// the loop in log messages.
+    /// Returns the next connection from `accept`, backing off on resource errors. `listener` names the loop in log
+    /// messages.
     pub async fn next<T, A: Future<Output = io::Result<T>>>(&mut self, listener: &str, accept: impl Fn() -> A) -> T {
         loop {
             let accepted = if self.delay.is_some() {

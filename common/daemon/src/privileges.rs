@@ -42,8 +42,7 @@ pub enum PrivilegeError {
     CapabilitiesRemain(CapabilitySet),
 }
 
-/// Raises the soft `RLIMIT_NOFILE` to the hard limit and returns it. Each connection uses two
-/// descriptors.
+/// Raises the soft `RLIMIT_NOFILE` to the hard limit and returns it. Each connection uses two descriptors.
 pub fn raise_file_limit() -> io::Result<u64> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     if soft < hard {
@@ -52,8 +51,8 @@ pub fn raise_file_limit() -> io::Result<u64> {
     Ok(hard)
 }
 
-/// Switches to the UID and GID in `run_as` and drops all capabilities except `keep`. Must be called
-/// before any thread is spawned.
+/// Switches to the UID and GID in `run_as` and drops all capabilities except `keep`. Must be called before any thread
+/// is spawned.
 ///
 /// # Errors
 /// Any error leaves privileges in an unknown state, so the caller must exit.
@@ -76,11 +75,10 @@ pub fn final_uid(run_as: Option<(u32, u32)>) -> u32 {
     run_as.map_or_else(|| geteuid().as_raw(), |(uid, _)| uid)
 }
 
-/// Permanently drops all capabilities except `keep` for the calling thread, including the bounding
-/// and ambient sets, and sets `no_new_privs`.
+/// Permanently drops all capabilities except `keep` for the calling thread, including the bounding and ambient sets,
+/// and sets `no_new_privs`.
 ///
-/// Also makes the process non-dumpable, so that other processes of the same user cannot read keys
-/// from its memory.
+/// Also makes the process non-dumpable, so that other processes of the same user cannot read keys from its memory.
 fn keep_only(keep: CapabilitySet, run_as: Option<(u32, u32)>) -> Result<(), PrivilegeError> {
     let before = capabilities(None).map_err(step("reading capabilities"))?;
     if before.effective.contains(CapabilitySet::SETPCAP) {
@@ -122,8 +120,8 @@ fn become_user(uid: u32, gid: u32) -> Result<(), PrivilegeError> {
     if geteuid() == user && getegid() == group && !user.is_root() {
         return Ok(());
     }
-    // Without `PR_SET_KEEPCAPS`, changing the UID clears all capabilities. The unwanted ones are
-    // dropped right afterwards.
+    // Without `PR_SET_KEEPCAPS`, changing the UID clears all capabilities. The unwanted ones are dropped right
+    // afterwards.
     set_keep_capabilities(true).map_err(step("keeping capabilities across setuid"))?;
     setgroups(&[])
         .and_then(|()| setresgid(group, group, group))
@@ -158,8 +156,8 @@ mod tests {
 
     #[test]
     fn keeps_only_requested_capability() {
-        // Capabilities and `no_new_privs` are per-thread. The dumpable flag is per-process, but
-        // harmless to other tests.
+        // Capabilities and `no_new_privs` are per-thread. The dumpable flag is per-process, but harmless to other
+        // tests.
         std::thread::spawn(|| {
             keep_only(CapabilitySet::NET_BIND_SERVICE, None).unwrap();
             let after = capabilities(None).unwrap();

@@ -7,8 +7,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 /// A listener for the signals that shut down the process.
 pub struct ShutdownSignal {
     signals: [Signal; 3],
-    /// Handling `SIGXFSZ` turns an exceeded file size limit into a write error, like a full disk,
-    /// instead of killing the process.
+    /// Handling `SIGXFSZ` turns an exceeded file size limit into a write error, like a full disk, instead of killing
+    /// the process.
     _sigxfsz: Signal,
 }
 

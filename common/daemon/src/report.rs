@@ -1,5 +1,4 @@
-//! Diagnostics for hand-written files. All errors are reported together, each with a location and a
-//! remedy.
+//! Diagnostics for hand-written files. All errors are reported together, each with a location and a remedy.
 
 use std::fmt;
 
@@ -7,8 +6,7 @@ use serde::Serialize;
 
 /// Maximum number of diagnostics in a report. Further ones are dropped.
 const MAX_DIAGNOSTICS: usize = 200;
-/// Maximum length of a message or remedy, in bytes. They quote the input, which may contain
-/// megabyte-long names.
+/// Maximum length of a message or remedy, in bytes. They quote the input, which may contain megabyte-long names.
 const MAX_TEXT_LEN: usize = 2_000;
 
 /// An error at a location in a file.
@@ -20,8 +18,7 @@ pub struct Diagnostic {
     pub line: usize,
     /// One-based column number, in characters.
     pub column: usize,
-    /// The item concerned, such as `rule x-to-a`, `endpoint service-a` or `audit.file`. Empty at
-    /// the top level.
+    /// The item concerned, such as `rule x-to-a`, `endpoint service-a` or `audit.file`. Empty at the top level.
     pub subject: String,
     /// A description of the error.
     pub message: String,

@@ -1,8 +1,8 @@
 //! A dedicated thread for clients of services that provide keys and credentials.
 //!
-//! Secrets pass through the internal buffers of the HTTP and gRPC libraries, which are freed
-//! without being cleared. On this thread the allocator zeroes every block when it is freed. Store
-//! long-lived secrets in [`SecretBytes`](crate::sys::SecretBytes).
+//! Secrets pass through the internal buffers of the HTTP and gRPC libraries, which are freed without being cleared. On
+//! this thread the allocator zeroes every block when it is freed. Store long-lived secrets in
+//! [`SecretBytes`](crate::sys::SecretBytes).
 
 use std::future::Future;
 use std::io;
@@ -10,8 +10,8 @@ use std::io;
 use nova_alloc::enable_wipe_on_free;
 use tokio::sync::oneshot;
 
-/// Runs `work` on a new thread called `name`, with its own runtime, until it completes or the
-/// returned future is dropped.
+/// Runs `work` on a new thread called `name`, with its own runtime, until it completes or the returned future is
+/// dropped.
 ///
 /// # Errors
 /// Fails if the thread or runtime cannot be created, or if `work` panics.

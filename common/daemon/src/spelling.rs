@@ -1,7 +1,7 @@
 //! "Did you mean" suggestions for misspelled names.
 
-/// Returns the entry of `known` that is closest to `word`, if it is within one to three edits
-/// (depending on the word's length).
+/// Returns the entry of `known` that is closest to `word`, if it is within one to three edits (depending on the word's
+/// length).
 pub fn nearest<'k>(word: &str, known: &[&'k str]) -> Option<&'k str> {
     let limit = (word.chars().count() / 3).clamp(1, 3);
     known

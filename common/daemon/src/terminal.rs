@@ -1,7 +1,6 @@
 //! Output and exit codes for command-line tools.
 //!
-//! Tables have borders on a terminal and plain columns in a pipe. Control characters are stripped
-//! from their cells.
+//! Tables have borders on a terminal and plain columns in a pipe. Control characters are stripped from their cells.
 
 use std::io::{ErrorKind, IsTerminal, Write, stdout};
 use std::process::ExitCode;
@@ -59,8 +58,8 @@ pub fn table<const N: usize>(header: [&str; N], rows: Vec<[String; N]>, when_emp
     lines.fold(String::new(), |text, line| text + &line + "\n")
 }
 
-/// Sanitizes a table cell so that text from a guest or client cannot inject terminal escape
-/// sequences. An empty cell becomes `-`.
+/// Sanitizes a table cell so that text from a guest or client cannot inject terminal escape sequences. An empty cell
+/// becomes `-`.
 pub fn cell(text: impl AsRef<str>) -> String {
     let text = text.as_ref();
     if text.is_empty() {

@@ -1,17 +1,15 @@
 //! A lock-free token bucket, implemented as the generic cell rate algorithm (GCRA).
 //!
-//! The only mutable state is the time at which the bucket will be full again. Each acquisition
-//! advances that time by its cost and returns how long to wait until the tokens would have been
-//! available, so callers are delayed in FIFO order rather than rejected. The default capacity is
-//! one second's worth of tokens.
+//! The only mutable state is the time at which the bucket will be full again. Each acquisition advances that time by
+//! its cost and returns how long to wait until the tokens would have been available, so callers are delayed in FIFO
+//! order rather than rejected. The default capacity is one second's worth of tokens.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 const NANOS_PER_SEC: u64 = 1_000_000_000;
 
-/// A token bucket shared between threads. The rate is passed with each call, so it can change at
-/// any time.
+/// A token bucket shared between threads. The rate is passed with each call, so it can change at any time.
 #[derive(Debug)]
 pub struct TokenBucket {
     origin: Instant,
@@ -32,20 +30,17 @@ impl TokenBucket {
         Self { origin: Instant::now(), full_at: AtomicU64::new(0), capacity_nanos: nanos(window) }
     }
 
-    /// Returns the time until the bucket is full again. Exceeds the window if the bucket is
-    /// overdrawn.
+    /// Returns the time until the bucket is full again. Exceeds the window if the bucket is overdrawn.
     pub fn time_to_refill(&self) -> Duration {
         Duration::from_nanos(self.full_at.load(Ordering::Relaxed).saturating_sub(self.now()))
     }
 
-    /// Acquires `amount` tokens at `rate` per second and returns how long to wait before using
-    /// them.
+    /// Acquires `amount` tokens at `rate` per second and returns how long to wait before using them.
     pub fn acquire(&self, amount: u64, rate: u64) -> Duration {
         self.acquire_at(self.now(), amount, rate, u64::MAX).unwrap_or_default()
     }
 
-    /// Like [`Self::acquire`], but acquires nothing and returns `None` if the wait would exceed
-    /// `max_wait`.
+    /// Like [`Self::acquire`], but acquires nothing and returns `None` if the wait would exceed `max_wait`.
     pub fn acquire_within(&self, amount: u64, rate: u64, max_wait: Duration) -> Option<Duration> {
         self.acquire_at(self.now(), amount, rate, nanos(max_wait))
     }
@@ -53,8 +48,7 @@ impl TokenBucket {
     /// Returns unused tokens to the bucket.
     pub fn release(&self, amount: u64, rate: u64) {
         let cost = cost(amount, rate);
-        // Cannot fail, since the closure always returns `Some`. The next acquisition clamps a past
-        // time to now.
+        // Cannot fail, since the closure always returns `Some`. The next acquisition clamps a past time to now.
         let _ = self
             .full_at
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| Some(full_at.saturating_sub(cost)));

@@ -1,5 +1,4 @@
-//! Wrappers for Tokio's Unix stream and listener that add [`Socket`]'s protection against passed
-//! descriptors.
+//! Wrappers for Tokio's Unix stream and listener that add [`Socket`]'s protection against passed descriptors.
 //!
 //! Daemons use these for every Unix socket, whether accepted or connected.
 
@@ -105,8 +104,7 @@ impl UnixStream {
         self.inner().poll_write_ready(cx)
     }
 
-    /// Runs `write`, a non-blocking write to this socket, and clears the write readiness if it
-    /// would block.
+    /// Runs `write`, a non-blocking write to this socket, and clears the write readiness if it would block.
     ///
     /// # Errors
     /// Returns errors from `write`, or [`io::ErrorKind::WouldBlock`] if the socket is not ready.

@@ -1,7 +1,7 @@
 //! Watchdog keep-alives for the service manager, as specified by sd_notify(3).
 //!
-//! A hung process keeps its sockets open, and the kernel keeps routing connections to it. They only
-//! fail over once it is killed.
+//! A hung process keeps its sockets open, and the kernel keeps routing connections to it. They only fail over once it
+//! is killed.
 
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -19,8 +19,8 @@ pub struct Watchdog {
 }
 
 impl Watchdog {
-    /// Creates a watchdog from `NOTIFY_SOCKET` and `WATCHDOG_USEC`, or returns `None` if none is
-    /// enabled for this process.
+    /// Creates a watchdog from `NOTIFY_SOCKET` and `WATCHDOG_USEC`, or returns `None` if none is enabled for this
+    /// process.
     ///
     /// # Errors
     /// Fails if either variable is invalid.

@@ -29,8 +29,8 @@ const RESERVED_CIDS: [u32; 4] = [0, 1, 2, u32::MAX];
 
 /// One pod of a workload, as served by a node. An update replaces the whole value.
 ///
-/// A file may leave the guest for the node agent to choose. `G` is then `()` until
-/// [`Endpoint::with_guest`] supplies it.
+/// A file may leave the guest for the node agent to choose. `G` is then `()` until [`Endpoint::with_guest`] supplies
+/// it.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Endpoint<G = Guest> {
     /// The attributes that are visible to rules.
@@ -59,8 +59,7 @@ pub struct Endpoint<G = Guest> {
     pub limits: Limits,
     /// Digest of the app's image, which selects its syscall profile.
     pub image: Option<ImageDigest>,
-    /// The Unix socket that the pod requested, if any. Informational only: `guest` and the ports
-    /// determine routing.
+    /// The Unix socket that the pod requested, if any. Informational only: `guest` and the ports determine routing.
     pub delivery: Option<SocketRequest>,
 }
 

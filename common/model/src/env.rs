@@ -1,11 +1,10 @@
 //! Detects secrets in an app's environment variables.
 //!
-//! Such a secret is exposed to the app and to every reader of the placements file. It belongs in
-//! the supervisor's credential store, with a placeholder in the variable.
+//! Such a secret is exposed to the app and to every reader of the placements file. It belongs in the supervisor's
+//! credential store, with a placeholder in the variable.
 //!
-//! Only clear cases are rejected: a value in a known secret format, or a name that marks its value
-//! as a secret. Paths, references to a secret store, booleans and expressions are accepted under
-//! any name.
+//! Only clear cases are rejected: a value in a known secret format, or a name that marks its value as a secret. Paths,
+//! references to a secret store, booleans and expressions are accepted under any name.
 
 use std::collections::BTreeSet;
 
@@ -39,8 +38,8 @@ const REFERENCE_PREFIXES: [&str; 6] = ["/", "./", "$", "arn:", "vault:", "file:"
 /// Values of flags such as `ALLOW_EMPTY_PASSWORD`.
 const BOOLEAN_VALUES: [&str; 8] = ["true", "false", "yes", "no", "on", "off", "0", "1"];
 
-/// Returns a diagnostic if a variable holds a secret, or a placeholder that the pod may not use.
-/// The diagnostic never includes the secret.
+/// Returns a diagnostic if a variable holds a secret, or a placeholder that the pod may not use. The diagnostic never
+/// includes the secret.
 ///
 /// `credentials` lists the credentials that the pod may use.
 pub(super) fn check_variable(name: &str, value: &str, credentials: &BTreeSet<String>) -> Option<InvalidFieldError> {

@@ -76,8 +76,7 @@ impl HealthPlan {
     }
 }
 
-/// Returns whether `path` is absolute, printable ASCII, at most 1,024 bytes long, and has no query
-/// or fragment.
+/// Returns whether `path` is absolute, printable ASCII, at most 1,024 bytes long, and has no query or fragment.
 fn is_plain_path(path: &str) -> bool {
     path.starts_with('/') && path.len() <= 1024 && path.bytes().all(|b| b.is_ascii_graphic() && b != b'#' && b != b'?')
 }

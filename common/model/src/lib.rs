@@ -6,11 +6,11 @@
 //!   the agent's stored state ---------/
 //! ```
 //!
-//! The parsers of individual values live with their types, so that the supervisor can apply them to
-//! control messages too. Errors carry a line and column for a file, and a field name otherwise.
+//! The parsers of individual values live with their types, so that the supervisor can apply them to control messages
+//! too. Errors carry a line and column for a file, and a field name otherwise.
 //!
-//! `endpoints.yaml` configures a node without a node agent, and `placements.yaml` configures
-//! `nova-agent`. The compiler accepts either.
+//! `endpoints.yaml` configures a node without a node agent, and `placements.yaml` configures `nova-agent`. The compiler
+//! accepts either.
 
 #![warn(missing_docs)]
 
@@ -56,8 +56,7 @@ use crate::yaml::{Position, Reader};
 
 /// Trust domain of the development identity source, and the default when a file names none.
 ///
-/// In a bundle it stands for the node's own trust domain, since no other party can own an
-/// `.invalid` name.
+/// In a bundle it stands for the node's own trust domain, since no other party can own an `.invalid` name.
 pub const DEV_TRUST_DOMAIN: &str = "dev.invalid";
 /// Maximum number of endpoints in a table.
 pub const MAX_ENDPOINTS: usize = 20_000;
@@ -103,8 +102,7 @@ pub struct Launch {
     pub memory_mib: u32,
     /// Additional environment variables for the app.
     pub env: BTreeMap<String, String>,
-    /// Whether the app is an externally managed container on the node's kernel rather than a
-    /// microVM.
+    /// Whether the app is an externally managed container on the node's kernel rather than a microVM.
     pub is_container: bool,
 }
 
@@ -137,8 +135,8 @@ pub fn parse_all(file: &str, text: &str, trust_domain: &str) -> (Table, Report) 
     (table, report)
 }
 
-/// Returns whether `text` is a valid name for a credential, owner, external CA or proxy: 1 to 63 of
-/// `a-z`, `0-9` and `-`.
+/// Returns whether `text` is a valid name for a credential, owner, external CA or proxy: 1 to 63 of `a-z`, `0-9` and
+/// `-`.
 pub fn is_plain_name(text: &str) -> bool {
     let is_valid_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     (1..=63).contains(&text.len()) && text.bytes().all(is_valid_byte)

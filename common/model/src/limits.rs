@@ -14,11 +14,9 @@ settings! {
     /// The limits of one endpoint. In control messages, 0 selects the default.
     Limits {
         /// Maximum number of open connections, ingress and egress combined.
-        // Bounds the endpoint's share of the node, independently of how many connections its guest
-        // can carry.
+        // Bounds the endpoint's share of the node, independently of how many connections its guest can carry.
         max_connections: usize = 4096, "max_connections" in 1..=100_000;
-        /// Maximum number of connections to one external destination. `None` means
-        /// `max_connections`.
+        /// Maximum number of connections to one external destination. `None` means `max_connections`.
         max_destination_connections: Option<usize> = None, "max_destination_connections" in 1..=1_000_000;
         /// Maximum number of concurrent TLS handshakes.
         max_handshakes: usize = 64, "max_handshakes" in 1..=10_000;
@@ -27,8 +25,8 @@ settings! {
         /// Rate of new connections. 0 means unlimited.
         connections_per_second: u32 = 0, "connections_per_second" in 1..=1_000_000;
         /// Rate of DNS lookups.
-        // Enough for the startup of an app without a DNS cache, while limiting DNS tunneling to a
-        // few kilobytes per second.
+        // Enough for the startup of an app without a DNS cache, while limiting DNS tunneling to a few kilobytes per
+        // second.
         lookups_per_second: u32 = 50, "lookups_per_second" in 1..=1_000_000;
         /// Maximum size of a request head, in bytes.
         // The parser behind the request gate stops at 64 KiB, and browsers need at least 1 KiB.
@@ -36,8 +34,8 @@ settings! {
         /// Maximum time from the first byte of a request head to its last.
         header_timeout: Duration = Duration::from_secs(10), "header_timeout_ms" in TIMEOUT_RANGE_MS;
         /// Maximum time that an HTTP connection may be idle between requests.
-        // Longer than the 60 s that most clients use, so that the client closes first and no
-        // request races with our close.
+        // Longer than the 60 s that most clients use, so that the client closes first and no request races with our
+        // close.
         idle_timeout: Duration = Duration::from_secs(75), "idle_timeout_ms" in TIMEOUT_RANGE_MS;
         /// Maximum time that a byte stream may be idle in both directions.
         // Matches Envoy's default. Database clients keep idle connections open for a long time.
@@ -50,8 +48,7 @@ settings! {
         /// Largest request body, in bytes, that is buffered to sign it or to replace placeholders in it.
         // The request limits of Amazon Bedrock and other LLM APIs, which take images inline, are 20 to 32 MB.
         max_buffered_body_bytes: usize = 32 << 20, "max_buffered_body_bytes" in 1024..=1 << 30;
-        /// Interval at which open connections are reauthorized. `None` means only when the policy
-        /// changes.
+        /// Interval at which open connections are reauthorized. `None` means only when the policy changes.
         max_lifetime: Option<Duration> = None, "max_lifetime_ms" in 1..=30 * *TIMEOUT_RANGE_MS.end();
         /// Whether to close a connection at `max_lifetime` instead of reauthorizing it.
         close_at_max_lifetime: bool = false, "close_at_max_lifetime" in 0..=1;

@@ -14,16 +14,14 @@ pub enum Mode {
     Tcp,
 }
 
-/// The properties of a [`Mode`]. Listeners and rule validation use these instead of matching on the
-/// mode.
+/// The properties of a [`Mode`]. Listeners and rule validation use these instead of matching on the mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ModeProperties {
     /// Whether the supervisor terminates TLS.
     pub tls: bool,
     /// Whether callers must authenticate with a client certificate.
     pub client_certificate: bool,
-    /// Whether callers may present bearer tokens, and the port may serve a certificate other than
-    /// the workload's SVID.
+    /// Whether callers may present bearer tokens, and the port may serve a certificate other than the workload's SVID.
     pub tokens: bool,
 }
 
@@ -59,8 +57,8 @@ pub enum Protocol {
 }
 
 impl Protocol {
-    /// Each protocol with its names in files, control messages and admin responses. `raw` is the
-    /// control protocol's alias for `tcp`.
+    /// Each protocol with its names in files, control messages and admin responses. `raw` is the control protocol's
+    /// alias for `tcp`.
     pub const NAMES: [(&str, Self); 4] =
         [("tcp", Self::Tcp), ("raw", Self::Tcp), ("http", Self::Http), ("grpc", Self::Grpc)];
 

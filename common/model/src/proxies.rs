@@ -11,8 +11,8 @@ use nova_proto::ids::{InvalidIdError, SpiffeId};
 pub const MAX_TRUSTED_PROXIES: usize = 64;
 /// Maximum number of headers that one proxy may set.
 pub(super) const MAX_HEADERS: usize = 32;
-/// The headers that every proxy sets itself, regardless of client input. Most proxies pass
-/// `Forwarded` and `X-Forwarded-Host` through unchanged.
+/// The headers that every proxy sets itself, regardless of client input. Most proxies pass `Forwarded` and
+/// `X-Forwarded-Host` through unchanged.
 const DEFAULT_HEADERS: [&str; 2] = ["x-forwarded-for", "x-forwarded-proto"];
 
 /// A reverse proxy in front of a port, and the headers that it is trusted to set.
@@ -63,12 +63,12 @@ impl fmt::Display for ProxyPeer {
 }
 
 impl TrustedProxy {
-    /// Builds a trusted proxy from the settings in a file or control message. `headers` defaults to
-    /// `x-forwarded-for` and `x-forwarded-proto`.
+    /// Builds a trusted proxy from the settings in a file or control message. `headers` defaults to `x-forwarded-for`
+    /// and `x-forwarded-proto`.
     ///
     /// # Errors
-    /// Fails if `from` is invalid or matches every address, or if a header name is invalid or
-    /// reserved, or if there are too many headers.
+    /// Fails if `from` is invalid or matches every address, or if a header name is invalid or reserved, or if there are
+    /// too many headers.
     pub fn new<'h>(from: &str, headers: impl IntoIterator<Item = &'h str>) -> Result<Self, TrustedProxyError> {
         let from = parse_peer(from)?;
         let mut names = headers.into_iter().map(parse_header_name).collect::<Result<BTreeSet<_>, _>>()?;

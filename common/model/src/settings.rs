@@ -1,5 +1,5 @@
-//! Table-driven numeric and boolean settings. One table gives each setting's key, default and
-//! range, for both files and control messages.
+//! Table-driven numeric and boolean settings. One table gives each setting's key, default and range, for both files and
+//! control messages.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;

@@ -14,8 +14,7 @@ pub struct Workload {
     pub id: WorkloadId,
     /// The tenant that owns the workload.
     pub tenant: TenantId,
-    /// Labels for selectors. The control protocol carries none, because only the rule compiler
-    /// needs them.
+    /// Labels for selectors. The control protocol carries none, because only the rule compiler needs them.
     pub labels: BTreeMap<String, String>,
     /// The workload's identity, as built by [`spiffe_id`].
     pub spiffe_id: SpiffeId,
@@ -29,8 +28,8 @@ impl Workload {
         format!("{}.{}.nova", self.id, self.tenant)
     }
 
-    /// Returns every name that callers may use, the fully qualified one first. This is the single
-    /// source of names for rules, targets and explanations.
+    /// Returns every name that callers may use, the fully qualified one first. This is the single source of names for
+    /// rules, targets and explanations.
     pub fn names(&self) -> [String; 2] {
         [self.dns_name(), self.id.to_string()]
     }
@@ -44,8 +43,7 @@ impl Workload {
 /// Parses a workload ID, which callers also use as a host name.
 ///
 /// # Errors
-/// Fails if the ID is malformed, looks like an IP address, or names the local machine or a metadata
-/// service.
+/// Fails if the ID is malformed, looks like an IP address, or names the local machine or a metadata service.
 pub fn parse_workload_id(text: &str) -> Result<WorkloadId, ValueError> {
     let id = WorkloadId::new(text)?;
     match Host::parse(text) {
@@ -64,8 +62,8 @@ pub fn parse_trust_domain(text: &str) -> Result<String, ValueError> {
     id.map(|_| text.to_owned()).ok_or(ValueError::Syntax("a lower-case domain name"))
 }
 
-/// Returns the SPIFFE ID of a workload. The supervisor accepts no other, because rules identify
-/// peers by it and could not distinguish two workloads with the same ID.
+/// Returns the SPIFFE ID of a workload. The supervisor accepts no other, because rules identify peers by it and could
+/// not distinguish two workloads with the same ID.
 ///
 /// # Errors
 /// Fails if `trust_domain` is invalid.

@@ -48,8 +48,7 @@ pub async fn run(mut options: RunOptions) -> anyhow::Result<()> {
     options.supervisors.resolve_trust_domain();
     DedicatedInstance::check_unique_ids(&options.dedicated, &options.supervisor_uid, options.supervisor_gid)?;
     isolation::check(&options)?;
-    // Restrict sockets created by children to owner and group. The setgid directory assigns the
-    // supervisor's group.
+    // Restrict sockets created by children to owner and group. The setgid directory assigns the supervisor's group.
     umask(Mode::from_bits_truncate(0o007));
     // Start watching before the first read, so that no change is missed.
     let mut watcher = FileWatcher::default();
@@ -99,8 +98,8 @@ async fn serve(
     node.supervisors.stop_orphans().await;
     let agent = Arc::new(Agent::new(Arc::clone(&node)));
     agent.pods().resume(previous);
-    // Reconcile immediately, so that resumed pods that are no longer placed here do not start. A
-    // controller sends its placements later.
+    // Reconcile immediately, so that resumed pods that are no longer placed here do not start. A controller sends its
+    // placements later.
     if let Some(placements) = placements {
         agent.pods().reconcile(placements);
     }
@@ -156,8 +155,7 @@ fn serve_dedicated(options: &RunOptions, table: &Arc<EndpointTable>) -> anyhow::
     Ok(servers)
 }
 
-/// Reloads the placements file whenever it changes. A missing file is ignored, because editors
-/// remove it briefly.
+/// Reloads the placements file whenever it changes. A missing file is ignored, because editors remove it briefly.
 async fn reload_on_change(
     agent: Arc<Agent>,
     path: PathBuf,
@@ -189,8 +187,7 @@ fn build_node(
     supervisors: SupervisorState,
     flows: Option<Arc<FlowManager>>,
 ) -> anyhow::Result<Node> {
-    // If guests survive a restart, keep the syscall supervisor's existing state so that it never
-    // sees them disappear.
+    // If guests survive a restart, keep the syscall supervisor's existing state so that it never sees them disappear.
     let open = if options.children.keep { SyscallIntegration::open } else { SyscallIntegration::new };
     let syscalls = options.syscalls.as_deref().map(|config| open(config, options.syscalls_optional));
     let syscalls = syscalls.transpose()?;
@@ -315,8 +312,7 @@ fn build_guests(options: &RunOptions) -> anyhow::Result<GuestRuntime> {
     })
 }
 
-/// Creates the run directory and guest root, and locks the run directory. The lock is released when
-/// the process exits.
+/// Creates the run directory and guest root, and locks the run directory. The lock is released when the process exits.
 fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     let run = &options.run_dir;
     let create = |path: &Path, mode: u32, gid: Option<u32>| {
@@ -325,16 +321,16 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     if fs::metadata(run).is_ok_and(|meta| meta.uid() != nix::unistd::geteuid().as_raw()) {
         bail!("{} is owned by another user: set --run-dir to a directory that you own", run.display());
     }
-    // VMMs running as their own users must traverse it to reach their files. Everything else in it
-    // is inaccessible to them.
+    // VMMs running as their own users must traverse it to reach their files. Everything else in it is inaccessible to
+    // them.
     let mode = if options.children.vmm_users.is_some() { 0o711 } else { 0o700 };
     create(run, mode, None)?;
     let lock = fs::File::create(run.join("lock")).context("failed to create the lock file")?;
     if lock.try_lock().is_err() {
         bail!("another nova-agent is running in {}: stop it with `nova-agent stop --run-dir {0}`", run.display());
     }
-    // Dedicated supervisors and VMMs share no group, so let others traverse the root. Each can open
-    // only its own pod's directory.
+    // Dedicated supervisors and VMMs share no group, so let others traverse the root. Each can open only its own pod's
+    // directory.
     let has_other_users = !options.dedicated.is_empty()
         || options.supervisors.dedicated_users.is_some()
         || options.children.vmm_users.is_some();
@@ -358,8 +354,8 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     Ok(lock)
 }
 
-/// Removes this run's sockets and temporary files. Keeps pod logs for debugging, and the state that
-/// the next agent needs.
+/// Removes this run's sockets and temporary files. Keeps pod logs for debugging, and the state that the next agent
+/// needs.
 fn clean_up(options: &RunOptions) {
     for socket in options.dedicated.iter().map(|instance| &instance.socket).chain([&options.control_socket]) {
         let _ = fs::remove_file(socket);

@@ -1,7 +1,7 @@
 //! Monitors whether this node can run workloads.
 //!
-//! The node advertises its capability label only while every component is available. Otherwise a
-//! pod placed here would run without a network or without syscall supervision.
+//! The node advertises its capability label only while every component is available. Otherwise a pod placed here would
+//! run without a network or without syscall supervision.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -68,14 +68,13 @@ async fn check_node(node: &Node) -> Vec<MissingCapability> {
     missing
 }
 
-/// Returns whether a shared supervisor is connected and has applied a revision, which means that it
-/// has finished starting.
+/// Returns whether a shared supervisor is connected and has applied a revision, which means that it has finished
+/// starting.
 fn has_supervisor(table: &EndpointTable) -> bool {
     table.slots().iter().any(|(key, info)| key.dedicated.is_empty() && info.live && info.applied > 0)
 }
 
-/// Explains why no shared supervisor is available. `started` lists the supervisors managed by this
-/// agent.
+/// Explains why no shared supervisor is available. `started` lists the supervisors managed by this agent.
 fn describe_missing_supervisor(started: &[SupervisorStatus]) -> String {
     match started.iter().find(|status| status.dedicated.is_empty()) {
         None => {

@@ -1,9 +1,8 @@
-//! Selects the container Unix socket that supervisors deliver to, and reports why a requested one
-//! is unusable. The rules are in `nova_proto::uds`.
+//! Selects the container Unix socket that supervisors deliver to, and reports why a requested one is unusable. The
+//! rules are in `nova_proto::uds`.
 //!
 //! - A container with a usable socket gets the `uds` backend at `<root>/<pod uid>/<file>`.
-//! - Any other container is reached on its ports, through a relay in the pod that is started
-//!   externally.
+//! - Any other container is reached on its ports, through a relay in the pod that is started externally.
 //! - A guest ignores socket policies, since its sockets live in its own kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,8 +67,7 @@ impl SocketDelivery {
         Self { root, rejections: Mutex::default() }
     }
 
-    /// Resolves the placement's socket request, if it has one. A rejection is counted and logged
-    /// once.
+    /// Resolves the placement's socket request, if it has one. A rejection is counted and logged once.
     pub(crate) fn resolve(&self, placement: &Placement) -> Option<SocketStatus> {
         let (policy, requested) = placement.requested_socket()?;
         let status = SocketStatus { requested, policy, path: None, reason: String::new(), remedy: String::new() };

@@ -7,8 +7,8 @@ use std::path::Path;
 
 /// Creates a directory with the given mode and optional owner and group.
 ///
-/// Missing ancestors get mode 0755 regardless of the umask, because supervisors and VMMs share no
-/// group with the agent and must traverse them.
+/// Missing ancestors get mode 0755 regardless of the umask, because supervisors and VMMs share no group with the agent
+/// and must traverse them.
 pub(crate) fn create(path: &Path, mode: u32, uid: Option<u32>, gid: Option<u32>) -> io::Result<()> {
     let missing: Vec<&Path> = path.ancestors().skip(1).take_while(|ancestor| !ancestor.exists()).collect();
     for ancestor in missing.into_iter().rev() {

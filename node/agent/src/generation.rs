@@ -1,5 +1,5 @@
-//! Endpoint fields that are immutable within a generation. Supervisors reject changes to them, so a
-//! change requires a new generation.
+//! Endpoint fields that are immutable within a generation. Supervisors reject changes to them, so a change requires a
+//! new generation.
 
 use nova_proto::control::{Endpoint, State};
 

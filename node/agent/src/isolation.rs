@@ -1,5 +1,5 @@
-//! Checks that the node's components are isolated from each other. Sharing a UID would expose
-//! memory and sockets, and sharing a network would allow address takeover.
+//! Checks that the node's components are isolated from each other. Sharing a UID would expose memory and sockets, and
+//! sharing a network would allow address takeover.
 
 use crate::children::IdRange;
 use crate::cli::{GuestKind, RunOptions};
@@ -19,8 +19,8 @@ pub(crate) enum IsolationError {
     NoDedicatedIp,
 }
 
-/// Rejects UID ranges that overlap each other or a supervisor's ID, and dedicated supervisors that
-/// are attached to the switch without their own addresses.
+/// Rejects UID ranges that overlap each other or a supervisor's ID, and dedicated supervisors that are attached to the
+/// switch without their own addresses.
 pub(crate) fn check(options: &RunOptions) -> Result<(), IsolationError> {
     let ranges =
         [("--vmm-users", options.children.vmm_users), ("--dedicated-users", options.supervisors.dedicated_users)];

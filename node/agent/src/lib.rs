@@ -1,5 +1,4 @@
-//! `nova-agent`, the node agent: runs the workloads placed on a node and publishes their endpoints
-//! to its supervisors.
+//! `nova-agent`, the node agent: runs the workloads placed on a node and publishes their endpoints to its supervisors.
 //!
 //! ```text
 //! placements file or controller --> pods --> endpoint table <--SyncEndpoints--> supervisors
@@ -8,8 +7,8 @@
 //!                    guests: QEMU microVMs, processes or Kata sandboxes
 //! ```
 //!
-//! A controller sends `Assignments` in place of the file and receives a `NodeReport` with the state
-//! of the pods. Operators use the admin socket to query status and to drain, restart or stop.
+//! A controller sends `Assignments` in place of the file and receives a `NodeReport` with the state of the pods.
+//! Operators use the admin socket to query status and to drain, restart or stop.
 //!
 //! | Module | Purpose |
 //! |---|---|

@@ -12,8 +12,7 @@ use crate::placement::Placement;
 
 /// Loads the placements assigned to `node` or to no node in particular.
 ///
-/// If the file specifies no trust domain, `trust_domain` is used, falling back to that of the dev
-/// identity source.
+/// If the file specifies no trust domain, `trust_domain` is used, falling back to that of the dev identity source.
 ///
 /// # Errors
 /// Returns every diagnostic, each with its location and remedy.

@@ -36,8 +36,7 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
         Command::Vacate { user } => kill_user_processes(user)?,
         Command::Run(options) => {
             logging::init()?;
-            // Keys and credentials of dedicated pods pass through HTTP and gRPC buffers that are
-            // not otherwise zeroed.
+            // Keys and credentials of dedicated pods pass through HTTP and gRPC buffers that are not otherwise zeroed.
             enable_wipe_on_free();
             runtime()?.block_on(app::run(*options))?;
         }
@@ -68,8 +67,8 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Builds a single-threaded runtime. `PR_SET_PDEATHSIG` fires when the spawning thread exits, so
-/// children must be spawned from the main thread.
+/// Builds a single-threaded runtime. `PR_SET_PDEATHSIG` fires when the spawning thread exits, so children must be
+/// spawned from the main thread.
 fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build().context("failed to start the Tokio runtime")
 }

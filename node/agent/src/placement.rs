@@ -14,8 +14,7 @@ const DEFAULT_SOCKET_FILE: &str = "v.sock";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(try_from = "StoredPlacement", into = "StoredPlacement")]
 pub struct Placement {
-    /// The endpoint to serve. Its generation is a lower bound, and the agent increments it on every
-    /// restart.
+    /// The endpoint to serve. Its generation is a lower bound, and the agent increments it on every restart.
     pub endpoint: Endpoint<()>,
     /// Whether the pod has a dedicated supervisor.
     pub dedicated: bool,
@@ -36,8 +35,8 @@ pub struct Placement {
 #[derive(Debug, Clone)]
 struct SourceSpec(PodSpec);
 
-/// The persisted form of a placement, which is validated again when it is read. It includes the
-/// boot token if the spec sets one.
+/// The persisted form of a placement, which is validated again when it is read. It includes the boot token if the spec
+/// sets one.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct StoredPlacement {
@@ -60,8 +59,7 @@ impl Placement {
         self.endpoint.pod_uid.as_str()
     }
 
-    /// Returns the workload whose dedicated supervisor serves this pod, or `None` for the shared
-    /// supervisor.
+    /// Returns the workload whose dedicated supervisor serves this pod, or `None` for the shared supervisor.
     pub fn dedicated_workload(&self) -> Option<&WorkloadId> {
         self.dedicated.then_some(&self.endpoint.workload.id)
     }
@@ -71,8 +69,8 @@ impl Placement {
         self.guest.is_container
     }
 
-    /// Returns the requested host socket, if any, as `(policy name, request)`. The policy name is
-    /// empty if the request comes from the pod itself.
+    /// Returns the requested host socket, if any, as `(policy name, request)`. The policy name is empty if the request
+    /// comes from the pod itself.
     pub(crate) fn requested_socket(&self) -> Option<(String, String)> {
         let from_pod = self.socket.requested.clone().or_else(|| self.socket_from_ports());
         let policy = self.socket.policy.iter().map(|(name, request)| (name.as_str(), request.as_str()));
@@ -84,8 +82,8 @@ impl Placement {
         Some((policy.to_owned(), request.to_owned()))
     }
 
-    /// Derives a socket request from the ports of a container. A guest binds port sockets in its
-    /// own kernel and a container binds them in its socket volume, so the same spec works for both.
+    /// Derives a socket request from the ports of a container. A guest binds port sockets in its own kernel and a
+    /// container binds them in its socket volume, so the same spec works for both.
     fn socket_from_ports(&self) -> Option<String> {
         let file = self.endpoint.workload.ports.iter().find_map(|port| match &port.target {
             PortTarget::Socket(file) if self.is_container() => Some(file),
@@ -113,12 +111,12 @@ impl Placement {
             || (next.boot_token.is_some() && self.boot_token != next.boot_token)
     }
 
-    /// Returns the settings that are fixed while the guest runs: its boot-time configuration, and
-    /// its supervisor, because a previous supervisor would still know the boot token.
+    /// Returns the settings that are fixed while the guest runs: its boot-time configuration, and its supervisor,
+    /// because a previous supervisor would still know the boot token.
     fn boot_settings(&self) -> impl PartialEq {
         let Endpoint { workload, ip, image, dependencies, .. } = &self.endpoint;
-        // A new generation closes connections to the old socket. Only containers have a host
-        // socket, regardless of policy.
+        // A new generation closes connections to the old socket. Only containers have a host socket, regardless of
+        // policy.
         let request = self.requested_socket().map(|(_, request)| request);
         let socket = self.is_container().then_some((request, &self.socket.volumes));
         let link = (self.dedicated, &self.socket_file, self.half_close, socket, self.ingress_targets());

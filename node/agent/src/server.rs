@@ -37,8 +37,7 @@ pub async fn serve(listener: UnixListener, uids: Vec<u32>, table: Arc<EndpointTa
     sockets::serve(listener, uids, remedy, move |stream| serve_connection(stream, server.clone())).await;
 }
 
-/// Creates the service for one workload's supervisors, or for shared supervisors if `dedicated` is
-/// empty.
+/// Creates the service for one workload's supervisors, or for shared supervisors if `dedicated` is empty.
 pub(crate) fn control_server(table: Arc<EndpointTable>, dedicated: String) -> ControlServer {
     SupervisorControlServer::new(ControlService { table, dedicated, log_throttle: Arc::default() })
 }
@@ -75,8 +74,7 @@ impl SupervisorControl for ControlService {
         let (update_tx, updates) = mpsc::channel(TRANSPORT_QUEUE_LEN);
         let (table, dedicated, log_throttle) =
             (Arc::clone(&self.table), self.dedicated.clone(), Arc::clone(&self.log_throttle));
-        // Send the response headers without waiting for the hello, since a client may wait for them
-        // before sending it.
+        // Send the response headers without waiting for the hello, since a client may wait for them before sending it.
         tokio::spawn(async move {
             if let Err(status) = run_session(&table, &dedicated, &log_throttle, request.into_inner(), &update_tx).await
             {

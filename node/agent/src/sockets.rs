@@ -10,8 +10,8 @@ use tokio::task::JoinSet;
 
 /// Delay after a failed accept, which usually means that file descriptors are exhausted.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Connection limit per socket. Further connections wait in the backlog. A supervisor needs two,
-/// plus 16 for credential requests.
+/// Connection limit per socket. Further connections wait in the backlog. A supervisor needs two, plus 16 for credential
+/// requests.
 const MAX_CONNECTIONS: usize = 64;
 
 /// An error creating a listener.
@@ -40,8 +40,7 @@ pub enum SocketError {
 /// Binds a listener at `path` with `mode` and, if given, group `gid`. A stale socket is replaced.
 ///
 /// # Errors
-/// Fails if the directory is world-writable, the socket is in use, or the path is another kind of
-/// file.
+/// Fails if the directory is world-writable, the socket is in use, or the path is another kind of file.
 pub fn listen(path: &Path, mode: u32, gid: Option<u32>) -> Result<UnixListener, SocketError> {
     check_dir(parent_dir(path), |meta| meta.mode() & 0o002 == 0)?;
     remove_stale(path)?;
@@ -53,8 +52,7 @@ pub fn listen(path: &Path, mode: u32, gid: Option<u32>) -> Result<UnixListener, 
     Ok(listener)
 }
 
-/// Binds a listener at `path` that only `uid` can access. Requires root unless `uid` is the agent's
-/// own.
+/// Binds a listener at `path` that only `uid` can access. Requires root unless `uid` is the agent's own.
 ///
 /// # Errors
 /// As [`listen`], and also if another user could modify any component of `path`.
@@ -66,8 +64,8 @@ pub(crate) fn listen_for_user(path: &Path, uid: u32, gid: u32) -> Result<UnixLis
     Ok(listener)
 }
 
-/// Accepts peers running as one of `uids` and spawns a task for each, until the future is dropped.
-/// `remedy` is logged when a peer is rejected.
+/// Accepts peers running as one of `uids` and spawns a task for each, until the future is dropped. `remedy` is logged
+/// when a peer is rejected.
 ///
 /// Connections are capped so that one socket cannot exhaust the agent's file descriptors.
 pub async fn serve<T: Future<Output = ()> + Send + 'static>(
@@ -112,8 +110,7 @@ fn parent_dir(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Canonicalizes `path` and verifies that only root or the agent's user can modify any of its
-/// components.
+/// Canonicalizes `path` and verifies that only root or the agent's user can modify any of its components.
 fn secure_path(path: &Path) -> Result<PathBuf, SocketError> {
     let trusted_uids = [0, nix::unistd::geteuid().as_raw()];
     let dir = fs::canonicalize(parent_dir(path)).map_err(io_error("resolve the directory of", path))?;

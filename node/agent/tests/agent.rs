@@ -1,5 +1,4 @@
-//! End-to-end tests of the node agent process: watching the placements file, pod lifecycle ordering
-//! and cleanup.
+//! End-to-end tests of the node agent process: watching the placements file, pod lifecycle ordering and cleanup.
 
 use std::io::Read;
 use std::os::fd::OwnedFd;

@@ -34,15 +34,14 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Starts an agent with the `placements` entries and `extra` arguments. No guests are launched
-    /// unless `extra` contains `--guests`.
+    /// Starts an agent with the `placements` entries and `extra` arguments. No guests are launched unless `extra`
+    /// contains `--guests`.
     pub fn start(placements: &str, extra: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         Self::start_with(dir, &[], placements, extra)
     }
 
-    /// Like [`Self::start`], but in `dir` and through `wrapper`, a command that executes its
-    /// arguments.
+    /// Like [`Self::start`], but in `dir` and through `wrapper`, a command that executes its arguments.
     pub fn start_with(dir: tempfile::TempDir, wrapper: &[&str], placements: &str, extra: &[&str]) -> Self {
         std::fs::write(dir.path().join("placements.yaml"), format!("endpoints:\n{placements}")).unwrap();
         let child = Self::spawn(dir.path(), wrapper, extra);
@@ -101,8 +100,7 @@ impl Agent {
         self.admin_request(&AdminRequest::Status).unwrap().status.unwrap()
     }
 
-    /// Like [`Self::until`], but async, so that a mock supervisor on the same runtime keeps
-    /// running.
+    /// Like [`Self::until`], but async, so that a mock supervisor on the same runtime keeps running.
     pub async fn eventually(&self, name: &str, predicate: impl Fn(&NodeStatus) -> bool) -> NodeStatus {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -140,8 +138,8 @@ impl Drop for Agent {
     }
 }
 
-/// Returns the PIDs of processes with `dir` on their command line, which covers guests, muxers,
-/// supervisors and launchers.
+/// Returns the PIDs of processes with `dir` on their command line, which covers guests, muxers, supervisors and
+/// launchers.
 pub fn leftover_pids(dir: &Path) -> Vec<i32> {
     let name = dir.display().to_string().into_bytes();
     let processes = fs::read_dir("/proc").unwrap().flatten();

@@ -1,5 +1,4 @@
-//! Tests for `conform`: the node agent passes every rule, and deliberately broken agents are
-//! detected.
+//! Tests for `conform`: the node agent passes every rule, and deliberately broken agents are detected.
 
 use std::process::{Command, Stdio};
 
@@ -34,12 +33,12 @@ fn node_agent_passes_all_rules() {
     agent.status();
     let mut command = Command::new(env!("CARGO_BIN_EXE_nova-agent"));
     command.args(["conform", "--json", "--complete", "--seconds", "240", "--control-socket"]);
-    // The checker measures the IP cooldown on receipt, which is unreliable under load. A unit test
-    // covers it with a fake clock.
+    // The checker measures the IP cooldown on receipt, which is unreliable under load. A unit test covers it with a
+    // fake clock.
     command.arg(agent.path("control.sock")).args(["--cooldown-ms", "0"]);
     let mut conform = KillOnDrop(command.stdout(Stdio::piped()).spawn().unwrap());
-    // The scenarios end with the fourth connection: slot 0, slot 1, a takeover of slot 0, and a
-    // reconnect after it closes.
+    // The scenarios end with the fourth connection: slot 0, slot 1, a takeover of slot 0, and a reconnect after it
+    // closes.
     agent.until("all scenarios have run", |status| {
         let is_last = status.slots.iter().any(|slot| slot.live && slot.instance == "conform-4");
         is_last && status.slots.iter().all(|slot| slot.live) && is_running(status, "a", 1)

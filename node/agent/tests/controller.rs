@@ -59,8 +59,7 @@ struct FakeController {
 }
 
 impl FakeController {
-    /// Starts the controller and its agent. The node registers after `timeout_ms` even if it cannot
-    /// run pods.
+    /// Starts the controller and its agent. The node registers after `timeout_ms` even if it cannot run pods.
     fn start(timeout_ms: &str) -> Self {
         Self::start_with(timeout_ms, &[])
     }
@@ -82,8 +81,7 @@ impl FakeController {
         Self { agent: Agent { dir, child }, next_stream, updates, reports: incoming, revision: 0 }
     }
 
-    /// Kills and restarts the agent. Its stream is rejected until [`Self::accept_stream`] is
-    /// called.
+    /// Kills and restarts the agent. Its stream is rejected until [`Self::accept_stream`] is called.
     fn restart_agent(&mut self, timeout_ms: &str) {
         self.agent.kill();
         self.agent.child = spawn_agent(self.agent.dir.path(), timeout_ms, &[]);
@@ -127,8 +125,7 @@ impl FakeController {
         .await
     }
 
-    /// Waits for `pod` to reach `target`. Returns every state reported on the way, and the final
-    /// report.
+    /// Waits for `pod` to reach `target`. Returns every state reported on the way, and the final report.
     async fn wait_for_state(&mut self, pod: &str, target: PodState) -> (Vec<PodState>, PodStatus) {
         let mut states = Vec::new();
         let report = self.wait_for_report(target.as_str_name(), |kind| match kind {

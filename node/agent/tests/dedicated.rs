@@ -1,5 +1,4 @@
-//! Tests that the node agent gives a dedicated supervisor only its own workload's endpoints, SVIDs
-//! and credentials.
+//! Tests that the node agent gives a dedicated supervisor only its own workload's endpoints, SVIDs and credentials.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -30,8 +29,7 @@ use crate::spire::FakeSpireAgent;
 
 /// A delegation server for the dedicated supervisor of `service-a`.
 ///
-/// The endpoint table holds one pod each of `service-a` (dedicated), `service-b` (dedicated) and
-/// `c` (shared).
+/// The endpoint table holds one pod each of `service-a` (dedicated), `service-b` (dedicated) and `c` (shared).
 struct Fixture {
     dir: tempfile::TempDir,
     table: Arc<EndpointTable>,

@@ -1,5 +1,4 @@
-//! Tests for Open vSwitch flows across an agent restart. Shell scripts stand in for `ovs-ofctl` and
-//! `ip`.
+//! Tests for Open vSwitch flows across an agent restart. Shell scripts stand in for `ovs-ofctl` and `ip`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -109,8 +109,7 @@ fn start_agent(script: &str) -> Agent {
     )
 }
 
-/// Returns the agent in `dir` and all of its descendants, identified by an inherited environment
-/// variable.
+/// Returns the agent in `dir` and all of its descendants, identified by an inherited environment variable.
 fn marked_processes(dir: &Path) -> Vec<i32> {
     let mark = format!("NOVA_TEST_MARK={}\0", dir.display()).into_bytes();
     let processes = fs::read_dir("/proc").unwrap().flatten();

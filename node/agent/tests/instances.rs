@@ -48,8 +48,7 @@ fn runs_separate_supervisor_for_dedicated_pod() {
     let dir = node.agent.path("instances/own");
     wait_for("supervisor has exited", || leftover_pids(&dir).is_empty().then_some(()));
 
-    // The supervisor returns under a new UID, and must still be able to use its audit log and
-    // bundle store.
+    // The supervisor returns under a new UID, and must still be able to use its audit log and bundle store.
     node.set_pods(&[SHARED, DEDICATED]);
     node.agent.until("pod is placed again", |status| status.pods.len() == 2);
     node.wait_until_running();

@@ -1,5 +1,4 @@
-//! Tests for Kata Containers pods, using a fake shim and a real `nova-init` behind the emulated
-//! muxer.
+//! Tests for Kata Containers pods, using a fake shim and a real `nova-init` behind the emulated muxer.
 
 use std::fs;
 use std::io::{Read, Write};

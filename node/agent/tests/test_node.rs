@@ -1,5 +1,4 @@
-//! A test node whose agent runs real supervisors and guests on a private range of loopback
-//! addresses.
+//! A test node whose agent runs real supervisors and guests on a private range of loopback addresses.
 #![allow(unreachable_pub, reason = "module shared by several test binaries")]
 
 use std::fs;
@@ -16,8 +15,8 @@ use nova_testkit::{profile_dir, wait_for};
 
 use crate::common::{Agent, leftover_pids};
 
-/// Wrapper command that runs the agent as root in a new user namespace. The network namespace is
-/// shared so that tests can connect.
+/// Wrapper command that runs the agent as root in a new user namespace. The network namespace is shared so that tests
+/// can connect.
 const ROOTLESS: [&str; 4] = ["unshare", "--user", "--map-root-user", "--mount"];
 /// Like [`ROOTLESS`], with a separate network namespace for tests that add routes.
 const ROOTLESS_NETNS: [&str; 9] = [
@@ -41,17 +40,15 @@ pub struct TestNode {
 }
 
 impl TestNode {
-    /// Starts a node with `pods`, each given as a name, the last octet of its IP address, and extra
-    /// placement YAML.
+    /// Starts a node with `pods`, each given as a name, the last octet of its IP address, and extra placement YAML.
     ///
-    /// `extra` holds additional agent arguments, in which `DIR` is replaced with the node's
-    /// directory.
+    /// `extra` holds additional agent arguments, in which `DIR` is replaced with the node's directory.
     pub fn start(pods: &[(&str, u8, &str)], extra: &[&str]) -> Self {
         Self::start_in(wrapper(), nova_testkit::free_net(), "none", pods, extra)
     }
 
-    /// Like [`Self::start`], in a separate network namespace where the agent adds a route for each
-    /// address. Tests cannot connect to its pods.
+    /// Like [`Self::start`], in a separate network namespace where the agent adds a route for each address. Tests
+    /// cannot connect to its pods.
     pub fn start_in_netns(pods: &[(&str, u8, &str)]) -> Self {
         Self::start_in(&ROOTLESS_NETNS, "10.64.3".to_owned(), "external", pods, &["--routes", "external"])
     }

@@ -1,5 +1,4 @@
-//! Driver startup and shutdown. The CSI socket is opened before the registration socket and closed
-//! after it.
+//! Driver startup and shutdown. The CSI socket is opened before the registration socket and closed after it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -74,8 +73,7 @@ pub(crate) async fn run(config: Config) -> Result<(), AppError> {
     let mut shutdown = ShutdownSignal::install().map_err(AppError::Signals)?;
     let Config { paths, node, provisioner, broker: broker_options } = config;
     let (metrics, mut servers) = (Arc::new(DriverMetrics::default()), Servers::new());
-    // Bind the admin socket first. If another instance is running, this fails before its other
-    // sockets are replaced.
+    // Bind the admin socket first. If another instance is running, this fails before its other sockets are replaced.
     servers.serve_admin(&paths.admin(), ComponentRegistry::new(vec![Arc::clone(&metrics) as _]))?;
     warn_about_private_mounts([&provisioner.root, &paths.kubelet.join("pods")]);
     let client = ClientIds { uid: broker_options.client_uid, gid: broker_options.client_gid };
@@ -108,8 +106,7 @@ pub(crate) async fn run(config: Config) -> Result<(), AppError> {
         error = servers.wait_for_failure() => Err(error.into()),
         never = registrar.serve(&registration, listener) => match never {},
     };
-    // The driver is now unregistered, so the kubelet sends no more requests and the other sockets
-    // can close.
+    // The driver is now unregistered, so the kubelet sends no more requests and the other sockets can close.
     servers.shutdown().await;
     drop(csi_socket);
     outcome
@@ -124,8 +121,8 @@ fn check_client(client: ClientIds) -> Result<(), AppError> {
     client.run(|| ()).map_err(|error| AppError::SwitchIds { uid, gid, error })
 }
 
-/// Warns if mounts do not propagate out of the container. Volumes would appear to work but be
-/// invisible to pods and supervisors.
+/// Warns if mounts do not propagate out of the container. Volumes would appear to work but be invisible to pods and
+/// supervisors.
 fn warn_about_private_mounts(dirs: [&Path; 2]) {
     let Ok(table) = MountTable::read() else { return };
     for dir in dirs {

@@ -80,8 +80,7 @@ fn dispatch(options: Options) -> Result<ExitCode, CliError> {
     let node = options.node_id.ok_or_else(missing)?;
     let provisioner = VolumeProvisioner { root: options.root, size: options.size, inodes: options.inodes };
     logging::init().map_err(|error| CliError::BadInput(error.to_string()))?;
-    // Each pod with egress sockets needs several descriptors, and containers start with a limit of
-    // 1024.
+    // Each pod with egress sockets needs several descriptors, and containers start with a limit of 1024.
     let raised = privileges::raise_file_limit();
     raised.map_err(|error| CliError::Failure(format!("cannot raise the open file limit: {error}")))?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();

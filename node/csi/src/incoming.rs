@@ -1,7 +1,7 @@
 //! Adapts kubelet connections for tonic.
 //!
-//! The kubelet sends the socket path as `:authority`, which h2 rejects. Each socket has a single
-//! server, so the value can be rewritten to any valid name.
+//! The kubelet sends the socket path as `:authority`, which h2 rejects. Each socket has a single server, so the value
+//! can be rewritten to any valid name.
 
 use std::io;
 use std::pin::Pin;

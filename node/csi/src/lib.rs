@@ -1,8 +1,8 @@
 //! The CSI node driver for apps' Unix sockets.
 //!
-//! A pod that serves on a Unix socket creates it in a volume of this driver. Each volume is a
-//! small, separate file system mounted with `nosymfollow`, so an app cannot replace its socket with
-//! something that redirects clients outside the pod.
+//! A pod that serves on a Unix socket creates it in a volume of this driver. Each volume is a small, separate file
+//! system mounted with `nosymfollow`, so an app cannot replace its socket with something that redirects clients outside
+//! the pod.
 //!
 //! ```text
 //! kubelet --registration socket--> driver name and CSI socket path
@@ -11,8 +11,8 @@
 //! supervisor --------------------> <root>/<pod uid>/<file>, directly or through the `broker`
 //! ```
 //!
-//! The driver's only state is the node's mount table, and it calls no other service. Volumes do not
-//! depend on a supervisor and outlive the driver.
+//! The driver's only state is the node's mount table, and it calls no other service. Volumes do not depend on a
+//! supervisor and outlive the driver.
 
 pub mod broker;
 pub mod provisioner;

@@ -58,8 +58,7 @@ fn canonicalize(path: &Path) -> PathBuf {
     fs::canonicalize(path).unwrap_or_else(|_| path.to_owned())
 }
 
-/// Parses a mountinfo line, such as `36 35 0:52 / /run/x rw,nosuid shared:1 - tmpfs source
-/// rw,size=1024k`.
+/// Parses a mountinfo line, such as `36 35 0:52 / /run/x rw,nosuid shared:1 - tmpfs source rw,size=1024k`.
 fn parse(line: &str) -> Option<Mount> {
     let (fields, superblock) = line.split_once(" - ")?;
     let fields: Vec<&str> = fields.split(' ').collect();

@@ -51,8 +51,8 @@ impl CsiPlugin {
         self.run_locked(target.pod.clone(), move |publisher| publisher.unpublish(&target)).await
     }
 
-    /// Runs a blocking operation while holding the lock for `pod`. It runs to completion even if
-    /// the kubelet cancels the request.
+    /// Runs a blocking operation while holding the lock for `pod`. It runs to completion even if the kubelet cancels
+    /// the request.
     async fn run_locked(
         &self,
         pod: PodUid,
@@ -83,8 +83,7 @@ impl CsiPlugin {
     }
 }
 
-/// Maps an error to a gRPC code. The kubelet treats all of these as final, meaning that the volume
-/// is not mounted.
+/// Maps an error to a gRPC code. The kubelet treats all of these as final, meaning that the volume is not mounted.
 fn grpc_code(error: &PublishError) -> Code {
     match error {
         PublishError::ForeignMount(_) | PublishError::DuplicateVolume(_) => Code::FailedPrecondition,
@@ -141,8 +140,7 @@ impl Node for CsiPlugin {
         &self,
         _: Request<NodeGetCapabilitiesRequest>,
     ) -> Result<Response<NodeGetCapabilitiesResponse>, Status> {
-        // With this capability the kubelet passes the pod's fsGroup and does not change ownership
-        // itself.
+        // With this capability the kubelet passes the pod's fsGroup and does not change ownership itself.
         let rpc = Rpc { r#type: rpc::Type::VolumeMountGroup.into() };
         let capability = NodeServiceCapability { r#type: Some(Type::Rpc(rpc)) };
         Ok(Response::new(NodeGetCapabilitiesResponse { capabilities: vec![capability] }))

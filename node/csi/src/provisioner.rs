@@ -1,8 +1,8 @@
 //! Provisions each pod's socket directory as a small, separate tmpfs.
 //!
-//! The app controls the directory's contents and could replace its socket with a symlink, so the
-//! file system is mounted with `nosymfollow`. The flag must be passed to the initial mount(2): a
-//! remount only affects one mount namespace, and the app's clients run in another.
+//! The app controls the directory's contents and could replace its socket with a symlink, so the file system is mounted
+//! with `nosymfollow`. The flag must be passed to the initial mount(2): a remount only affects one mount namespace, and
+//! the app's clients run in another.
 
 use std::ffi::CString;
 use std::fs::Permissions;
@@ -71,8 +71,8 @@ impl VolumeProvisioner {
         self.root.join(pod.as_str())
     }
 
-    /// Restricts the root directory to root and `group`. Otherwise a host user that happens to
-    /// share a pod's GID could impersonate its app.
+    /// Restricts the root directory to root and `group`. Otherwise a host user that happens to share a pod's GID could
+    /// impersonate its app.
     pub(crate) fn restrict_root(&self, group: Option<u32>) -> Result<(), ProvisionError> {
         fs::create_dir_all(&self.root).map_err(io_error("create", &self.root))?;
         chown(&self.root, None, group).map_err(io_error("set the supervisor group on", &self.root))?;
@@ -80,8 +80,7 @@ impl VolumeProvisioner {
             .map_err(io_error("restrict access to", &self.root))
     }
 
-    /// Mounts the volume of `pod` for group `gid`. An existing matching volume is kept with its
-    /// contents.
+    /// Mounts the volume of `pod` for group `gid`. An existing matching volume is kept with its contents.
     ///
     /// # Errors
     /// Fails if a `nosymfollow` volume cannot be provided. No unsafe mount is left behind.
@@ -103,8 +102,8 @@ impl VolumeProvisioner {
         Ok(dir)
     }
 
-    /// Checks that `dir` is a `nosymfollow` volume of this driver. This costs one syscall and
-    /// should precede every socket open.
+    /// Checks that `dir` is a `nosymfollow` volume of this driver. This costs one syscall and should precede every
+    /// socket open.
     ///
     /// # Errors
     /// Returns [`ProvisionError::Unsafe`] if it is not.
@@ -138,8 +137,8 @@ fn verify_path(dir: &Path) -> Result<(), ProvisionError> {
     VolumeProvisioner::verify(file.as_fd())
 }
 
-/// Returns whether this driver mounted `mount` for group `gid`. Size and inode limits may come from
-/// an earlier configuration.
+/// Returns whether this driver mounted `mount` for group `gid`. Size and inode limits may come from an earlier
+/// configuration.
 fn is_reusable(mount: &Mount, gid: u32) -> bool {
     let flags: Vec<&str> = mount.flags.split(',').collect();
     let options: Vec<&str> = mount.options.split(',').collect();

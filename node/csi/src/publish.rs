@@ -1,5 +1,4 @@
-//! Bind-mounts a pod's socket directory at the kubelet's target path, and removes both on
-//! unpublish.
+//! Bind-mounts a pod's socket directory at the kubelet's target path, and removes both on unpublish.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -33,8 +32,7 @@ pub(crate) struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes a volume. This is idempotent, since the kubelet retries after a restart or an
-    /// uncertain result.
+    /// Publishes a volume. This is idempotent, since the kubelet retries after a restart or an uncertain result.
     pub(crate) fn publish(&self, volume: &Volume) -> Result<(), PublishError> {
         let Volume { target: Target { pod, path }, gid } = volume;
         let table = read_table(path)?;

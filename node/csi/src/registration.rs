@@ -1,7 +1,7 @@
 //! Kubelet plugin registration, without a `node-driver-registrar` sidecar.
 //!
-//! The kubelet discovers the socket in `plugins_registry`, calls `GetInfo`, probes the driver and
-//! reports the result with `NotifyRegistrationStatus`.
+//! The kubelet discovers the socket in `plugins_registry`, calls `GetInfo`, probes the driver and reports the result
+//! with `NotifyRegistrationStatus`.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -43,9 +43,9 @@ impl Registrar {
 
     /// Serves registration on `bound`, which listens at `path`, until the future is dropped.
     ///
-    /// A kubelet that cannot reach the API server rejects every driver and never retries on the
-    /// same socket, so the socket is recreated. The driver does not exit: supervisors need its
-    /// broker, and such a kubelet would not restart its pod.
+    /// A kubelet that cannot reach the API server rejects every driver and never retries on the same socket, so the
+    /// socket is recreated. The driver does not exit: supervisors need its broker, and such a kubelet would not restart
+    /// its pod.
     pub(crate) async fn serve(self, path: &Path, mut bound: (UnixListener, SocketGuard)) -> Infallible {
         let (registrar, [min, max]) = (Arc::new(self), RETRY_DELAYS);
         let mut backoff = Backoff::new(min, max);

@@ -1,5 +1,5 @@
-//! Strict validation of kubelet requests before any action is taken. Error messages include a
-//! remedy, since they appear in the pod's events.
+//! Strict validation of kubelet requests before any action is taken. Error messages include a remedy, since they appear
+//! in the pod's events.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -13,8 +13,7 @@ use crate::wire::csi::{NodePublishVolumeRequest, VolumeCapability};
 
 const POD_UID: &str = "csi.storage.k8s.io/pod.uid";
 const EPHEMERAL: &str = "csi.storage.k8s.io/ephemeral";
-/// Volume context keys set by the kubelet. Any other key comes from the pod's author and is
-/// rejected.
+/// Volume context keys set by the kubelet. Any other key comes from the pod's author and is rejected.
 const KUBELET_KEYS: [&str; 5] = [
     POD_UID,
     EPHEMERAL,

@@ -1,5 +1,5 @@
-//! Tests for the socket broker from the side of supervisors and apps, using tmpfs pod directories
-//! in a private mount namespace.
+//! Tests for the socket broker from the side of supervisors and apps, using tmpfs pod directories in a private mount
+//! namespace.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -70,8 +70,8 @@ impl Fixture {
         let (socket, request) = (self.socket(), broker_request(operation, pod, file));
         let mut result = self.runtime.block_on(request_socket(&socket, &request));
         if matches!(result, Err(BrokerClientError::Unreachable(_))) {
-            // Retry once: a loaded machine can miss the one-second timeout, but a blocked broker
-            // takes more than two seconds.
+            // Retry once: a loaded machine can miss the one-second timeout, but a blocked broker takes more than two
+            // seconds.
             result = self.runtime.block_on(request_socket(&socket, &request));
         }
         result.map_err(|error| match error {
@@ -198,8 +198,7 @@ fn serves_burst_of_clients() {
         Broker::new(dir.path().to_owned(), vec![rustix::process::geteuid().as_raw()], ClientIds::DANGEROUS_ROOT);
     let socket = BrokerSocket::bind(&path, None).unwrap();
     let request = broker_request(BrokerOperation::Dial, "pod-a", "app.sock").encode();
-    // Far more clients than the connection limit, all of which send their request before the broker
-    // starts.
+    // Far more clients than the connection limit, all of which send their request before the broker starts.
     let clients: Vec<OwnedFd> = std::iter::repeat_with(|| {
         let client = net::socket(AddressFamily::UNIX, SocketType::SEQPACKET, None).unwrap();
         net::connect(&client, &SocketAddrUnix::new(&path).unwrap()).unwrap();
@@ -337,8 +336,7 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Accepts connections on the brokered listener as a supervisor does, and responds to each with
-/// `id`.
+/// Accepts connections on the brokered listener as a supervisor does, and responds to each with `id`.
 async fn run_supervisor(broker: PathBuf, id: u8) {
     let accept = move |listener: nova_daemon::unix::UnixListener| async move {
         loop {

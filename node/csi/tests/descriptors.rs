@@ -1,5 +1,5 @@
-//! Tests that an app cannot pass file descriptors with `SCM_RIGHTS`. The receiver would have to
-//! close them, and the app can make that block indefinitely.
+//! Tests that an app cannot pass file descriptors with `SCM_RIGHTS`. The receiver would have to close them, and the app
+//! can make that block indefinitely.
 
 use std::io::IoSlice;
 use std::mem::MaybeUninit;

@@ -1,8 +1,8 @@
 //! Pushes the configuration and boot token to a guest, once, before any container starts.
 //!
-//! The guest accepts connections only from its host, but that includes every process on the node
-//! that can open `AF_VSOCK`. The first push wins. If another process got there first, the VM may be
-//! running under an attacker's rules and must be destroyed.
+//! The guest accepts connections only from its host, but that includes every process on the node that can open
+//! `AF_VSOCK`. The first push wins. If another process got there first, the VM may be running under an attacker's rules
+//! and must be destroyed.
 
 use std::io;
 use std::time::Duration;
@@ -25,8 +25,8 @@ const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(200);
 pub enum PushOutcome {
     /// The guest is serving with this configuration, and containers may start.
     Ready,
-    /// The guest rejected the configuration. After a validation error it waits for another push. If
-    /// it failed to apply the configuration, it exits.
+    /// The guest rejected the configuration. After a validation error it waits for another push. If it failed to apply
+    /// the configuration, it exits.
     Rejected(String),
     /// The guest did not listen in time. Nothing was sent, so the push can be retried.
     Unreachable(io::Error),
@@ -50,9 +50,8 @@ pub enum UntrustedGuestError {
 
 /// Pushes `config`, the contents of a `guest.json`, and waits until the guest has applied it.
 ///
-/// `timeout` covers the whole exchange. A guest takes at most 15 s with the default settings, and
-/// longer with a larger `ready_timeout_s`. `config` contains the boot token, so discard it
-/// afterwards.
+/// `timeout` covers the whole exchange. A guest takes at most 15 s with the default settings, and longer with a larger
+/// `ready_timeout_s`. `config` contains the boot token, so discard it afterwards.
 pub async fn push(address: &GuestLocation, config: &[u8], timeout: Duration) -> PushOutcome {
     let header = match encode_header(config.len()) {
         Ok(header) => header,

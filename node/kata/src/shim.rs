@@ -153,8 +153,7 @@ fn parse_response(raw: &[u8]) -> Option<(u16, &[u8])> {
     (length == body.len()).then_some((status, body))
 }
 
-/// Parses `vsock://<cid>:<port>` or `hvsock://<path>:<port>`. The port belongs to kata-agent and is
-/// ignored.
+/// Parses `vsock://<cid>:<port>` or `hvsock://<path>:<port>`. The port belongs to kata-agent and is ignored.
 fn parse_agent_url(url: &str) -> Option<GuestLocation> {
     let (scheme, rest) = url.split_once("://")?;
     let (target, port) = rest.rsplit_once(':')?;

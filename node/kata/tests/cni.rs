@@ -1,5 +1,4 @@
-//! Tests that invoke `nova-cni` as a container runtime does, with a shell script as the IPAM
-//! plugin.
+//! Tests that invoke `nova-cni` as a container runtime does, with a shell script as the IPAM plugin.
 
 use std::fs;
 use std::io::Write;
@@ -10,8 +9,7 @@ use nova_testkit::programs::write_script;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// A fake IPAM plugin that records its invocations. Files next to it set its output and exit
-/// status.
+/// A fake IPAM plugin that records its invocations. Files next to it set its output and exit status.
 const FAKE_IPAM: &str = r#"#!/bin/sh
 dir=${0%/*}
 echo "$CNI_COMMAND $CNI_CONTAINERID $CNI_IFNAME" >> "$dir/calls"

@@ -1,5 +1,5 @@
-//! A minimal Kubernetes API client. Each request opens a new connection and rereads the token and
-//! CA, since both are rotated at runtime.
+//! A minimal Kubernetes API client. Each request opens a new connection and rereads the token and CA, since both are
+//! rotated at runtime.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! A bounded connection set. When it is full, the longest-idle connection is evicted, so that idle
-//! clients cannot lock others out.
+//! A bounded connection set. When it is full, the longest-idle connection is evicted, so that idle clients cannot lock
+//! others out.
 
 use std::future::pending;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -9,8 +9,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
 const MAX_CONNECTIONS: usize = 256;
-/// Minimum idle time before eviction, so that a burst of clients queues instead of evicting each
-/// other.
+/// Minimum idle time before eviction, so that a burst of clients queues instead of evicting each other.
 const MIN_IDLE_TIME: Duration = Duration::from_millis(250);
 
 /// The time of a connection's accept or most recent request.

@@ -1,5 +1,5 @@
-//! Kubernetes admission webhook and policy watcher for Unix socket delivery. See `docs/sockets.md`
-//! for the rationale of each rule.
+//! Kubernetes admission webhook and policy watcher for Unix socket delivery. See `docs/sockets.md` for the rationale of
+//! each rule.
 //!
 //! ```text
 //! kubectl apply --> API server --review--> server   validates pods and policies   pod, policy
@@ -8,8 +8,8 @@
 //!                        for the pod placer
 //! ```
 //!
-//! This is not a security boundary. The components that place, mount and dial a pod validate it
-//! again with `nova_proto::uds`, so a webhook outage only delays error reports.
+//! This is not a security boundary. The components that place, mount and dial a pod validate it again with
+//! `nova_proto::uds`, so a webhook outage only delays error reports.
 
 pub mod api;
 pub mod certificate;

@@ -92,8 +92,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs everything on one thread whose freed memory is zeroed, since the key and token pass through
-/// library buffers.
+/// Runs everything on one thread whose freed memory is zeroed, since the key and token pass through library buffers.
 fn run(Cli { command, allow_no_landlock }: Cli) -> anyhow::Result<()> {
     privileges::drop(CapabilitySet::empty(), None)?;
     enable_wipe_on_free();

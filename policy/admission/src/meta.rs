@@ -23,8 +23,7 @@ pub struct Metadata {
 }
 
 impl Metadata {
-    /// Returns whether the object is being deleted. Controllers must still be able to update it to
-    /// remove finalizers.
+    /// Returns whether the object is being deleted. Controllers must still be able to update it to remove finalizers.
     pub(crate) fn is_deleting(&self) -> bool {
         self.deletion_timestamp.is_some()
     }

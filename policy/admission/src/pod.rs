@@ -78,8 +78,7 @@ struct Mount {
 }
 
 impl Pod {
-    /// Checks that a node could deliver to the pod's requested socket. Pods outside the mesh always
-    /// pass.
+    /// Checks that a node could deliver to the pod's requested socket. Pods outside the mesh always pass.
     ///
     /// # Errors
     /// Returns the first violation.

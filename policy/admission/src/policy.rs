@@ -14,8 +14,8 @@ pub const VERSION: &str = "v1";
 pub const KIND: &str = "EndpointPolicy";
 /// Plural resource name, as used in API paths.
 pub const PLURAL: &str = "endpointpolicies";
-/// Minimum and maximum length of `udsSocket` in characters. These are part of the API, and other
-/// implementations enforce them too.
+/// Minimum and maximum length of `udsSocket` in characters. These are part of the API, and other implementations
+/// enforce them too.
 pub const SOCKET_LEN_BOUNDS: (usize, usize) = (3, 64);
 
 /// An `EndpointPolicy` object.
@@ -53,8 +53,7 @@ pub struct Delivery<'a> {
 }
 
 impl EndpointPolicy {
-    /// Validates the policy and returns its contents. Does not check that the service's pods have
-    /// the volume.
+    /// Validates the policy and returns its contents. Does not check that the service's pods have the volume.
     ///
     /// # Errors
     /// Returns the first violation.

@@ -52,8 +52,7 @@ impl ValidationError {
         Self { reason, message: message.into() }
     }
 
-    /// Describes an invalid socket `request` found in `key`. `driver` is the CSI driver name to
-    /// suggest.
+    /// Describes an invalid socket `request` found in `key`. `driver` is the CSI driver name to suggest.
     pub(crate) fn for_request(key: &str, request: &str, reason: uds::UdsRejectReason, driver: &str) -> Self {
         let (volume, file) = request.split_once('/').unwrap_or((request, ""));
         let remedy = format!("declare it as csi: {{driver: {driver}}}, and set spec.securityContext.fsGroup");

@@ -12,12 +12,10 @@ use crate::rejection::ValidationError;
 /// The supported `AdmissionReview` version.
 pub(crate) const API_VERSION: &str = "admission.k8s.io/v1";
 
-/// Maximum number of JSON values in a review. Three bytes such as `{},` can parse into a hundred,
-/// so the size of the body does not bound memory. A pod with a thousand environment variables has
-/// about ten thousand values.
+/// Maximum number of JSON values in a review. Three bytes such as `{},` can parse into a hundred, so the size of the
+/// body does not bound memory. A pod with a thousand environment variables has about ten thousand values.
 const MAX_VALUES: usize = 100_000;
-/// Maximum length of a JSON string in bytes. Kubernetes limits all annotations of an object to 256
-/// KiB.
+/// Maximum length of a JSON string in bytes. Kubernetes limits all annotations of an object to 256 KiB.
 const MAX_STRING_LEN: usize = 1 << 20;
 /// Maximum length in bytes of a text that is logged or sent back.
 const MAX_TEXT_LEN: usize = 1024;

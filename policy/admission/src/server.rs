@@ -1,7 +1,7 @@
 //! The webhook server. It uses HTTP/1.1 over TLS, as API servers do for webhooks.
 //!
-//! Any client in the cluster can connect, so connections, sizes and durations are bounded. Review
-//! responses reveal nothing beyond the errors in the client's own object.
+//! Any client in the cluster can connect, so connections, sizes and durations are bounded. Review responses reveal
+//! nothing beyond the errors in the client's own object.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -44,8 +44,8 @@ const ALLOWED: &str = "allowed";
 const MAX_REVIEW_SIZE: usize = 7 << 20;
 /// Maximum number of large reviews read concurrently.
 const MAX_LARGE_REVIEWS: usize = 4;
-/// Reviews up to this many bytes need no permit, since every connection can afford one. Most are
-/// this small, so slow clients cannot delay them.
+/// Reviews up to this many bytes need no permit, since every connection can afford one. Most are this small, so slow
+/// clients cannot delay them.
 const SMALL_REVIEW_SIZE: u64 = 64 << 10;
 /// The read buffer of a connection and so the longest request head, in bytes. hyper's default is about 400 KiB.
 const READ_BUFFER_SIZE: usize = 32 << 10;

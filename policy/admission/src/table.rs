@@ -9,8 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::policy::{EndpointPolicy, KIND};
 
-/// The effective policies by `<namespace>/<service>`. The component that places pods reads its JSON
-/// form:
+/// The effective policies by `<namespace>/<service>`. The component that places pods reads its JSON form:
 ///
 /// ```json
 /// {"shop/orders": {"name": "orders-socket", "uds_socket": "uds/app.sock"}}

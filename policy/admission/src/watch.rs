@@ -6,8 +6,8 @@
 //!   '----------------------------------'
 //! ```
 //!
-//! While the API server is unreachable, the last known policies stay in effect. A cluster without
-//! the CRD has no policies.
+//! While the API server is unreachable, the last known policies stay in effect. A cluster without the CRD has no
+//! policies.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -59,8 +59,7 @@ pub struct PolicyWatcher<P> {
     last_error: Option<String>,
 }
 
-/// A list response. Items are parsed individually, so that one malformed policy cannot hide the
-/// others.
+/// A list response. Items are parsed individually, so that one malformed policy cannot hide the others.
 #[derive(Deserialize)]
 struct List {
     metadata: Metadata,
@@ -75,8 +74,7 @@ struct Event {
 }
 
 impl<P: FnMut(&PolicyTable) -> io::Result<()>> PolicyWatcher<P> {
-    /// Creates a watcher that calls `publish` with the initial table and after every change. A
-    /// failed call is retried.
+    /// Creates a watcher that calls `publish` with the initial table and after every change. A failed call is retried.
     pub fn new(api: ApiClient, publish: P) -> Self {
         Self {
             api,

@@ -1,9 +1,9 @@
-//! Canonical JSON as OPA hashes it: members sorted by UTF-8 bytes, no whitespace, numbers kept
-//! verbatim, and Go's string escapes.
+//! Canonical JSON as OPA hashes it: members sorted by UTF-8 bytes, no whitespace, numbers kept verbatim, and Go's
+//! string escapes.
 //!
-//! `serde_json` would reformat `1.0` and `1e3` and leave U+2028 unescaped, producing different
-//! hashes. The parser is strict: it accepts a single document with no duplicate members and bounded
-//! depth. Evaluation later uses the same canonical text that was hashed.
+//! `serde_json` would reformat `1.0` and `1e3` and leave U+2028 unescaped, producing different hashes. The parser is
+//! strict: it accepts a single document with no duplicate members and bounded depth. Evaluation later uses the same
+//! canonical text that was hashed.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -44,8 +44,7 @@ impl Json {
     /// Parses a single document. Like OPA, it skips a leading byte order mark.
     ///
     /// # Errors
-    /// Fails on invalid JSON, trailing data, duplicate members, or nesting deeper than
-    /// [`MAX_DEPTH`].
+    /// Fails on invalid JSON, trailing data, duplicate members, or nesting deeper than [`MAX_DEPTH`].
     pub fn parse(bytes: &[u8]) -> Result<Self, JsonError> {
         let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
         let text = std::str::from_utf8(bytes)

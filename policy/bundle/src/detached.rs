@@ -1,5 +1,5 @@
-//! Detached JWS signatures (RFC 7515, appendix F): `<header>..<signature>` over a payload that the
-//! signer and verifier each obtain independently.
+//! Detached JWS signatures (RFC 7515, appendix F): `<header>..<signature>` over a payload that the signer and verifier
+//! each obtain independently.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -62,8 +62,7 @@ pub struct DetachedSignature<'a> {
     signature: &'a str,
 }
 
-/// Signs `payload`. `kind` becomes the `typ` header, which separates this signature from other uses
-/// of the same key.
+/// Signs `payload`. `kind` becomes the `typ` header, which separates this signature from other uses of the same key.
 pub fn sign(kind: &str, payload: &[u8], key: &SigningKey, key_id: &str) -> Result<String, DetachedError> {
     if !matches!(key.algorithm(), "ES256" | "EdDSA") {
         return Err(DetachedError::Algorithm(key_id.to_owned()));

@@ -2,8 +2,8 @@
 
 use thiserror::Error;
 
-/// An error that causes a bundle to be rejected. The codes from [`BundleError::reason`] are stable;
-/// the messages are not.
+/// An error that causes a bundle to be rejected. The codes from [`BundleError::reason`] are stable; the messages are
+/// not.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BundleError {
     /// The bundle exceeds a size limit.

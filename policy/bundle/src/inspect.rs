@@ -11,8 +11,7 @@ use super::layout::{MANIFEST, SIGNATURES, check_names, is_structured, take_token
 use super::verify::{Claims, Contents, parse_json, read_contents};
 use super::{BundleError, Manifest, VerifiedBundle, archive};
 
-/// Loads a bundle without checking its signature. For manual inspection only; never use the result
-/// for enforcement.
+/// Loads a bundle without checking its signature. For manual inspection only; never use the result for enforcement.
 ///
 /// # Errors
 /// Fails if the archive or its contents are malformed.

@@ -1,5 +1,4 @@
-//! Bundle signing and verification keys. The algorithm always comes from the key, never from the
-//! token.
+//! Bundle signing and verification keys. The algorithm always comes from the key, never from the token.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -30,8 +29,7 @@ impl VerifyKeys {
     /// Parses the JSON form `{kid: [algorithm, PEM]}`.
     ///
     /// # Errors
-    /// Fails if `text` has a different shape. The keys themselves are not parsed until they are
-    /// used.
+    /// Fails if `text` has a different shape. The keys themselves are not parsed until they are used.
     pub fn from_json(text: &str) -> Result<Self, KeyError> {
         serde_json::from_str(text).map(Self).map_err(|error| KeyError::Malformed(error.to_string()))
     }
@@ -106,8 +104,7 @@ impl SigningKey {
     /// Loads a PKCS#8 PEM file.
     ///
     /// # Errors
-    /// Fails if the file is unreadable, is accessible to its group or others, or does not hold a
-    /// supported key.
+    /// Fails if the file is unreadable, is accessible to its group or others, or does not hold a supported key.
     pub fn from_file(path: &Path) -> Result<Self, KeyError> {
         let display_path = path.display().to_string();
         let read_error = |source| KeyError::Read { path: display_path.clone(), source };
@@ -145,8 +142,7 @@ impl SigningKey {
         jsonwebtoken::crypto::sign(message, &self.key, self.algorithm).ok()
     }
 
-    /// Returns `true` if this key signed `token`. A key without a public half (RSA) always returns
-    /// `true`.
+    /// Returns `true` if this key signed `token`. A key without a public half (RSA) always returns `true`.
     pub fn has_signed(&self, token: &BundleToken) -> bool {
         self.public.as_ref().is_none_or(|public| token.is_signed_by(public, self.algorithm))
     }

@@ -27,8 +27,7 @@ struct SignaturesFile {
     plugin: String,
 }
 
-/// Rejects file names that would make OPA treat the bundle as anything other than a snapshot with
-/// one signature file.
+/// Rejects file names that would make OPA treat the bundle as anything other than a snapshot with one signature file.
 pub(super) fn check_names(files: &BTreeMap<String, Vec<u8>>) -> Result<(), BundleError> {
     for name in files.keys() {
         let base = base_name(name);
@@ -65,8 +64,7 @@ pub(super) fn take_token(files: &mut BTreeMap<String, Vec<u8>>) -> Result<String
     }
 }
 
-/// Returns `true` for files that OPA parses before hashing. OPA also does this for YAML data, which
-/// we reject.
+/// Returns `true` for files that OPA parses before hashing. OPA also does this for YAML data, which we reject.
 pub(super) fn is_structured(name: &str) -> bool {
     matches!(base_name(name), "data.json" | ".manifest")
 }

@@ -1,12 +1,11 @@
-//! Signed OPA bundles: a gzipped tar archive containing `.manifest`, `data.json`, Rego modules and
-//! `.signatures.json`.
+//! Signed OPA bundles: a gzipped tar archive containing `.manifest`, `data.json`, Rego modules and `.signatures.json`.
 //!
 //! ```text
 //!   bytes --archive--> entries --token--> signed file list --digest--> same bytes --manifest--> roots --> VerifiedBundle
 //! ```
-//! Verification is stricter than OPA's. A bundle must be signed with an asymmetric key, use SHA-2
-//! digests, and be scoped to the node. Delta bundles, duplicate names or JSON members, dot
-//! segments, expired bundles and rollbacks are rejected.
+//! Verification is stricter than OPA's. A bundle must be signed with an asymmetric key, use SHA-2 digests, and be
+//! scoped to the node. Delta bundles, duplicate names or JSON members, dot segments, expired bundles and rollbacks are
+//! rejected.
 
 #![warn(missing_docs)]
 

@@ -77,8 +77,7 @@ impl Manifest {
         self.roots.iter().any(|root| covers(root, path))
     }
 
-    /// Returns `true` if `path` is an ancestor of a root, so an object there may be only an
-    /// intermediate node.
+    /// Returns `true` if `path` is an ancestor of a root, so an object there may be only an intermediate node.
     pub(super) fn is_ancestor_of_root(&self, path: &str) -> bool {
         self.roots.iter().any(|root| covers(path, root))
     }
@@ -93,8 +92,8 @@ impl Manifest {
         self.metadata.get("expires").and_then(Value::as_u64)
     }
 
-    /// Returns the workload whose dedicated supervisor this bundle is for, or `None` if any
-    /// supervisor of the node may load it.
+    /// Returns the workload whose dedicated supervisor this bundle is for, or `None` if any supervisor of the node may
+    /// load it.
     pub fn only(&self) -> Option<&str> {
         self.metadata.get("only").and_then(Value::as_str)
     }

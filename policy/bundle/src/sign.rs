@@ -61,8 +61,7 @@ struct Payload<'a> {
 /// Signs `files` and packs them, with the signature file, into a bundle.
 ///
 /// # Errors
-/// Fails if a structured file is not strict JSON, the bundle would exceed a size limit, or signing
-/// fails.
+/// Fails if a structured file is not strict JSON, the bundle would exceed a size limit, or signing fails.
 pub fn build(files: &BTreeMap<String, Vec<u8>>, key: &SigningKey, claims: &Claims<'_>) -> Result<Vec<u8>, SignError> {
     let mut listed = Vec::new();
     for (name, content) in files {
@@ -102,8 +101,7 @@ fn check_size(files: &BTreeMap<String, Vec<u8>>) -> Result<(), SignError> {
     Ok(())
 }
 
-/// Returns the bytes to hash: the canonical form of a structured file, or the raw contents of any
-/// other.
+/// Returns the bytes to hash: the canonical form of a structured file, or the raw contents of any other.
 pub(super) fn hashed_bytes(name: &str, content: &[u8]) -> Result<Vec<u8>, super::canonical::JsonError> {
     if is_structured(name) {
         Json::parse(content).map(|json| json.to_canonical().into_bytes())

@@ -29,8 +29,7 @@ pub struct VerifyOptions<'a> {
     pub scope: &'a str,
     /// The current time, in Unix seconds.
     pub now: u64,
-    /// Seconds for which an expired bundle is still accepted. Zero unless a running node is keeping
-    /// its current bundle.
+    /// Seconds for which an expired bundle is still accepted. Zero unless a running node is keeping its current bundle.
     pub stale_grace: u64,
     /// The serial of the active bundle. If set, only a greater serial is accepted.
     pub newer_than: Option<u64>,
@@ -74,8 +73,7 @@ impl VerifiedBundle {
         &self.key_id
     }
 
-    /// Returns the expiry time in Unix seconds: the earlier of the token's `exp` and the manifest's
-    /// `metadata.expires`.
+    /// Returns the expiry time in Unix seconds: the earlier of the token's `exp` and the manifest's `metadata.expires`.
     pub fn expires(&self) -> Option<u64> {
         self.expires
     }

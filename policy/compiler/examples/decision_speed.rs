@@ -1,7 +1,7 @@
 //! Measures decision latency for each engine, with 1,000 workloads of 20 rules each on one node.
 //!
-//! Run with `cargo run --release -p nova-policy --features wasm --example decision_speed [--
-//! PATH-TO-OPA]`. Prints one table row per engine.
+//! Run with `cargo run --release -p nova-policy --features wasm --example decision_speed [-- PATH-TO-OPA]`. Prints one
+//! table row per engine.
 
 #[path = "../tests/opa/client.rs"]
 #[allow(dead_code, reason = "shared with the tests, which use the rest of it")]
@@ -25,8 +25,7 @@ use serde_json::{Map, Value, json};
 use self::client::{OpaClient, RemoteEngine};
 
 const WORKLOADS: usize = 1_000;
-/// Workload-to-workload rules per workload. Its other 8 rules are 5 external hosts, 1 wildcard and
-/// 2 CIDR ranges.
+/// Workload-to-workload rules per workload. Its other 8 rules are 5 external hosts, 1 wildcard and 2 CIDR ranges.
 const PEERS: usize = 12;
 const INPUTS: usize = 10_000;
 const ROUNDS: usize = 3;

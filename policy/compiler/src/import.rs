@@ -1,7 +1,7 @@
 //! Converts legacy `allowed_callers` maps to rules.
 //!
-//! The maps only name callees and callers, so each rule opens the whole port and has no `http`
-//! block. The rules should then be narrowed by hand.
+//! The maps only name callees and callers, so each rule opens the whole port and has no `http` block. The rules should
+//! then be narrowed by hand.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -80,8 +80,7 @@ pub fn generate_rules(callers: &AllowedCallers, tenant: &str, port: &str) -> Res
     Ok(format_rules(&pairs, tenant, port))
 }
 
-/// Parses a caller given as a workload ID, or as a SPIFFE ID with the path
-/// `/t/<tenant>/w/<workload>`.
+/// Parses a caller given as a workload ID, or as a SPIFFE ID with the path `/t/<tenant>/w/<workload>`.
 fn parse_caller(caller: &str, tenant: &str) -> Result<WorkloadId, ImportError> {
     let Some(rest) = caller.strip_prefix("spiffe://") else {
         return Ok(WorkloadId::new(caller)?);
@@ -103,8 +102,7 @@ fn format_rules(pairs: &BTreeSet<(String, String)>, tenant: &str, port: &str) ->
     let mut used = BTreeSet::new();
     for (index, (callee, caller)) in pairs.iter().enumerate() {
         let preferred_id = format!("{caller}-to-{callee}");
-        // Long names may exceed the ID limit, and IDs may collide: (`a-to`, `b`) yields the same
-        // one as (`a`, `to-b`).
+        // Long names may exceed the ID limit, and IDs may collide: (`a-to`, `b`) yields the same one as (`a`, `to-b`).
         let id = match RuleId::new(preferred_id.as_str()) {
             Ok(id) if used.insert(preferred_id) => id.to_string(),
             _ => format!("imported-{index}"),

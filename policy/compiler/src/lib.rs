@@ -1,5 +1,4 @@
-//! Authorization policy: the rule language, its compiler, signed bundles, and decisions with
-//! explanations.
+//! Authorization policy: the rule language, its compiler, signed bundles, and decisions with explanations.
 //!
 //! ```text
 //!   rules.yaml + endpoints.yaml --compile--> NodeData --publish--> signed bundle
@@ -7,8 +6,8 @@
 //!   Input --Evaluator::decide--> Decision <--Policy::load-- VerifiedBundle <--verify
 //! ```
 //!
-//! The decision core (`path`, `host`, `input`, `engine`, `explain`) does not use Tokio, a clock or
-//! logging. Callers pass in the current time.
+//! The decision core (`path`, `host`, `input`, `engine`, `explain`) does not use Tokio, a clock or logging. Callers
+//! pass in the current time.
 
 #![warn(missing_docs)]
 

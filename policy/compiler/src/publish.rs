@@ -63,8 +63,7 @@ pub enum PublishError {
 /// Compiles rules and workloads into a signed bundle.
 ///
 /// # Errors
-/// Returns [`PublishError::Diagnostics`] for invalid files, or [`PublishError::Sign`] if signing
-/// fails.
+/// Returns [`PublishError::Diagnostics`] for invalid files, or [`PublishError::Sign`] if signing fails.
 pub fn publish(
     rules: SourceText<'_>,
     workloads: SourceText<'_>,

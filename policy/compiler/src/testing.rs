@@ -1,5 +1,4 @@
-//! Unit test helpers that turn rules and workloads into a loaded policy by way of a real signed
-//! bundle.
+//! Unit test helpers that turn rules and workloads into a loaded policy by way of a real signed bundle.
 
 use nova_bundle::{KeyPair, SigningKey, VerifyKeys, VerifyOptions};
 use nova_daemon::report::Report;

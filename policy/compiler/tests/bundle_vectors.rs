@@ -1,5 +1,5 @@
-//! Runs the published OPA bundle test vectors: each bundle must get the recommended verdict, and
-//! each hash vector must either match or be rejected.
+//! Runs the published OPA bundle test vectors: each bundle must get the recommended verdict, and each hash vector must
+//! either match or be rejected.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -94,8 +94,7 @@ fn matches_recommended_verdicts() {
 
 #[test]
 fn loads_bundle_built_by_opa() {
-    // Built by OPA 1.22.3 with `opa build -b . --signing-key key.pem --signing-alg ES256
-    // --claims-file claims.json`.
+    // Built by OPA 1.22.3 with `opa build -b . --signing-key key.pem --signing-alg ES256 --claims-file claims.json`.
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data");
     let keys = std::fs::read_to_string(data.join("opa-built-keys.json")).unwrap();
     let keys = VerifyKeys::from_json(&keys).unwrap();

@@ -199,8 +199,7 @@ fn rejects_empty_or_invalid_in_use_file() {
     for (text, expected) in [
         ("", "is empty"),
         ("\n\n", "is empty"),
-        // OPA decision log events have a different layout and must not be read as evidence that a
-        // rule is unused.
+        // OPA decision log events have a different layout and must not be read as evidence that a rule is unused.
         (event, "line 1: expected an audit record"),
     ] {
         std::fs::write(dir.join("in-use"), text).unwrap();
@@ -266,8 +265,7 @@ fn build_validates_node_and_serial() {
     assert!(build("node-1", "").stderr.is_empty());
 }
 
-/// Builds bundle `name` for node-1 from the rules in `dir`, with `from` replaced by `to`, and signs
-/// it with `key`.
+/// Builds bundle `name` for node-1 from the rules in `dir`, with `from` replaced by `to`, and signs it with `key`.
 fn publish(dir: &Path, name: &str, key: &str, serial: u64, (from, to): (&str, &str)) {
     let rules = std::fs::read_to_string(dir.join("rules.yaml")).unwrap();
     assert!(rules.contains(from), "{from:?}");
@@ -283,8 +281,8 @@ const NO_CHANGE: (&str, &str) = ("x-to-a", "x-to-a");
 const ADD_PATH: (&str, &str) = ("paths: [\"/v1/charges\"]", "paths: [\"/v1/charges\", \"/v1/refunds\"]");
 const ADD_DELETE_METHOD: (&str, &str) = ("methods: [GET, POST]", "methods: [GET, POST, DELETE]");
 
-/// Creates a directory with the `live` bundle (serial 5), two candidate successors and three keys:
-/// `author` signs bundles, `boss` approves changes and `guest` is trusted for neither.
+/// Creates a directory with the `live` bundle (serial 5), two candidate successors and three keys: `author` signs
+/// bundles, `boss` approves changes and `guest` is trusted for neither.
 fn review_fixture() -> tempfile::TempDir {
     let dir = fixture();
     let path = dir.path();

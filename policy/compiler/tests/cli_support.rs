@@ -16,8 +16,7 @@ pub(crate) fn run(dir: &Path, args: &[&str]) -> Output {
     command.current_dir(dir).args(args).output().unwrap()
 }
 
-/// Parses stdout as JSON. On failure, returns the whole output as a string so that assertions show
-/// it.
+/// Parses stdout as JSON. On failure, returns the whole output as a string so that assertions show it.
 pub(crate) fn json(output: &Output) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| Value::String(format!("{output:?}")))
 }

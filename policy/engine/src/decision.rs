@@ -6,8 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::path::Ambiguity;
 
-/// The policy decision for one input. `reason` and `rule_id` are copied verbatim into the audit
-/// record.
+/// The policy decision for one input. `reason` and `rule_id` are copied verbatim into the audit record.
 #[must_use = "a policy decision must be enforced"]
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
@@ -18,8 +17,8 @@ pub struct Decision {
     pub would_deny: bool,
     /// ID of the granting rule. Empty if there is none, and in the connect phase.
     pub rule_id: Arc<str>,
-    /// Name of the credential to inject, or empty for none. The node still checks that it has the
-    /// credential and that the calling pod may use it.
+    /// Name of the credential to inject, or empty for none. The node still checks that it has the credential and that
+    /// the calling pod may use it.
     pub credential: Arc<str>,
     /// Reason code, consistent with `allow`.
     pub reason: DecisionReason,
@@ -31,8 +30,8 @@ impl Decision {
         Self { allow: false, would_deny: false, rule_id: "".into(), credential: "".into(), reason }
     }
 
-    /// Validates a decision returned by an engine: engines must be allowed to produce its reason,
-    /// and `allow` must agree with it.
+    /// Validates a decision returned by an engine: engines must be allowed to produce its reason, and `allow` must
+    /// agree with it.
     pub(crate) fn validate_engine_output(self) -> Option<Self> {
         DecisionReason::from_engine(self.reason.as_str()).filter(|reason| reason.allows() == self.allow)?;
         Some(self)
@@ -65,8 +64,8 @@ pub enum DecisionReason {
     NoGrant,
     /// The pair has rules, but none for this method and path.
     L7Mismatch,
-    /// The path has an encoded slash and no rule of the pair allows one. This overrides other
-    /// checks, because servers interpret such paths inconsistently.
+    /// The path has an encoded slash and no rule of the pair allows one. This overrides other checks, because servers
+    /// interpret such paths inconsistently.
     EscapedSlash,
     /// The path is double-encoded and no rule of the pair allows that.
     EscapedPercent,

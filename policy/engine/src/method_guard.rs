@@ -5,8 +5,7 @@ use std::ops::Deref;
 
 use thiserror::Error;
 
-/// Methods that are never proxied. CONNECT requests a tunnel; TRACE and TRACK echo the request,
-/// including credentials.
+/// Methods that are never proxied. CONNECT requests a tunnel; TRACE and TRACK echo the request, including credentials.
 ///
 /// Compared case-insensitively, because some servers accept lower case.
 const FORBIDDEN_METHODS: [&str; 3] = ["CONNECT", "TRACE", "TRACK"];
@@ -48,8 +47,7 @@ pub fn check(method: &str, query: Option<&str>) -> Result<(), MethodError> {
 
 /// Returns the method, in upper case, that a framework may execute instead of `method`.
 ///
-/// It is taken from the [override headers](is_override_header) or from a query parameter such as
-/// `_method`.
+/// It is taken from the [override headers](is_override_header) or from a query parameter such as `_method`.
 ///
 /// # Errors
 /// Returns [`MethodError::Override`] if the overrides disagree, or one names an unknown method.
@@ -77,8 +75,7 @@ pub fn method_override<'a>(
 
 /// A lowercase name with every non-alphanumeric character replaced by `-`.
 ///
-/// CGI, WSGI, Rack and PHP map `-` and `_` to the same variable, and some servers do so for all
-/// such characters.
+/// CGI, WSGI, Rack and PHP map `-` and `_` to the same variable, and some servers do so for all such characters.
 pub struct NormalizedName<'a>(Cow<'a, str>);
 
 impl<'a> NormalizedName<'a> {
@@ -101,14 +98,14 @@ impl Deref for NormalizedName<'_> {
     }
 }
 
-/// Returns whether a header, given as a [`NormalizedName`], makes frameworks execute a method other
-/// than the authorized one.
+/// Returns whether a header, given as a [`NormalizedName`], makes frameworks execute a method other than the authorized
+/// one.
 pub fn is_override_header(name: &str) -> bool {
     matches!(name, "x-http-method-override" | "x-http-method" | "x-method-override")
 }
 
-/// Returns whether a normalized query parameter is an override: `_method`, `_HttpMethod`,
-/// `$httpMethod` or an override header name.
+/// Returns whether a normalized query parameter is an override: `_method`, `_HttpMethod`, `$httpMethod` or an override
+/// header name.
 fn is_override_parameter(name: &str) -> bool {
     matches!(name, "-method" | "-httpmethod") || is_override_header(name)
 }

@@ -1,8 +1,7 @@
-//! Parses queries such as `x -> service-a GET /v1/orders` and expands them into the policy inputs
-//! of one node.
+//! Parses queries such as `x -> service-a GET /v1/orders` and expands them into the policy inputs of one node.
 //!
-//! A query can involve two decisions: egress on the caller's supervisor and ingress on the
-//! callee's. Only the ends that run on the bundle's node are evaluated.
+//! A query can involve two decisions: egress on the caller's supervisor and ingress on the callee's. Only the ends that
+//! run on the bundle's node are evaluated.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
@@ -149,8 +148,7 @@ fn split_port(to: &str) -> (&str, Option<&str>) {
     }
 }
 
-/// Parses the caller and its optional address: `x`, `x@10.64.0.3`, `spiffe://...@10.64.0.3` or
-/// `10.64.0.3`.
+/// Parses the caller and its optional address: `x`, `x@10.64.0.3`, `spiffe://...@10.64.0.3` or `10.64.0.3`.
 fn parse_caller(text: &str) -> Result<(Caller, Option<IpAddr>), QueryError> {
     let (identity, source_ip) = match text.rsplit_once('@') {
         Some((identity, source_ip)) => {
@@ -183,12 +181,11 @@ fn parse_identity(text: &str) -> Result<Caller, QueryError> {
 impl Query {
     /// Returns the inputs that this policy's node would evaluate, egress first.
     ///
-    /// `addresses` looks up a workload's IP addresses. If rules depend on the caller's address,
-    /// there is one ingress input for each.
+    /// `addresses` looks up a workload's IP addresses. If rules depend on the caller's address, there is one ingress
+    /// input for each.
     ///
     /// # Errors
-    /// Fails if neither end runs on the node, or if the port or a required address cannot be
-    /// determined.
+    /// Fails if neither end runs on the node, or if the port or a required address cannot be determined.
     pub fn inputs(&self, policy: &Policy, addresses: &dyn Fn(&str) -> Vec<IpAddr>) -> Result<Vec<Input>, QueryError> {
         let data = policy.data();
         let mut inputs = Vec::new();
@@ -224,8 +221,7 @@ impl Query {
         }
     }
 
-    /// Returns the caller addresses to evaluate. `input` is the ingress input with a placeholder
-    /// address.
+    /// Returns the caller addresses to evaluate. `input` is the ingress input with a placeholder address.
     fn source_ips(
         &self,
         data: &NodeData,
@@ -293,8 +289,7 @@ impl Query {
         Ok(Input::egress_connect(source, &host, port))
     }
 
-    /// Resolves the name of the ingress port. `number` is the port used in the egress input, if
-    /// any.
+    /// Resolves the name of the ingress port. `number` is the port used in the egress input, if any.
     fn ingress_port(&self, target: &str, number: Option<u16>, data: &NodeData) -> Result<String, QueryError> {
         let mut known: Vec<String> =
             data.ingress.get(target).into_iter().flat_map(|ports| ports.keys().cloned()).collect();
@@ -309,8 +304,7 @@ impl Query {
                     numbered.iter().find(|(_, number)| Some(*number) == by_number).map(|(name, _)| name.clone());
                 match (named, by_number, known.as_slice()) {
                     (Some(name), ..) => Ok(name),
-                    // The bundle lacks the port number because no local workload calls it, but
-                    // there is only one port.
+                    // The bundle lacks the port number because no local workload calls it, but there is only one port.
                     (None, Some(_), [only]) => Ok(only.clone()),
                     (None, Some(_), _) => Err(QueryError::Port { to: target.to_owned(), known }),
                     (None, None, _) => Ok(text.to_owned()),
@@ -373,8 +367,8 @@ fn granted_ports(source: &str, to: &str, data: &NodeData) -> Vec<(String, u16)> 
     ports
 }
 
-/// Returns a workload's SPIFFE ID from the node's workloads or the rules of `target`, or else
-/// derives it from the target's tenant.
+/// Returns a workload's SPIFFE ID from the node's workloads or the rules of `target`, or else derives it from the
+/// target's tenant.
 fn workload_identity(workload: &str, target: &str, data: &NodeData) -> Option<SpiffeId> {
     if let Some(entry) = data.workloads.get(workload) {
         return Some(entry.spiffe_id.clone());

@@ -1,7 +1,7 @@
 //! The reference evaluator: computes decisions directly from the typed data, without an engine.
 //!
-//! `explain` prints its steps, the compiler uses it for the expected results of a bundle's
-//! self-test, and a property test compares it with the engine.
+//! `explain` prints its steps, the compiler uses it for the expected results of a bundle's self-test, and a property
+//! test compares it with the engine.
 
 use std::net::IpAddr;
 
@@ -120,8 +120,8 @@ fn add_external_rules<'d>(peers: &'d ExternalPeers, input: &Input, rules: &mut V
 
 /// Overrides an engine's decision with any condition-specific denial.
 ///
-/// A bundle's Rego may predate a condition and ignore it. Its rules were never meant to allow such
-/// inputs, and none of them opts in.
+/// A bundle's Rego may predate a condition and ignore it. Its rules were never meant to allow such inputs, and none of
+/// them opts in.
 pub(crate) fn enforce_condition_denials(decision: Decision, data: &NodeData, input: &Input) -> Decision {
     use DecisionReason as Reason;
     // If an empty rule set raises no denial, the input needs no opt-in.
@@ -146,8 +146,8 @@ fn allow_by(rule: &RuleEntry) -> Decision {
 
 /// Decides a request that no rule matched.
 ///
-/// It is allowed only if every rule of the pair is in audit mode, is usable by this supervisor and
-/// injects no credential, and the request is not an upgrade to an opaque stream.
+/// It is allowed only if every rule of the pair is in audit mode, is usable by this supervisor and injects no
+/// credential, and the request is not an upgrade to an opaque stream.
 fn decide_mismatch(candidates: &[&RuleEntry], input: &Input) -> Decision {
     let is_audit_only = |rule: &&RuleEntry| {
         rule.audit && rule.credential.is_empty() && all_hold(ConditionScope::Supervisor, rule, input)

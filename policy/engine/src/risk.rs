@@ -105,8 +105,7 @@ impl fmt::Display for RiskKind {
     }
 }
 
-/// A risk found by a review. The strings are human-readable, and field order defines the sort
-/// order.
+/// A risk found by a review. The strings are human-readable, and field order defines the sort order.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Risk {
     /// Category of the risk.
@@ -121,8 +120,7 @@ pub struct Risk {
     pub after: String,
 }
 
-/// Deduplicates risks, since one change shows up at the caller, at the callee and under every
-/// alias.
+/// Deduplicates risks, since one change shows up at the caller, at the callee and under every alias.
 #[derive(Default)]
 pub struct RiskSet(BTreeSet<Risk>);
 
@@ -166,8 +164,7 @@ pub fn or_none(text: &str) -> String {
     if text.is_empty() { "(none)".to_owned() } else { text.to_owned() }
 }
 
-/// Truncates long text and appends its digest, so that the hash of the risks still covers all of
-/// it.
+/// Truncates long text and appends its digest, so that the hash of the risks still covers all of it.
 fn truncate(text: String) -> String {
     if text.len() <= MAX_TEXT_LEN {
         return text;

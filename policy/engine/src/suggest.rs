@@ -12,8 +12,7 @@ pub(crate) fn workload<'d>(name: &str, data: &'d NodeData) -> Option<&'d str> {
     nearest(name, &known).filter(|nearest| *nearest != name)
 }
 
-/// Suggests a host that some rule targets. Returns `None` if `name` is already known or nothing is
-/// similar.
+/// Suggests a host that some rule targets. Returns `None` if `name` is already known or nothing is similar.
 pub(crate) fn host<'d>(name: &str, data: &'d NodeData) -> Option<&'d str> {
     let matches_wildcard =
         || data.egress.values().flat_map(|egress| &egress.suffix).any(|entry| name.ends_with(&entry.suffix));
@@ -27,8 +26,7 @@ pub(crate) fn host<'d>(name: &str, data: &'d NodeData) -> Option<&'d str> {
     nearest(name, &known).filter(|nearest| *nearest != name)
 }
 
-/// Suggests an allowed caller of `target`. Returns `None` if the caller is known or nothing is
-/// similar.
+/// Suggests an allowed caller of `target`. Returns `None` if the caller is known or nothing is similar.
 pub(crate) fn caller<'d>(id: &str, target: &str, data: &'d NodeData) -> Option<&'d str> {
     let name = workload_id(id).filter(|name| !data.workloads.contains_key(*name))?;
     let peers = data.ingress.get(target)?.values().flat_map(|port| port.peer.keys());

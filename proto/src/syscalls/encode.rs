@@ -27,8 +27,7 @@ impl Writer {
         self
     }
 
-    /// Appends a length-prefixed string, truncated to `u16::MAX` bytes. Callers stay below that
-    /// limit.
+    /// Appends a length-prefixed string, truncated to `u16::MAX` bytes. Callers stay below that limit.
     fn text(mut self, text: &[u8]) -> Self {
         let length = u16::try_from(text.len()).unwrap_or(u16::MAX);
         self.0.extend_from_slice(&length.to_be_bytes());

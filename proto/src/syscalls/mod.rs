@@ -1,20 +1,18 @@
 //! The protocol between a guest and the node's syscall supervisor.
 //!
-//! The guest requests the seccomp filters to start a program under, and a verdict for each syscall
-//! that those filters do not allow outright.
+//! The guest requests the seccomp filters to start a program under, and a verdict for each syscall that those filters
+//! do not allow outright.
 //!
 //! ```text
 //! guest --> node    a `Syscalls` hello, then requests     offset 0              4
 //! node --> guest    responses, in any order                      length n (u32) message (n bytes)
 //! ```
 //!
-//! Integers are big endian. A message starts with a kind byte. Strings are a `u16` length followed
-//! by bytes that need not be UTF-8. The guest chooses the IDs; the node only echoes them to match
-//! responses to requests.
+//! Integers are big endian. A message starts with a kind byte. Strings are a `u16` length followed by bytes that need
+//! not be UTF-8. The guest chooses the IDs; the node only echoes them to match responses to requests.
 //!
-//! Any malformed message closes the connection, which fails the guest's pending syscalls. A guest
-//! therefore sends fields that older nodes cannot parse only after it has received
-//! [`LOADER_SUPPORTED`].
+//! Any malformed message closes the connection, which fails the guest's pending syscalls. A guest therefore sends
+//! fields that older nodes cannot parse only after it has received [`LOADER_SUPPORTED`].
 
 mod decode;
 mod encode;
@@ -26,15 +24,13 @@ pub const HEADER_LEN: usize = 4;
 pub const MAX_MESSAGE_LEN: usize = 64 * 1024;
 /// Maximum string length, in bytes (`PATH_MAX`).
 pub const MAX_TEXT_LEN: usize = 4096;
-/// Maximum number of program arguments reported. Their total size is limited by
-/// [`MAX_ARGUMENT_BYTES`].
+/// Maximum number of program arguments reported. Their total size is limited by [`MAX_ARGUMENT_BYTES`].
 pub const MAX_ARGUMENTS: usize = 64;
 /// Maximum total size of the reported arguments, in bytes.
 pub const MAX_ARGUMENT_BYTES: usize = 8 * 1024;
 /// Ends an argument that was shortened, or stands for omitted arguments.
 pub const TRUNCATED: &[u8] = b"...";
-/// Maximum number of files in one exec: the program, plus an interpreter for each `#!` line that
-/// the kernel follows.
+/// Maximum number of files in one exec: the program, plus an interpreter for each `#!` line that the kernel follows.
 pub const MAX_FILES: usize = 6;
 /// Maximum filter length, in instructions (`BPF_MAXINSNS`).
 pub const MAX_FILTER_INSTRUCTIONS: usize = 4096;
@@ -42,8 +38,8 @@ pub const MAX_FILTER_INSTRUCTIONS: usize = 4096;
 pub const MAX_PATHS: usize = 256;
 /// The first message from a node that supports [`ExecTarget::loader`].
 ///
-/// It is an unsolicited verdict with ID 0, which guests never use. Older guests ignore it and older
-/// nodes do not send it.
+/// It is an unsolicited verdict with ID 0, which guests never use. Older guests ignore it and older nodes do not send
+/// it.
 pub const LOADER_SUPPORTED: SyscallResponse = SyscallResponse::Verdict { id: 0, errno: 0 };
 
 /// A request or report from the guest.
@@ -64,8 +60,8 @@ pub enum SyscallRequest {
         arch: u32,
         /// The syscall number.
         number: u32,
-        /// `true` if the node did not respond in time; `false` if the syscall is never allowed or
-        /// its exec target could not be inspected.
+        /// `true` if the node did not respond in time; `false` if the syscall is never allowed or its exec target could
+        /// not be inspected.
         timed_out: bool,
         /// Number of occurrences since the previous report.
         count: u64,
@@ -96,8 +92,8 @@ pub struct ExecTarget {
     pub files: Vec<ExecFile>,
     /// The program's arguments, truncated to the protocol's limits.
     pub arguments: Vec<Vec<u8>>,
-    /// The dynamic loader that the kernel runs for the last file, as a symlink-free path in the
-    /// app's root. Empty if there is none or the node does not support this field.
+    /// The dynamic loader that the kernel runs for the last file, as a symlink-free path in the app's root. Empty if
+    /// there is none or the node does not support this field.
     pub loader: Vec<u8>,
 }
 
@@ -139,14 +135,13 @@ pub enum SyscallResponse {
 /// The restrictions that a program runs under.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LaunchPlan {
-    /// Seccomp filters to install in order, each an array of `struct sock_filter` in the guest's
-    /// byte order. The last one gets the notification listener.
+    /// Seccomp filters to install in order, each an array of `struct sock_filter` in the guest's byte order. The last
+    /// one gets the notification listener.
     pub filters: Vec<Vec<u8>>,
-    /// Files and directories from which programs may be executed. If empty, only the node's
-    /// verdicts restrict execution.
+    /// Files and directories from which programs may be executed. If empty, only the node's verdicts restrict
+    /// execution.
     pub executable_paths: Vec<Vec<u8>>,
-    /// Additional milliseconds that a syscall may wait beyond the guest's own timeout, to allow for
-    /// human approval.
+    /// Additional milliseconds that a syscall may wait beyond the guest's own timeout, to allow for human approval.
     pub hold_ms: u32,
 }
 
@@ -166,8 +161,9 @@ pub fn parse_header(header: [u8; HEADER_LEN]) -> Result<usize, MalformedMessageE
         .ok_or(MalformedMessageError)
 }
 
-/// Shortens the longest arguments to a common length, so that all of them fit into `max_bytes`. A shortened argument ends in
-/// [`TRUNCATED`], for which `max_bytes` must leave room. A long argument therefore hides neither its own start nor later arguments.
+/// Shortens the longest arguments to a common length, so that all of them fit into `max_bytes`. A shortened argument
+/// ends in [`TRUNCATED`], for which `max_bytes` must leave room. A long argument therefore hides neither its own start
+/// nor later arguments.
 pub fn truncate_arguments(arguments: &mut [Vec<u8>], max_bytes: usize) {
     let mut by_length: Vec<_> = arguments.iter_mut().collect();
     by_length.sort_by_key(|argument| argument.len());

@@ -1,14 +1,14 @@
 //! Syscalls that are denied regardless of the profile.
 //!
-//! The seccomp filter, the guest's forwarder and the node all enforce these tables, so neither a
-//! faulty profile nor a compromised node can allow one of these syscalls.
+//! The seccomp filter, the guest's forwarder and the node all enforce these tables, so neither a faulty profile nor a
+//! compromised node can allow one of these syscalls.
 
 /// `AUDIT_ARCH_X86_64`
 pub const X86_64: u32 = 0xc000_003e;
 /// `AUDIT_ARCH_AARCH64`
 pub const AARCH64: u32 = 0xc000_00b7;
-/// First x32 syscall number on x86-64 (`__X32_SYSCALL_BIT`). The x32 ABI exposes the same syscalls
-/// with different structures, and filters often overlook it.
+/// First x32 syscall number on x86-64 (`__X32_SYSCALL_BIT`). The x32 ABI exposes the same syscalls with different
+/// structures, and filters often overlook it.
 pub const X32: u32 = 0x4000_0000;
 
 /// `EPERM`, the errno of a denied syscall.
@@ -95,8 +95,8 @@ pub const ALWAYS_DENIED: [NamedSyscall; 41] = [
     call("acct", 163, 89),
 ];
 
-/// A syscall that is denied for certain argument values. The seccomp filter enforces this itself,
-/// even if no listener is running.
+/// A syscall that is denied for certain argument values. The seccomp filter enforces this itself, even if no listener
+/// is running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SyscallGuard {
     /// The guarded syscall.
@@ -107,8 +107,8 @@ pub struct SyscallGuard {
     pub errno: u16,
 }
 
-/// A condition on a syscall's arguments. Only the low 32 bits are compared, matching how the kernel
-/// reads these arguments.
+/// A condition on a syscall's arguments. Only the low 32 bits are compared, matching how the kernel reads these
+/// arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ArgumentCondition {
     /// Matches any arguments.
@@ -131,8 +131,7 @@ pub enum ArgumentCondition {
 
 /// Syscalls that are denied conditionally or with a specific errno.
 pub const GUARDS: [SyscallGuard; 4] = [
-    // SECCOMP_FILTER_FLAG_NEW_LISTENER: once the shim has exited, an app could approve its own
-    // syscalls.
+    // SECCOMP_FILTER_FLAG_NEW_LISTENER: once the shim has exited, an app could approve its own syscalls.
     SyscallGuard {
         call: call("seccomp", 317, 277),
         condition: ArgumentCondition::AnyBit { register: 1, mask: 1 << 3 },
@@ -150,8 +149,7 @@ pub const GUARDS: [SyscallGuard; 4] = [
         condition: ArgumentCondition::AnyBit { register: 0, mask: 0x7e02_0000 },
         errno: EPERM,
     },
-    // The flags of `clone3` are in memory, where seccomp cannot read them. On ENOSYS, libc falls
-    // back to `clone`.
+    // The flags of `clone3` are in memory, where seccomp cannot read them. On ENOSYS, libc falls back to `clone`.
     SyscallGuard { call: call("clone3", 435, 435), condition: ArgumentCondition::Always, errno: ENOSYS },
 ];
 

@@ -1,5 +1,5 @@
-//! `nova-init`: runs as a guest's PID 1 or as a service in it, and starts the other programs
-//! unprivileged through `nova-init exec`.
+//! `nova-init`: runs as a guest's PID 1 or as a service in it, and starts the other programs unprivileged through
+//! `nova-init exec`.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -24,8 +24,8 @@ struct Cli {
     command: Option<Action>,
     /// Guest configuration file, readable only by root
     ///
-    /// `-` reads standard input. `vsock:15079` waits for the host to push the configuration to that
-    /// port, and `unix:PATH` waits for it on that socket.
+    /// `-` reads standard input. `vsock:15079` waits for the host to push the configuration to that port, and
+    /// `unix:PATH` waits for it on that socket.
     #[arg(long, value_name = "FILE", default_value = "/nova/guest.json")]
     config: ConfigSource,
 }

@@ -1,5 +1,4 @@
-//! `nova-relay`: reads its configuration from standard input, prints `ready` once every port is
-//! bound, then serves.
+//! `nova-relay`: reads its configuration from standard input, prints `ready` once every port is bound, then serves.
 
 use std::io::Write;
 use std::os::fd::AsFd;

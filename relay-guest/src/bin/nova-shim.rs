@@ -1,5 +1,5 @@
-//! `nova-shim`: `exec` starts a program under syscall supervision, and `forward` relays its seccomp
-//! notifications to the node.
+//! `nova-shim`: `exec` starts a program under syscall supervision, and `forward` relays its seccomp notifications to
+//! the node.
 
 use std::ffi::OsString;
 use std::io::Write;

@@ -59,8 +59,8 @@ impl Children {
         Ok(Self { signals: signal(SignalKind::child())?, watched: HashMap::new() })
     }
 
-    /// Starts the relay, sends it its configuration and the descriptors opened as root, and waits
-    /// until it has bound all its ports.
+    /// Starts the relay, sends it its configuration and the descriptors opened as root, and waits until it has bound
+    /// all its ports.
     pub(crate) async fn start_relay(&mut self, config: &GuestConfig, handover: RelayFds) -> Result<Pid, StartError> {
         let spawn_error = |source| StartError::Spawn { name: RELAY, source };
         let text = serde_json::to_vec(&config.for_relay()).map_err(|error| spawn_error(error.into()))?;
@@ -71,8 +71,8 @@ impl Children {
         command.env_clear().stdin(OwnedFd::from(relay_end)).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(spawn_error)?;
         let pid = self.watch(child.id());
-        // `command` holds a copy of the relay's end. Close it so that sending to a dead relay fails
-        // instead of blocking.
+        // `command` holds a copy of the relay's end. Close it so that sending to a dead relay fails instead of
+        // blocking.
         drop(command);
         handover.send(init_end, &text).map_err(spawn_error)?;
         wait_until_ready(RELAY, child.stdout.take(), config.ready_timeout()).await.map(|()| pid)
@@ -98,8 +98,8 @@ impl Children {
         let spawn_error = |source| StartError::Spawn { name: "the app", source };
         let env_json = serde_json::to_vec(&environment(config, trust)).map_err(|error| spawn_error(error.into()))?;
         let mut options = group_options(config, config.app_uid);
-        // Pass the environment on stdin. If it were inherited, `LD_PRELOAD` could load app code
-        // into `nova-init exec`, which starts as root.
+        // Pass the environment on stdin. If it were inherited, `LD_PRELOAD` could load app code into `nova-init exec`,
+        // which starts as root.
         options.push("--environment".to_owned());
         let mut command = unprivileged_command(config.app_uid, &options, &app_command(config)).map_err(spawn_error)?;
         let mut child = command.env_clear().stdin(Stdio::piped()).spawn().map_err(spawn_error)?;
@@ -124,8 +124,8 @@ impl Children {
     /// Sends `SIGTERM` to a process group, then `SIGKILL` after `grace`.
     pub(crate) async fn stop(&mut self, pid: Pid, grace: Duration) -> Option<i32> {
         self.watched.get(&pid)?;
-        // Signal the process directly only if its group is gone: some programs treat a second
-        // SIGTERM as a forced shutdown.
+        // Signal the process directly only if its group is gone: some programs treat a second SIGTERM as a forced
+        // shutdown.
         if killpg(pid, Signal::SIGTERM).is_err() {
             let _ = kill(pid, Signal::SIGTERM);
         }
@@ -219,8 +219,7 @@ fn app_command(config: &GuestConfig) -> Vec<OsString> {
     shim.into_iter().chain(command).collect()
 }
 
-/// Returns the `--group` option that gives a user with `primary_gid` access to the app's sockets,
-/// if one is needed.
+/// Returns the `--group` option that gives a user with `primary_gid` access to the app's sockets, if one is needed.
 fn group_options(config: &GuestConfig, primary_gid: Option<u32>) -> Vec<String> {
     let group = config.socket_group().filter(|group| primary_gid.is_some_and(|primary_gid| primary_gid != *group));
     group.map(|group| format!("--group={group}")).into_iter().collect()

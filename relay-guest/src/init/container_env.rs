@@ -20,8 +20,7 @@ const STDIO_LINKS: [(&str, &str); 4] = [
 /// Hard `RLIMIT_NOFILE` for the app. The kernel gives PID 1 only 4,096.
 const NOFILE_LIMIT: u64 = 512 * 1024;
 
-/// Sets up stdio symlinks, console ownership, resource limits and Ctrl-Alt-Del. `/dev` and `/proc`
-/// must be mounted.
+/// Sets up stdio symlinks, console ownership, resource limits and Ctrl-Alt-Del. `/dev` and `/proc` must be mounted.
 pub(super) fn prepare_container_env(config: &GuestConfig) -> io::Result<()> {
     for (name, target) in STDIO_LINKS {
         match symlink(target, name) {
@@ -33,18 +32,16 @@ pub(super) fn prepare_container_env(config: &GuestConfig) -> io::Result<()> {
     fchown(io::stdout(), config.app_uid, None)?;
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, soft, hard.max(NOFILE_LIMIT))?;
-    // Turn Ctrl-Alt-Del from the VMM into SIGINT, so that the app can shut down before the machine
-    // does.
+    // Turn Ctrl-Alt-Del from the VMM into SIGINT, so that the app can shut down before the machine does.
     Ok(set_cad_enabled(false)?)
 }
 
-/// Image directories, such as `/run/postgresql`, that a mount is about to hide and that the app
-/// lacks permission to recreate.
+/// Image directories, such as `/run/postgresql`, that a mount is about to hide and that the app lacks permission to
+/// recreate.
 pub(super) struct ImageDirs(Vec<(PathBuf, Metadata)>);
 
 impl ImageDirs {
-    /// Collects the directories below `top`, except nova's own and their ancestors, whose owner
-    /// could replace them.
+    /// Collects the directories below `top`, except nova's own and their ancestors, whose owner could replace them.
     pub(super) fn scan(top: &Path, config: &GuestConfig) -> Self {
         let reserved = [Some(&config.socket_dir), config.egress_dir.as_ref(), config.trust_dir.as_ref()];
         let (mut found, mut pending) = (Vec::new(), vec![top.to_owned()]);

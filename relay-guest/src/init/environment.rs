@@ -15,8 +15,7 @@ use super::trust::TrustFiles;
 /// Default `PATH` of the app.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Variable holding the path of the egress proxy socket. Dependency sockets are in the same
-/// directory.
+/// Variable holding the path of the egress proxy socket. Dependency sockets are in the same directory.
 const EGRESS_SOCKET_VAR: &str = "NOVA_EGRESS_SOCKET";
 /// Variable from which every JVM reads options.
 const JAVA_OPTIONS_VAR: &str = "JAVA_TOOL_OPTIONS";
@@ -40,8 +39,7 @@ pub(crate) fn write_hosts(path: &Path, config: &GuestConfig) -> io::Result<()> {
     fs::set_permissions(path, fs::Permissions::from_mode(0o644))
 }
 
-/// Builds the app's environment from the built-in variables and the configured overrides. Nothing
-/// is inherited.
+/// Builds the app's environment from the built-in variables and the configured overrides. Nothing is inherited.
 pub fn environment(config: &GuestConfig, trust: Option<&TrustFiles>) -> BTreeMap<String, String> {
     let http = format!("http://127.0.0.1:{}", config.proxy_port);
     // `127.0.0.1` is listed separately for clients that do not support CIDR ranges.
@@ -56,8 +54,8 @@ pub fn environment(config: &GuestConfig, trust: Option<&TrustFiles>) -> BTreeMap
         ("http_proxy", http.clone()),
         ("HTTPS_PROXY", http.clone()),
         ("https_proxy", http.clone()),
-        // The port also speaks SOCKS5, but Python's httpx fails to create a client for a SOCKS URL
-        // unless SOCKS support is installed.
+        // The port also speaks SOCKS5, but Python's httpx fails to create a client for a SOCKS URL unless SOCKS support
+        // is installed.
         ("ALL_PROXY", http.clone()),
         ("all_proxy", http.clone()),
         // Python's aiohttp reads only these for WebSockets.

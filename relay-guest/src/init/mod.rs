@@ -1,7 +1,7 @@
 //! nova-init: prepares the guest, starts the relay and then the app, and runs as long as both do.
 //!
-//! It can also run as a service in a guest whose programs are started by something else. It then
-//! starts no app and mounts nothing.
+//! It can also run as a service in a guest whose programs are started by something else. It then starts no app and
+//! mounts nothing.
 //!
 //! ```text
 //! read config -> (microVM: mounts, modules) -> lo, workload IP, no IPv6 -> hosts, egress sockets, tun0
@@ -65,8 +65,7 @@ const EXIT_STOPPED: i32 = 0;
 const APP_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The sysctl that controls executable memfds. A value of 2 forbids them regardless of flags.
 const MEMFD_NOEXEC_PATH: &str = "/proc/sys/vm/memfd_noexec";
-/// Time allowed for the relay and the forwarder to exit. They have no work left once the app is
-/// gone.
+/// Time allowed for the relay and the forwarder to exit. They have no work left once the app is gone.
 const SERVICE_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An error that prevents the guest from running.
@@ -107,8 +106,7 @@ pub enum InitError {
     Runtime(#[from] io::Error),
 }
 
-/// Runs the guest to completion and returns the exit code. In a microVM, powers off instead of
-/// returning.
+/// Runs the guest to completion and returns the exit code. In a microVM, powers off instead of returning.
 ///
 /// # Errors
 /// Fails if the guest cannot be prepared. Any started processes are stopped first.
@@ -132,8 +130,8 @@ pub fn run(source: &ConfigSource) -> Result<i32, InitError> {
     result
 }
 
-/// Returns whether to power off: always as the guest's init, and as a service configured to do so
-/// unless it was asked to stop.
+/// Returns whether to power off: always as the guest's init, and as a service configured to do so unless it was asked
+/// to stop.
 fn should_power_off(config: &GuestConfig, result: &Result<i32, InitError>) -> bool {
     config.is_guest_init || config.powers_off() && !matches!(result, Ok(EXIT_STOPPED))
 }
@@ -142,8 +140,7 @@ fn block_on(guest: impl Future<Output = Result<i32, InitError>>) -> Result<i32, 
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(guest)
 }
 
-/// Waits for a pushed configuration, stores it in `active_config`, runs the guest and reports its
-/// status to the sender.
+/// Waits for a pushed configuration, stores it in `active_config`, runs the guest and reports its status to the sender.
 async fn run_pushed(address: &PushAddress, active_config: &mut Option<GuestConfig>) -> Result<i32, InitError> {
     let listener =
         ConfigListener::bind(address).map_err(|source| InitError::Listen { address: address.clone(), source })?;
@@ -218,8 +215,8 @@ async fn supervise(
                 Some(app) => handle_service_exit(children, service, app, code).await,
                 None => {
                     report_exit(service, code);
-                    // Containers are still running and one could impersonate the relay, so skip the
-                    // graceful shutdown and kill the rest.
+                    // Containers are still running and one could impersonate the relay, so skip the graceful shutdown
+                    // and kill the rest.
                     return Ok(EXIT_SERVICE_DIED);
                 }
             }
@@ -236,9 +233,8 @@ async fn supervise(
 }
 
 async fn start_forwarder(config: &GuestConfig, children: &mut Children) -> Result<Pid, StartError> {
-    // Landlock is the backstop if a syscall's arguments change after the decision, but it does not
-    // cover memfds. The sysctl is machine-wide, so it is only set when `nova-init` is the VM's
-    // init.
+    // Landlock is the backstop if a syscall's arguments change after the decision, but it does not cover memfds. The
+    // sysctl is machine-wide, so it is only set when `nova-init` is the VM's init.
     if config.is_guest_init
         && let Err(error) = disable_memfd_exec(Path::new(MEMFD_NOEXEC_PATH))
     {
@@ -250,8 +246,8 @@ async fn start_forwarder(config: &GuestConfig, children: &mut Children) -> Resul
     children.start_forwarder(config).await
 }
 
-/// Sets `vm.memfd_noexec` to 2. The file is not created, so a kernel without the sysctl reports
-/// `ENOENT` instead of a permission error.
+/// Sets `vm.memfd_noexec` to 2. The file is not created, so a kernel without the sysctl reports `ENOENT` instead of a
+/// permission error.
 fn disable_memfd_exec(sysctl: &Path) -> io::Result<()> {
     OpenOptions::new().write(true).open(sysctl)?.write_all(b"2")
 }
@@ -266,8 +262,8 @@ async fn refresh_trust(refresher: Option<trust::TrustRefresher>) -> Infallible {
 
 async fn handle_service_exit(children: &mut Children, name: &str, app: Pid, code: i32) -> i32 {
     report_exit(name, code);
-    // Kill without a grace period: the app could otherwise bind the relay's port and receive the
-    // boot token from the supervisor.
+    // Kill without a grace period: the app could otherwise bind the relay's port and receive the boot token from the
+    // supervisor.
     children.kill(app).await;
     EXIT_SERVICE_DIED
 }

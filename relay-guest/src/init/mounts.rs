@@ -117,8 +117,8 @@ fn load_module(path: &Path) -> io::Result<()> {
 
 /// Mounts a tmpfs for the app's sockets.
 ///
-/// The setgid bit gives them a group that the relay is in, so mode 0660 is enough. `nosymfollow`
-/// keeps the app from redirecting the relay, and the size limits keep it from exhausting memory.
+/// The setgid bit gives them a group that the relay is in, so mode 0660 is enough. `nosymfollow` keeps the app from
+/// redirecting the relay, and the size limits keep it from exhausting memory.
 fn mount_socket_dir(path: &Path, group: Option<u32>) -> io::Result<()> {
     fs::create_dir_all(path)?;
     let options = format!("mode=2770,uid=0,gid={},size=1m,nr_inodes=64", group.unwrap_or(0));

@@ -1,5 +1,5 @@
-//! Guest network setup: loopback only. Any other live interface would bypass the supervisor, so the
-//! guest refuses to start if one exists.
+//! Guest network setup: loopback only. Any other live interface would bypass the supervisor, so the guest refuses to
+//! start if one exists.
 
 use std::net::Ipv4Addr;
 use std::path::Path;
@@ -50,8 +50,7 @@ pub enum NetError {
 
 /// Brings up `lo` with the workload address and disables IPv6.
 ///
-/// `lowest_port` is the lowest port below 1024 that unprivileged processes in the guest must be
-/// able to bind.
+/// `lowest_port` is the lowest port below 1024 that unprivileged processes in the guest must be able to bind.
 pub async fn prepare(workload_ip: Ipv4Addr, lowest_port: Option<u16>) -> Result<(), NetError> {
     let (connection, handle, _) = new_connection().map_err(NetError::Open)?;
     let connection = tokio::spawn(connection);
@@ -59,8 +58,8 @@ pub async fn prepare(workload_ip: Ipv4Addr, lowest_port: Option<u16>) -> Result<
     connection.abort();
     result?;
     disable_ipv6()?;
-    // By default only loopback addresses reuse ports in TIME_WAIT, which would cap the relay at 470
-    // connections per second.
+    // By default only loopback addresses reuse ports in TIME_WAIT, which would cap the relay at 470 connections per
+    // second.
     write_sysctl(TCP_TW_REUSE, "1")?;
     if let Some(port) = lowest_port {
         write_sysctl(UNPRIVILEGED_PORT_START, &port.to_string())?;
@@ -79,8 +78,8 @@ async fn configure_loopback(handle: &Handle, workload_ip: Ipv4Addr) -> Result<()
     handle.link().set(up).execute().await.map_err(netlink_error("bring lo up"))?;
     let add = handle.address().add(lo, workload_ip.into(), 32).replace();
     add.execute().await.map_err(netlink_error(&format!("add {workload_ip}/32 to lo")))?;
-    // Use a local route instead of an address so that apps do not treat it as their own, as
-    // PostgreSQL's `samehost` would.
+    // Use a local route instead of an address so that apps do not treat it as their own, as PostgreSQL's `samehost`
+    // would.
     let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(CALLER_IP, 32).output_interface(lo);
     let route = route.table_id(LOCAL_TABLE).kind(RouteType::Local).scope(RouteScope::Host).build();
     handle
@@ -92,8 +91,8 @@ async fn configure_loopback(handle: &Handle, workload_ip: Ipv4Addr) -> Result<()
         .map_err(netlink_error(&format!("add a local route for {CALLER_IP}")))
 }
 
-/// Returns whether traffic could leave the guest through `link`. Built-in tunnel devices that are
-/// down are harmless without `CAP_NET_ADMIN`.
+/// Returns whether traffic could leave the guest through `link`. Built-in tunnel devices that are down are harmless
+/// without `CAP_NET_ADMIN`.
 fn is_external(link: &LinkMessage) -> bool {
     let live = link.header.flags.contains(LinkFlags::Up) || link.header.link_layer_type == LinkLayerType::Ether;
     live && !is_loopback(link)

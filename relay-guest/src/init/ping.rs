@@ -1,5 +1,5 @@
-//! Routes the app's ICMP to a TUN device that the relay reads. TCP and UDP to addresses outside the
-//! guest remain unroutable.
+//! Routes the app's ICMP to a TUN device that the relay reads. TCP and UDP to addresses outside the guest remain
+//! unroutable.
 //!
 //! ```text
 //! ip tuntap add tun0 mode tun user <relay> && ip link set tun0 up
@@ -7,8 +7,8 @@
 //! ip rule add ipproto udp dport 1025 lookup 100
 //! ```
 //!
-//! The last rule is for iputils `ping`, which finds its source address by connecting a UDP socket
-//! to port 1025 without sending anything. The relay drops any packets that are sent there.
+//! The last rule is for iputils `ping`, which finds its source address by connecting a UDP socket to port 1025 without
+//! sending anything. The relay drops any packets that are sent there.
 
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
@@ -27,14 +27,12 @@ const TUN: &str = "/dev/net/tun";
 const PING_GROUPS: &str = "/proc/sys/net/ipv4/ping_group_range";
 /// Routing table for ICMP.
 const TABLE: u32 = 100;
-/// Rule priority between the `local` and `main` tables, so that the kernel still handles pings to
-/// local addresses.
+/// Rule priority between the `local` and `main` tables, so that the kernel still handles pings to local addresses.
 const PRIORITY: u32 = 100;
 /// Port that iputils `ping` connects to in order to find its source address.
 const SOURCE_PROBE_PORT: u16 = 1025;
 
-/// Creates the TUN device and routing rules, and allows `group` to open ICMP sockets. IPv6 must
-/// already be disabled.
+/// Creates the TUN device and routing rules, and allows `group` to open ICMP sockets. IPv6 must already be disabled.
 pub async fn prepare(source_ip: Ipv4Addr, relay_uid: Option<u32>, group: u32) -> Result<OwnedFd, NetError> {
     let tun = create_tun(relay_uid).map_err(NetError::Tun)?;
     let (connection, handle, _) = new_connection().map_err(NetError::Open)?;

@@ -1,5 +1,5 @@
-//! `nova-init exec`: irreversibly drops privileges, then executes another program. Running as a
-//! separate process avoids the need for code between `fork` and `exec`.
+//! `nova-init exec`: irreversibly drops privileges, then executes another program. Running as a separate process avoids
+//! the need for code between `fork` and `exec`.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -16,8 +16,7 @@ use rustix::thread::{
     remove_capability_from_bounding_set, set_capabilities, set_keep_capabilities,
 };
 
-/// Capabilities needed to inspect the app's syscalls: access to its memory and to any file it can
-/// name.
+/// Capabilities needed to inspect the app's syscalls: access to its memory and to any file it can name.
 pub const INSPECTION_CAPS: CapabilitySet = CapabilitySet::SYS_PTRACE.union(CapabilitySet::DAC_READ_SEARCH);
 
 /// An error dropping privileges or executing the program.
@@ -36,10 +35,9 @@ pub enum ExecError {
 
 /// Drops privileges and executes `command`. Returns only on failure.
 ///
-/// The program runs with `uid` as its user and group (unchanged if `None`), `groups` as its
-/// supplementary groups and only the `retained` capabilities, and cannot gain more. With
-/// `reads_environment`, its environment is replaced by the JSON object on stdin, and its stdin is
-/// `/dev/null`.
+/// The program runs with `uid` as its user and group (unchanged if `None`), `groups` as its supplementary groups and
+/// only the `retained` capabilities, and cannot gain more. With `reads_environment`, its environment is replaced by the
+/// JSON object on stdin, and its stdin is `/dev/null`.
 pub fn exec(
     uid: Option<u32>,
     groups: &[u32],
@@ -84,13 +82,11 @@ fn drop_privileges(uid: Option<u32>, groups: &[u32], retained: CapabilitySet) ->
         configure_capability_in_ambient_set(capability, true).map_err(drop_error("raise an ambient capability"))?;
     }
     prctl::set_no_new_privs().map_err(drop_error("set no_new_privs"))?;
-    // Must come last, because changing the user clears it. Kills the program when `nova-init`
-    // exits.
+    // Must come last, because changing the user clears it. Kills the program when `nova-init` exits.
     prctl::set_pdeathsig(Signal::SIGKILL).map_err(drop_error("set the parent death signal"))
 }
 
-/// Removes all but `retained` from the bounding set, including capabilities newer than this
-/// program.
+/// Removes all but `retained` from the bounding set, including capabilities newer than this program.
 fn drop_bounding_set(retained: CapabilitySet) -> io::Result<()> {
     let current = capabilities(None)?;
     for bit in 0..u64::BITS {

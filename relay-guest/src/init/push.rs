@@ -47,8 +47,7 @@ pub(super) struct PushClient {
 }
 
 impl ConfigListener {
-    /// Binds the listener. On `AF_VSOCK`, connections from peers other than the host are closed
-    /// silently.
+    /// Binds the listener. On `AF_VSOCK`, connections from peers other than the host are closed silently.
     pub(super) fn bind(address: &PushAddress) -> io::Result<Self> {
         let listener = match address {
             PushAddress::Vsock(port) => HostLink::Vsock { host_cid: VMADDR_CID_HOST }.listen(*port)?,
@@ -116,8 +115,7 @@ impl PushClient {
         result
     }
 
-    /// Sends a response and waits for the client to close, since powering off would discard data in
-    /// flight.
+    /// Sends a response and waits for the client to close, since powering off would discard data in flight.
     async fn reply(mut self, reply: &PushResponse) {
         let send = async {
             self.stream.write_all(&reply.encode()).await?;

@@ -1,5 +1,5 @@
-//! Creates the guest's egress sockets in a root-owned directory, so that neither the app nor the
-//! relay can replace them.
+//! Creates the guest's egress sockets in a root-owned directory, so that neither the app nor the relay can replace
+//! them.
 
 use std::fs::{self, Permissions};
 use std::io;

@@ -1,7 +1,6 @@
 //! Shutdown requests, from a signal or from the node agent over the guest link.
 //!
-//! The host cannot signal PID 1 of a VM, and simply powering off could interrupt the app in the
-//! middle of a write.
+//! The host cannot signal PID 1 of a VM, and simply powering off could interrupt the app in the middle of a write.
 
 use std::io;
 use std::time::Duration;
@@ -45,8 +44,8 @@ impl ShutdownRequests {
         })
     }
 
-    /// Also accepts stop requests from the node agent. Call this before starting the app, so that
-    /// the app cannot bind the port first.
+    /// Also accepts stop requests from the node agent. Call this before starting the app, so that the app cannot bind
+    /// the port first.
     pub(super) fn listen(&mut self, config: &GuestConfig) -> io::Result<()> {
         let listener = config.link.listen(STOP_PORT).map_err(|error| {
             let hint = "which is reserved for stop requests and must differ from guest_port";
@@ -86,8 +85,8 @@ impl StopListener {
         }
     }
 
-    /// Reads a hello and returns whether it is a valid stop request. Only the node agent and the
-    /// supervisors have the token.
+    /// Reads a hello and returns whether it is a valid stop request. Only the node agent and the supervisors have the
+    /// token.
     async fn read_request(&self, stream: &mut Stream) -> io::Result<bool> {
         let mut head = [0; HEADER_LEN];
         stream.read_exact(&mut head).await?;

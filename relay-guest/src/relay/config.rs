@@ -1,5 +1,5 @@
-//! The relay's configuration. It is passed on stdin to keep the boot token out of arguments, the
-//! environment and any file that the app could read.
+//! The relay's configuration. It is passed on stdin to keep the boot token out of arguments, the environment and any
+//! file that the app could read.
 
 use std::io::Read;
 use std::net::Ipv4Addr;
@@ -56,8 +56,8 @@ pub struct RelayConfig {
     /// Source address of the app's pings. Set if `nova-init` passes a TUN device.
     #[serde(default)]
     pub ping_from: Option<Ipv4Addr>,
-    /// The workload address. Set if `nova-init` has configured both it and [`CALLER_IP`]; otherwise
-    /// the app is dialed over loopback.
+    /// The workload address. Set if `nova-init` has configured both it and [`CALLER_IP`]; otherwise the app is dialed
+    /// over loopback.
     #[serde(default)]
     pub workload_ip: Option<Ipv4Addr>,
 }
@@ -137,8 +137,7 @@ impl RelayConfig {
         }
     }
 
-    /// Returns the dependencies that share a port with the app, which then cannot bind that port on
-    /// all addresses.
+    /// Returns the dependencies that share a port with the app, which then cannot bind that port on all addresses.
     pub(crate) fn conflicting_dependencies(&self) -> impl Iterator<Item = &Dependency> {
         self.dependencies.iter().filter(|dependency| self.ingress.contains(&IngressTarget::Tcp(dependency.port)))
     }

@@ -6,9 +6,9 @@
 //! | read error | reset (RST record or `SO_LINGER` 0), never closed cleanly |
 //! | write error | its input is discarded; data for it is still delivered in full, up to EOF |
 //!
-//! All connections share one read buffer, which is safe because the runtime is single-threaded and
-//! polls never nest. Only bytes that cannot be written immediately are copied, at most one buffer
-//! per direction, so an idle connection holds no buffer.
+//! All connections share one read buffer, which is safe because the runtime is single-threaded and polls never nest.
+//! Only bytes that cannot be written immediately are copied, at most one buffer per direction, so an idle connection
+//! holds no buffer.
 
 use std::cell::RefCell;
 use std::future::poll_fn;

@@ -1,5 +1,4 @@
-//! The handover from nova-init to the relay: file descriptors that only root can create, followed
-//! by the configuration.
+//! The handover from nova-init to the relay: file descriptors that only root can create, followed by the configuration.
 //!
 //! Both are sent over the relay's standard input, which is a Unix socket.
 //!
@@ -7,8 +6,7 @@
 //! (' ' + SCM_RIGHTS batch)* | JSON | EOF
 //! ```
 //!
-//! Each batch is attached to a single space, which JSON ignores. Without descriptors the stream is
-//! plain JSON.
+//! Each batch is attached to a single space, which JSON ignores. Without descriptors the stream is plain JSON.
 
 use std::io::{self, IoSlice, IoSliceMut, Write};
 use std::mem::MaybeUninit;
@@ -69,8 +67,8 @@ impl RelayFds {
     }
 }
 
-/// Reads `fd` to EOF and returns the configuration and any attached descriptors. Falls back to
-/// `read(2)` if it is not a socket.
+/// Reads `fd` to EOF and returns the configuration and any attached descriptors. Falls back to `read(2)` if it is not a
+/// socket.
 ///
 /// # Errors
 /// Fails on an I/O error or if the configuration exceeds 1 MiB.

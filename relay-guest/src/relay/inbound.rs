@@ -1,5 +1,5 @@
-//! Connections from the host to the app: read and check the hello, acquire a permit, connect, send
-//! a status byte, then copy.
+//! Connections from the host to the app: read and check the hello, acquire a permit, connect, send a status byte, then
+//! copy.
 //!
 //! The boot token is checked first, so a client without it learns nothing about the guest.
 
@@ -27,13 +27,13 @@ use super::outbound::ACCEPT_RETRY_DELAY;
 use super::stream::Stream;
 use crate::config::IngressTarget;
 
-/// Timeout from accept to the end of the hello, so that half-open connections do not hold
-/// descriptors. Generous, because the host may be opening a thousand connections at once.
+/// Timeout from accept to the end of the hello, so that half-open connections do not hold descriptors. Generous,
+/// because the host may be opening a thousand connections at once.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for acquiring a permit and connecting to the app.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for a single TCP connect. The kernel drops SYNs while the app's backlog is full and
-/// retransmits only after 1, 3 and 7 s, so a fresh attempt is faster.
+/// Timeout for a single TCP connect. The kernel drops SYNs while the app's backlog is full and retransmits only after
+/// 1, 3 and 7 s, so a fresh attempt is faster.
 const CONNECT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Timeout for writing the status byte.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,8 +45,8 @@ pub(crate) struct IngressTargets {
     ingress: Vec<IngressTarget>,
     socket_dir: PathBuf,
     workload_ip: Option<Ipv4Addr>,
-    /// Whether a socket permission error has been logged. It is logged only once, since health
-    /// checks would flood the log.
+    /// Whether a socket permission error has been logged. It is logged only once, since health checks would flood the
+    /// log.
     logged_permission_error: AtomicBool,
 }
 
@@ -62,8 +62,8 @@ impl IngressTargets {
         }
     }
 
-    /// Maps a connect error to the status sent to the host. A missing or stale socket is treated
-    /// like a closed port, since the app may still start listening.
+    /// Maps a connect error to the status sent to the host. A missing or stale socket is treated like a closed port,
+    /// since the app may still start listening.
     fn status_for(&self, declared: &IngressTarget, error: &io::Error) -> HelloStatus {
         match (error.kind(), declared) {
             (io::ErrorKind::TimedOut, _) => HelloStatus::Timeout,
@@ -153,8 +153,7 @@ fn matches_hello(ingress: &IngressTarget, hello: &Hello) -> bool {
     }
 }
 
-/// Connects to the app on the workload address, which covers a wildcard bind, falling back to
-/// loopback.
+/// Connects to the app on the workload address, which covers a wildcard bind, falling back to loopback.
 async fn connect_app(workload_ip: Option<Ipv4Addr>, port: u16) -> io::Result<TcpStream> {
     let Some(workload_ip) = workload_ip else {
         return connect_tcp(Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST, port).await;
@@ -177,8 +176,7 @@ async fn connect_tcp(from: Ipv4Addr, to: Ipv4Addr, port: u16) -> io::Result<TcpS
             break connected?;
         }
     };
-    // TCP self-connect: with no listener on a port in the ephemeral range, a socket can connect to
-    // itself.
+    // TCP self-connect: with no listener on a port in the ephemeral range, a socket can connect to itself.
     if tcp.local_addr()? == tcp.peer_addr()? {
         return Err(io::ErrorKind::ConnectionRefused.into());
     }

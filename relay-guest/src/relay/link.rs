@@ -1,8 +1,7 @@
-//! The only transport between guest and host: `AF_VSOCK` in a microVM, or Unix sockets served by an
-//! emulated muxer in a process guest.
+//! The only transport between guest and host: `AF_VSOCK` in a microVM, or Unix sockets served by an emulated muxer in a
+//! process guest.
 //!
-//! Only the host may connect to the relay. On `AF_VSOCK` this is enforced with the kernel-reported
-//! peer CID.
+//! Only the host may connect to the relay. On `AF_VSOCK` this is enforced with the kernel-reported peer CID.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
@@ -18,15 +17,14 @@ use super::stream::Stream;
 use crate::config::HostLink;
 use crate::sys::disable_fd_passing;
 
-/// Listen backlog. A full backlog stalls the whole VM on hybrid vsock, and tokio-vsock's default of
-/// 128 fills in one burst.
+/// Listen backlog. A full backlog stalls the whole VM on hybrid vsock, and tokio-vsock's default of 128 fills in one
+/// burst.
 pub(crate) const BACKLOG: i32 = 4096;
 /// Retry delay when a Unix socket's backlog is full.
 const BACKLOG_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl HostLink {
-    /// Connects to `port` on the host. If the port is closed, some muxers take two seconds to
-    /// report it.
+    /// Connects to `port` on the host. If the port is closed, some muxers take two seconds to report it.
     pub async fn dial(&self, port: u32) -> io::Result<Stream> {
         match self {
             Self::Vsock { host_cid } => {
@@ -91,8 +89,8 @@ impl Drop for LinkListener {
     }
 }
 
-/// Connects to a Unix socket, retrying while its backlog is full, since a non-blocking Unix connect
-/// fails where TCP would wait. The caller must apply a timeout.
+/// Connects to a Unix socket, retrying while its backlog is full, since a non-blocking Unix connect fails where TCP
+/// would wait. The caller must apply a timeout.
 pub(super) async fn connect_unix(path: &Path) -> io::Result<UnixStream> {
     loop {
         let socket = UnixSocket::new_stream()?;

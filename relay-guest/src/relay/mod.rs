@@ -49,8 +49,7 @@ pub enum RelayError {
     Handover { name: String, source: io::Error },
 }
 
-/// Blocks ptrace, `/proc/<pid>/mem` access and core dumps, so that the app cannot read the boot
-/// token.
+/// Blocks ptrace, `/proc/<pid>/mem` access and core dumps, so that the app cannot read the boot token.
 ///
 /// The relay must not read its configuration unless this succeeds.
 pub fn harden_process() -> Result<(), RelayError> {
@@ -65,8 +64,8 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Binds all ports, adopts the descriptors from `nova-init` and starts serving. Must be called
-    /// within a Tokio runtime.
+    /// Binds all ports, adopts the descriptors from `nova-init` and starts serving. Must be called within a Tokio
+    /// runtime.
     pub fn start(config: RelayConfig, handover: RelayFds) -> Result<Self, RelayError> {
         let budget = ConnectionBudget::new(raise_nofile_limit(config.max_connections));
         let framed = config.framed;
@@ -100,8 +99,7 @@ impl Relay {
         Ok(Self { tasks })
     }
 
-    /// Runs until a task exits, which none normally does. Dropping the relay closes all
-    /// connections.
+    /// Runs until a task exits, which none normally does. Dropping the relay closes all connections.
     pub async fn serve(mut self) {
         let _ = self.tasks.join_next().await;
     }
@@ -134,8 +132,8 @@ fn egress_sockets(config: &RelayConfig, sockets: Vec<UnixListener>) -> Result<Ve
     sockets.into_iter().zip(&config.egress_sockets).map(adopt).collect()
 }
 
-/// Raises `RLIMIT_NOFILE` to two descriptors per connection and returns the number of connections
-/// that the resulting limit allows.
+/// Raises `RLIMIT_NOFILE` to two descriptors per connection and returns the number of connections that the resulting
+/// limit allows.
 fn raise_nofile_limit(max_connections: usize) -> usize {
     let needed = (max_connections * 2 + SPARE_DESCRIPTORS) as u64;
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return max_connections };

@@ -1,5 +1,5 @@
-//! Connections from the app to the host, through the proxy port, dependency listeners and egress
-//! sockets. The relay forwards bytes and leaves all parsing to the supervisor.
+//! Connections from the app to the host, through the proxy port, dependency listeners and egress sockets. The relay
+//! forwards bytes and leaves all parsing to the supervisor.
 
 use std::io;
 use std::net::SocketAddrV4;
@@ -49,8 +49,8 @@ pub(crate) enum Listener {
 }
 
 impl Listener {
-    /// Listens on `address` with a large backlog. The default of 128 overflows in a burst, and each
-    /// overflow delays the app by a second.
+    /// Listens on `address` with a large backlog. The default of 128 overflows in a burst, and each overflow delays the
+    /// app by a second.
     pub(crate) fn tcp(address: SocketAddrV4) -> io::Result<Self> {
         let socket = TcpSocket::new_v4()?;
         socket.set_reuseaddr(true)?;
@@ -84,8 +84,8 @@ impl Outbound {
         Self { listener, purpose: Arc::new(purpose), slots, budget }
     }
 
-    /// Accepts connections forever, serving each in its own task. While the budget is exhausted,
-    /// new connections wait in the listen backlog.
+    /// Accepts connections forever, serving each in its own task. While the budget is exhausted, new connections wait
+    /// in the listen backlog.
     pub(crate) async fn serve(self) {
         let mut connections = JoinSet::new();
         loop {
@@ -110,8 +110,7 @@ async fn serve_connection(app: Stream, purpose: Arc<Purpose>, slots: Arc<Supervi
     match slots.open(purpose.kind, &purpose.target).await {
         Ok((stream, _guard)) => {
             if let Stream::Tcp(tcp) = &app {
-                // Both ends forward data as they read it, so Nagle's algorithm would only add
-                // latency.
+                // Both ends forward data as they read it, so Nagle's algorithm would only add latency.
                 let _ = tcp.set_nodelay(true);
             }
             copy(app, Channel::new(stream, slots.framed())).await;

@@ -1,11 +1,10 @@
 //! Liveness tracking and load balancing across the supervisor instances.
 //!
-//! The relay keeps a presence connection open to each instance. It shows the supervisor that this
-//! boot of the guest is alive, and shows the relay which instances are up, so that new connections
-//! do not wait for a dead one to time out.
+//! The relay keeps a presence connection open to each instance. It shows the supervisor that this boot of the guest is
+//! alive, and shows the relay which instances are up, so that new connections do not wait for a dead one to time out.
 //!
-//! A connection goes to the live instance with the fewest connections from this relay. If that
-//! instance does not accept promptly, the next one is tried concurrently.
+//! A connection goes to the live instance with the fewest connections from this relay. If that instance does not accept
+//! promptly, the next one is tried concurrently.
 
 use std::io;
 use std::pin::pin;
@@ -25,17 +24,16 @@ use crate::config::HostLink;
 
 /// Total connect timeout, divided among the instances.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay before also trying the next instance. Accepting normally takes under a millisecond, so a
-/// slower instance is hung or has a full backlog.
+/// Delay before also trying the next instance. Accepting normally takes under a millisecond, so a slower instance is
+/// hung or has a full backlog.
 const HEAD_START: Duration = Duration::from_millis(50);
 /// Timeout for writing a hello. It fits in any socket buffer, so only a dead peer takes longer.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time a presence connection must stay open for the instance to count as alive. A supervisor that
-/// cannot serve the guest closes it immediately, as does an emulated muxer without a supervisor
-/// behind it.
+/// Time a presence connection must stay open for the instance to count as alive. A supervisor that cannot serve the
+/// guest closes it immediately, as does an emulated muxer without a supervisor behind it.
 const ALIVE_THRESHOLD: Duration = Duration::from_millis(200);
-/// Time a presence connection must stay open to be logged as established. Older supervisors without
-/// an SVID for the guest close it after two seconds every time.
+/// Time a presence connection must stay open to be logged as established. Older supervisors without an SVID for the
+/// guest close it after two seconds every time.
 const ESTABLISHED_THRESHOLD: Duration = Duration::from_secs(4);
 /// Minimum interval between repeats of a warning.
 const LOG_REPEAT_INTERVAL: Duration = Duration::from_mins(10);
@@ -115,8 +113,8 @@ impl SupervisorSlots {
         self.slots.len()
     }
 
-    /// Connects to an instance and sends the hello, preferring live instances with few connections.
-    /// The connection counts toward the instance's load until the guard is dropped.
+    /// Connects to an instance and sends the hello, preferring live instances with few connections. The connection
+    /// counts toward the instance's load until the guard is dropped.
     pub async fn open(&self, kind: HelloKind, target: &str) -> io::Result<(Stream, LoadGuard)> {
         let hello = self.hello(kind, target)?;
         self.race(&self.by_preference(), &hello).await
@@ -133,9 +131,8 @@ impl SupervisorSlots {
 
     /// Tries the instances in order and returns the first connection.
     ///
-    /// A live instance is raced against its predecessor after [`HEAD_START`]. Any other is tried
-    /// only once its predecessor has failed, because a muxer may accept a connection that leads
-    /// nowhere.
+    /// A live instance is raced against its predecessor after [`HEAD_START`]. Any other is tried only once its
+    /// predecessor has failed, because a muxer may accept a connection that leads nowhere.
     fn race<'a>(&'a self, order: &'a [&'a Slot], hello: &'a [u8]) -> BoxFuture<'a, io::Result<(Stream, LoadGuard)>> {
         async move {
             let Some((slot, others)) = order.split_first() else { return Err(io::ErrorKind::NotConnected.into()) };
@@ -186,8 +183,7 @@ impl SupervisorSlots {
             {
                 slot.alive.store(true, Ordering::Relaxed);
                 backoff = BACKOFF.0;
-                // The supervisor never writes on this connection, so any read result means that it
-                // has closed.
+                // The supervisor never writes on this connection, so any read result means that it has closed.
                 let mut closed = pin!(stream.read_u8());
                 let is_established = timeout(ESTABLISHED_THRESHOLD, &mut closed).await.is_err();
                 if is_established {
@@ -280,8 +276,8 @@ mod tests {
         let (slots, hosts, _dir) = two_instances();
         listen(&hosts[0], Backlog::new(1).unwrap()).unwrap();
         let mut open = Vec::new();
-        // Neither instance accepts, so the first one's backlog fills after two or three
-        // connections, although balancing alone would send it half.
+        // Neither instance accepts, so the first one's backlog fills after two or three connections, although balancing
+        // alone would send it half.
         for _ in 0..20 {
             open.push(slots.open(HelloKind::Proxy, "").await.unwrap());
         }

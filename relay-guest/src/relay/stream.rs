@@ -18,8 +18,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks of the socket's send queue.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Largest write to a vsock, in bytes. From just below 32 KiB, Linux 6.17 and recent 6.12 kernels spread a packet over several virtio
-/// descriptors, and vhost-device-vsock drops it. Other VMMs have had the same bug (cloud-hypervisor#7672, libkrun#535).
+/// Largest write to a vsock, in bytes. From just below 32 KiB, Linux 6.17 and recent 6.12 kernels spread a packet over
+/// several virtio descriptors, and vhost-device-vsock drops it. Other VMMs have had the same bug
+/// (cloud-hypervisor#7672, libkrun#535).
 const MAX_VSOCK_WRITE: usize = 31 * 1024;
 
 /// A connection to the app or to the host.
@@ -42,8 +43,7 @@ impl Stream {
         }
     }
 
-    /// Waits until the peer has received all written data, or has made no progress for
-    /// `DRAIN_TIMEOUT`.
+    /// Waits until the peer has received all written data, or has made no progress for `DRAIN_TIMEOUT`.
     pub async fn drain(&self) {
         let (mut remaining, mut last_progress) = (u32::MAX, Instant::now());
         while last_progress.elapsed() < DRAIN_TIMEOUT {

@@ -1,12 +1,10 @@
-//! Handles the seccomp notifications of an app. Each is received immediately and decided in its own
-//! task, so that a slow one delays no others.
+//! Handles the seccomp notifications of an app. Each is received immediately and decided in its own task, so that a
+//! slow one delays no others.
 //!
-//! - A syscall that is never allowed, or an exec that cannot be inspected, is logged by the node
-//!   and fails regardless of the verdict.
-//! - For an exec, the arguments, files and digests are collected and sent to the node if the thread
-//!   is still waiting.
-//! - If the node is unreachable or late, the syscall fails with `EPERM` and is counted for a later
-//!   report.
+//! - A syscall that is never allowed, or an exec that cannot be inspected, is logged by the node and fails regardless
+//!   of the verdict.
+//! - For an exec, the arguments, files and digests are collected and sent to the node if the thread is still waiting.
+//! - If the node is unreachable or late, the syscall fails with `EPERM` and is counted for a later report.
 //!
 //! The app sees a denial only after the node has logged it, so exiting cannot hide one.
 
@@ -57,8 +55,8 @@ pub(super) struct SyscallDispatcher {
 }
 
 impl SyscallDispatcher {
-    /// Creates a dispatcher that waits up to `verdict_timeout` for each verdict from `node`. Fails
-    /// if the kernel lacks seccomp user notification.
+    /// Creates a dispatcher that waits up to `verdict_timeout` for each verdict from `node`. Fails if the kernel lacks
+    /// seccomp user notification.
     pub(super) fn new(node: Arc<NodeClient>, verdict_timeout: Duration) -> io::Result<Self> {
         let lookup_permits = Arc::new(Semaphore::new(MAX_LOOKUPS));
         Ok(Self {
@@ -70,17 +68,14 @@ impl SyscallDispatcher {
         })
     }
 
-    /// Stops trusting root-owned files to be immutable, because an app that can write them is
-    /// starting.
+    /// Stops trusting root-owned files to be immutable, because an app that can write them is starting.
     pub(super) fn distrust_root(&self) {
         self.digests.distrust_root();
     }
 
-    /// Serves a seccomp listener until no process uses its filter. `hold` extends the verdict
-    /// timeout for this app.
+    /// Serves a seccomp listener until no process uses its filter. `hold` extends the verdict timeout for this app.
     ///
-    /// On error the listener is closed, and the kernel then fails every syscall that the filter
-    /// does not allow.
+    /// On error the listener is closed, and the kernel then fails every syscall that the filter does not allow.
     pub(super) async fn serve(self: Arc<Self>, listener: OwnedFd, hold: Duration) -> io::Result<()> {
         let app =
             Arc::new(App { listener: crate::sys::register(listener)?, verdict_timeout: self.verdict_timeout + hold });
@@ -91,8 +86,7 @@ impl SyscallDispatcher {
                 ready = listener.readable() => ready?,
                 Some(_) = calls.join_next() => continue,
             };
-            // Poll first, because receiving without a pending notification would block the whole
-            // runtime.
+            // Poll first, because receiving without a pending notification would block the whole runtime.
             match notify::poll_state(listener.as_fd())? {
                 ListenerState::Closed => return Ok(()),
                 ListenerState::Idle => ready.clear_ready(),

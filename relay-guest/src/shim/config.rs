@@ -1,5 +1,5 @@
-//! The forwarder's configuration. It is passed on stdin to keep the boot token out of arguments,
-//! the environment and any file that the app could read.
+//! The forwarder's configuration. It is passed on stdin to keep the boot token out of arguments, the environment and
+//! any file that the app could read.
 
 use std::io::{self, Read};
 use std::time::Duration;

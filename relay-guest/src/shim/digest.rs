@@ -1,10 +1,10 @@
 //! SHA-256 digests of the app's executables, with bounded concurrency.
 //!
-//! The digest of a file that no app can write is cached until its metadata changes. Other files are
-//! hashed for every exec, because an app can modify a mapped file without updating its timestamps.
+//! The digest of a file that no app can write is cached until its metadata changes. Other files are hashed for every
+//! exec, because an app can modify a mapped file without updating its timestamps.
 //!
-//! Requests that queue for the same file share one read. That read starts after all of them were
-//! made, so it is as fresh as separate reads would be.
+//! Requests that queue for the same file share one read. That read starts after all of them were made, so it is as
+//! fresh as separate reads would be.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -21,15 +21,14 @@ use tokio::task::spawn_blocking;
 
 /// Maximum number of files hashed concurrently. Only execs of uncached files wait for a reader.
 const MAX_READERS: usize = 2;
-/// Maximum size of a hashed file, in bytes, so that a huge sparse file cannot occupy a reader
-/// indefinitely.
+/// Maximum size of a hashed file, in bytes, so that a huge sparse file cannot occupy a reader indefinitely.
 const MAX_FILE_SIZE: u64 = 2 << 30;
 /// Group and other write bits. With an ACL, the group bit covers all named users and groups.
 const OTHERS_WRITE: u32 = 0o022;
 /// Maximum number of cached digests.
 const MAX_CACHE_ENTRIES: usize = 4096;
-/// Minimum age of a file's ctime before its digest is cached, in seconds. Timestamps have only
-/// clock-tick resolution, so a recently changed file could change again without a new one.
+/// Minimum age of a file's ctime before its digest is cached, in seconds. Timestamps have only clock-tick resolution,
+/// so a recently changed file could change again without a new one.
 const MIN_AGE_SECS: i64 = 1;
 
 /// The identity and version of a file.
@@ -73,11 +72,9 @@ impl DigestCache {
         self.root_distrusted.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the digest of `file`, or `None` if it is too large, unreadable or modified while
-    /// being read.
+    /// Returns the digest of `file`, or `None` if it is too large, unreadable or modified while being read.
     ///
-    /// Cancellation does not abort a read in progress, so its result can still be cached for the
-    /// next caller.
+    /// Cancellation does not abort a read in progress, so its result can still be cached for the next caller.
     pub(super) async fn digest(&self, file: File) -> Option<[u8; 32]> {
         let key = FileKey::from_file(&file, self.is_immutable(&file).ok()?).ok()?;
         if let Some(cached) = self.cached(&key) {
@@ -97,8 +94,7 @@ impl DigestCache {
 
     async fn read_with_permit(&self, file: File, key: FileKey) -> Option<[u8; 32]> {
         let permit = Arc::clone(&self.readers).acquire_owned().await.ok()?;
-        // Later requests need their own read, since the app may modify bytes that this one has
-        // already hashed.
+        // Later requests need their own read, since the app may modify bytes that this one has already hashed.
         lock(&self.queued).remove(&key);
         let digests = self.clone();
         let read = move || {
@@ -160,8 +156,7 @@ fn lock<T>(map: &Mutex<T>) -> MutexGuard<'_, T> {
     map.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Hashes at most the file's reported size. Files in `/proc` report zero, and reading some of them
-/// never ends.
+/// Hashes at most the file's reported size. Files in `/proc` report zero, and reading some of them never ends.
 fn hash(file: &File, key: &FileKey) -> io::Result<[u8; 32]> {
     if key.size > MAX_FILE_SIZE {
         return Err(io::ErrorKind::FileTooLarge.into());

@@ -1,5 +1,5 @@
-//! Reads the dynamic loader path from an ELF file. The kernel executes the loader too, so the
-//! Landlock rules must allow it.
+//! Reads the dynamic loader path from an ELF file. The kernel executes the loader too, so the Landlock rules must allow
+//! it.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;

@@ -28,8 +28,7 @@ use super::sys::start::{LaunchError, LaunchState, Program, exec_filtered};
 
 /// Timeout for each read from the forwarder, which in turn waits for the node.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
-/// Interval at which the helper thread checks for a failed exec. A successful exec destroys the
-/// thread.
+/// Interval at which the helper thread checks for a failed exec. A successful exec destroys the thread.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Search path used when `PATH` is unset.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -43,8 +42,7 @@ const CANNOT_EXECUTE: u8 = 126;
 pub struct ExecOptions {
     /// Name of the forwarder's abstract socket.
     pub socket: String,
-    /// Expected UID of the forwarder. It must be checked because any process can bind an unused
-    /// abstract name.
+    /// Expected UID of the forwarder. It must be checked because any process can bind an unused abstract name.
     pub forwarder_uid: u32,
 }
 
@@ -91,11 +89,9 @@ fn setup_error<E: Into<io::Error>>(operation: &'static str) -> impl FnOnce(E) ->
 
 /// Executes `command` under supervision, returning only on failure.
 ///
-/// Errors that occur after the filters are installed are not returned. They are printed and the
-/// process exits.
+/// Errors that occur after the filters are installed are not returned. They are printed and the process exits.
 pub fn exec(options: &ExecOptions, command: &[OsString]) -> Result<Infallible, ExecError> {
-    // Otherwise a process of the same user could take this one over before it is filtered. `execve`
-    // resets the flag.
+    // Otherwise a process of the same user could take this one over before it is filtered. `execve` resets the flag.
     prctl::set_dumpable(false).map_err(setup_error("make the process non-dumpable"))?;
     let program = prepare(command)?;
     let mut forwarder = connect(options)?;
@@ -169,9 +165,8 @@ fn read_response(stream: &mut UnixStream) -> io::Result<SyscallResponse> {
 
 /// Restricts execution to `paths` with Landlock, skipping any that do not exist.
 ///
-/// If `paths` is empty, everything is executable. The ruleset is still installed, because a
-/// separate Landlock domain prevents the program from inspecting other processes, such as a
-/// `nova-shim exec` that is not yet filtered.
+/// If `paths` is empty, everything is executable. The ruleset is still installed, because a separate Landlock domain
+/// prevents the program from inspecting other processes, such as a `nova-shim exec` that is not yet filtered.
 fn restrict_execution(paths: &[Vec<u8>]) -> Result<(), ExecError> {
     let (is_restricted, root) = (!paths.is_empty(), [b"/".to_vec()]);
     let paths = if is_restricted { paths } else { &root[..] };
@@ -194,8 +189,8 @@ fn apply_landlock(paths: &[OwnedFd], root: &OwnedFd) -> Result<(), RulesetError>
     Ruleset::default()
         .set_compatibility(CompatLevel::HardRequirement)
         .handle_access(AccessFs::Execute)?
-        // Every ruleset denies moving files between directories unless a rule grants `Refer`, which
-        // needs Linux 5.19. Landlock still denies a move that would give the file more rights.
+        // Every ruleset denies moving files between directories unless a rule grants `Refer`, which needs Linux 5.19.
+        // Landlock still denies a move that would give the file more rights.
         .set_compatibility(CompatLevel::BestEffort)
         .handle_access(AccessFs::Refer)?
         .create()?
@@ -206,8 +201,7 @@ fn apply_landlock(paths: &[OwnedFd], root: &OwnedFd) -> Result<(), RulesetError>
         .map(drop)
 }
 
-/// Runs the unfiltered helper thread. A successful exec destroys it; on failure it exits the
-/// process.
+/// Runs the unfiltered helper thread. A successful exec destroys it; on failure it exits the process.
 fn run_helper(forwarder: &UnixStream, progress: &LaunchState, program: &CString) {
     let Err(error) = hand_over(forwarder, progress, program);
     eprintln!("nova-shim: {error}");

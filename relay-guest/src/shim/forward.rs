@@ -1,5 +1,4 @@
-//! `nova-shim forward`: serves `nova-shim exec` and forwards the syscalls of the programs it
-//! starts.
+//! `nova-shim forward`: serves `nova-shim exec` and forwards the syscalls of the programs it starts.
 
 use std::convert::Infallible;
 use std::io;
@@ -76,8 +75,8 @@ impl Forwarder {
     pub fn start(config: ForwardConfig) -> Result<Self, ForwardError> {
         let listener =
             listen(&config.socket).map_err(|source| ForwardError::Listen { socket: config.socket.clone(), source })?;
-        // A signal can interrupt a syscall until its notification has been received, so this thread
-        // must be scheduled ahead of the app.
+        // A signal can interrupt a syscall until its notification has been received, so this thread must be scheduled
+        // ahead of the app.
         if let Err(error) = set_realtime_priority() {
             tracing::warn!(
                 %error,
@@ -94,8 +93,8 @@ impl Forwarder {
         Ok(Self { listener, node, dispatcher: Arc::new(dispatcher), slots, closer })
     }
 
-    /// Serves until `shutdown` resolves, then closes all listeners and reports the remaining
-    /// denials. Forwarded syscalls fail from then on.
+    /// Serves until `shutdown` resolves, then closes all listeners and reports the remaining denials. Forwarded
+    /// syscalls fail from then on.
     pub async fn serve(self, shutdown: impl Future) {
         let Self { listener, node, dispatcher, slots, closer } = self;
         let (stop_tx, stop_rx) = oneshot::channel::<()>();
@@ -107,8 +106,8 @@ impl Forwarder {
                 never = accept(listener, &closer, &accept_node, &dispatcher) => match never {},
             }
         };
-        // Accept on a normal-priority thread. At real-time priority, a flood would be accepted
-        // faster than it can be closed.
+        // Accept on a normal-priority thread. At real-time priority, a flood would be accepted faster than it can be
+        // closed.
         spawn_blocking(move || runtime.block_on(accepting));
         let stop = async {
             shutdown.await;
@@ -161,8 +160,8 @@ async fn accept(
     }
 }
 
-/// Returns the per-user descriptor quota: a quarter of the limit, so that one user cannot starve
-/// the others. Each running app uses one descriptor, plus one per pinned file.
+/// Returns the per-user descriptor quota: a quarter of the limit, so that one user cannot starve the others. Each
+/// running app uses one descriptor, plus one per pinned file.
 fn user_descriptor_quota() -> usize {
     let descriptors = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
     usize::try_from(descriptors / 4).unwrap_or(usize::MAX).clamp(USER_QUOTA_RANGE.0, USER_QUOTA_RANGE.1)
@@ -170,15 +169,13 @@ fn user_descriptor_quota() -> usize {
 
 fn listen(name: &str) -> io::Result<UnixListener> {
     let listener = StdUnixListener::bind_addr(&abstract_address(name)?)?;
-    // Refuse `SCM_RIGHTS` until the client has a plan, so that queued or rejected connections close
-    // without blocking.
+    // Refuse `SCM_RIGHTS` until the client has a plan, so that queued or rejected connections close without blocking.
     disable_fd_passing(listener.as_fd());
     listener.set_nonblocking(true)?;
     UnixListener::from_std(listener)
 }
 
-/// Waits for admission, then serves an app until it exits. Returns an error if the app did not
-/// start.
+/// Waits for admission, then serves an app until it exits. Returns an error if the app did not start.
 async fn serve_app(
     app: UnixStream,
     start: PendingStart,
@@ -195,8 +192,8 @@ async fn serve_app(
         closer.close(app);
         return Err(io::Error::other(OVER_QUOTA));
     };
-    // Run the handshake on its own thread. Any client can send a lingering descriptor, which blocks
-    // the closing thread for as long as the sender chooses. That must not delay syscalls.
+    // Run the handshake on its own thread. Any client can send a lingering descriptor, which blocks the closing thread
+    // for as long as the sender chooses. That must not delay syscalls.
     let runtime = Handle::current();
     let handshake = move || {
         let result = runtime.block_on(run_handshake(app, &node, PinnedFiles::new(app_permit)));
@@ -213,8 +210,7 @@ async fn serve_app(
     Ok(())
 }
 
-/// Sends the launch plan and receives the seccomp listener. Also returns the plan's hold time and
-/// the pinned files.
+/// Sends the launch plan and receives the seccomp listener. Also returns the plan's hold time and the pinned files.
 async fn run_handshake(
     mut app: UnixStream,
     node: &NodeClient,
@@ -249,8 +245,7 @@ async fn receive_listener(app: &UnixStream) -> io::Result<OwnedFd> {
     let receive = || recv_with_fds(app.as_fd(), &mut [0], &mut descriptors).map_err(io::Error::from);
     app.async_io(Interest::READABLE, receive).await?;
     let descriptor = descriptors.pop().ok_or_else(|| io::Error::other("no descriptor received"))?;
-    // Any client can send any descriptor, and seccomp ioctls on another kind of file could have
-    // side effects.
+    // Any client can send any descriptor, and seccomp ioctls on another kind of file could have side effects.
     let name = std::fs::read_link(format!("/proc/self/fd/{}", descriptor.as_raw_fd()))?;
     if name.as_os_str() == LISTENER_LINK {
         Ok(descriptor)

@@ -1,7 +1,7 @@
 //! Reads the memory of a thread that is blocked in a syscall.
 //!
-//! Each page is read only once, so the reported arguments are consistent with each other. No read
-//! crosses a page boundary, because the next page may be unmapped.
+//! Each page is read only once, so the reported arguments are consistent with each other. No read crosses a page
+//! boundary, because the next page may be unmapped.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -20,8 +20,8 @@ pub(super) struct ThreadMemory {
 }
 
 impl ThreadMemory {
-    /// Opens the memory of `thread`. Thread IDs can be reused, so the caller must check afterwards
-    /// that the notification is still valid.
+    /// Opens the memory of `thread`. Thread IDs can be reused, so the caller must check afterwards that the
+    /// notification is still valid.
     pub(super) fn open(thread: u32) -> io::Result<Self> {
         Ok(Self { file: File::open(format!("/proc/{thread}/mem"))?, pages: BTreeMap::new() })
     }

@@ -1,5 +1,5 @@
-//! `nova-shim`: starts a program under the seccomp filter chosen by the node, and forwards every
-//! syscall that the filter does not allow to the node for a verdict.
+//! `nova-shim`: starts a program under the seccomp filter chosen by the node, and forwards every syscall that the
+//! filter does not allow to the node for a verdict.
 //!
 //! ```text
 //! nova-shim exec -- app
@@ -11,9 +11,9 @@
 //!
 //! The design fails closed: a forwarded syscall continues only if the node allows it in time.
 //!
-//! The node is told which file an exec's path resolves to while the syscall is blocked. Another
-//! thread of the app can still change the memory or the file before the kernel reads them again, so
-//! the hard limit is the Landlock ruleset installed by `nova-shim exec`.
+//! The node is told which file an exec's path resolves to while the syscall is blocked. Another thread of the app can
+//! still change the memory or the file before the kernel reads them again, so the hard limit is the Landlock ruleset
+//! installed by `nova-shim exec`.
 
 mod calls;
 pub mod config;

@@ -1,5 +1,4 @@
-//! Syscalls that the forwarder denies regardless of the verdict. The seccomp filter and the node
-//! deny them too.
+//! Syscalls that the forwarder denies regardless of the verdict. The seccomp filter and the node deny them too.
 
 use nova_proto::syscalls::never::{self, ENOSYS, EPERM, X32};
 
@@ -7,8 +6,7 @@ use super::sys::notify::{ARCH, Notification};
 
 /// Returns the errno for a syscall that is never allowed.
 pub(super) fn forced_errno(call: &Notification) -> Option<u16> {
-    // x32 syscalls report the same architecture as x86-64, and no native syscall number is that
-    // high.
+    // x32 syscalls report the same architecture as x86-64, and no native syscall number is that high.
     let is_foreign = call.arch != ARCH || call.number >= X32;
     if is_foreign { Some(ENOSYS) } else { never::denial_errno(call.arch, call.number, &call.registers) }
 }

@@ -1,7 +1,7 @@
 //! The forwarder's connection to the node's syscall supervisor.
 //!
-//! Outstanding requests are resent after a reconnect, so restarting the syscall supervisor fails no
-//! syscall that is still within its timeout.
+//! Outstanding requests are resent after a reconnect, so restarting the syscall supervisor fails no syscall that is
+//! still within its timeout.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -22,11 +22,11 @@ use crate::relay::stream::Stream;
 
 /// Initial and maximum reconnect delay.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
-/// Time a connection must stay open to count as established. An emulated muxer accepts first and
-/// closes if there is no listener behind it.
+/// Time a connection must stay open to count as established. An emulated muxer accepts first and closes if there is no
+/// listener behind it.
 const ESTABLISHED_THRESHOLD: Duration = Duration::from_millis(200);
-/// Maximum number of distinct syscalls counted separately while disconnected. Further ones are
-/// counted as [`OTHER_CALL`].
+/// Maximum number of distinct syscalls counted separately while disconnected. Further ones are counted as
+/// [`OTHER_CALL`].
 const MAX_DENIAL_KINDS: usize = 1024;
 /// Placeholder that is not the number of any syscall.
 const OTHER_CALL: u32 = u32::MAX;
@@ -62,8 +62,8 @@ pub(super) struct LocalDenial {
     /// `AUDIT_ARCH_*`
     pub(super) arch: u32,
     pub(super) number: u32,
-    /// Whether the node might have allowed it. If not, the syscall is never allowed or its exec
-    /// target could not be inspected.
+    /// Whether the node might have allowed it. If not, the syscall is never allowed or its exec target could not be
+    /// inspected.
     pub(super) timed_out: bool,
 }
 
@@ -98,8 +98,8 @@ impl NodeClient {
         Self { state: Mutex::new(state), wake_writer: Notify::new(), redial: Notify::new() }
     }
 
-    /// Sends a request and waits for the response. Time already spent disconnected is deducted from
-    /// `limit`, so a long outage fails requests immediately.
+    /// Sends a request and waits for the response. Time already spent disconnected is deducted from `limit`, so a long
+    /// outage fails requests immediately.
     pub(super) async fn call(
         &self,
         limit: Duration,
@@ -211,8 +211,7 @@ impl NodeClient {
                     return;
                 }
             }
-            // Reports are not acknowledged, so hold them until the node is known to be behind this
-            // connection.
+            // Reports are not acknowledged, so hold them until the node is known to be behind this connection.
             let is_connected = self.state().disconnected_at.is_none();
             if is_connected && self.report_denials(&mut writer).await.is_err() {
                 return;
@@ -221,8 +220,7 @@ impl NodeClient {
         }
     }
 
-    /// Reports the local denials. Cancel safe: any that are not written are sent on the next
-    /// connection.
+    /// Reports the local denials. Cancel safe: any that are not written are sent on the next connection.
     async fn report_denials(&self, writer: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let denials = self.state().denials.clone();
         for (call, count) in denials {

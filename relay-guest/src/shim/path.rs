@@ -1,6 +1,7 @@
-//! Resolves a path as the kernel does for a thread of the app: with that thread's root, working directory, descriptor table and mount
-//! namespace (`path_resolution(7)`). Components are opened one by one with `O_NOFOLLOW`, because the kernel would resolve an absolute
-//! symlink or `/proc/self` for the forwarder. Only magic links are left to the kernel: their target does not depend on the caller.
+//! Resolves a path as the kernel does for a thread of the app: with that thread's root, working directory, descriptor
+//! table and mount namespace (`path_resolution(7)`). Components are opened one by one with `O_NOFOLLOW`, because the
+//! kernel would resolve an absolute symlink or `/proc/self` for the forwarder. Only magic links are left to the kernel:
+//! their target does not depend on the caller.
 
 use std::ffi::CString;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -53,8 +54,7 @@ impl ThreadFsView {
         open_at(&self.thread, format!("fd/{number}"), OFlags::empty()).map_err(|_| Errno::BADF)
     }
 
-    /// Resolves `path` as the thread would and opens it with `O_PATH`. Relative paths start at
-    /// `dirfd`.
+    /// Resolves `path` as the thread would and opens it with `O_PATH`. Relative paths start at `dirfd`.
     pub(super) fn open(&self, dirfd: i32, path: &[u8], follow_last: bool) -> Result<OwnedFd, Errno> {
         let mut dir = if path.starts_with(b"/") { self.open_root()? } else { self.descriptor(dirfd)? };
         let mut components = Vec::new();
@@ -86,14 +86,13 @@ impl ThreadFsView {
         Ok(dir)
     }
 
-    /// Returns the path of `file` within the thread's root. The result is empty if it has none,
-    /// such as a deleted file or a memfd.
+    /// Returns the path of `file` within the thread's root. The result is empty if it has none, such as a deleted file
+    /// or a memfd.
     pub(super) fn path_of(&self, file: &OwnedFd) -> Vec<u8> {
         let link_text = |file: &OwnedFd| readlinkat(CWD, proc_fd_path(file), Vec::<u8>::new()).map(CString::into_bytes);
         let (Ok(path), Ok(root)) = (link_text(file), link_text(&self.root)) else { return Vec::new() };
         let path = path.strip_prefix(root.strip_suffix(b"/").unwrap_or(&root)).unwrap_or_default();
-        // The link text can be misleading, for example if a file name really ends in " (deleted)",
-        // so verify it.
+        // The link text can be misleading, for example if a file name really ends in " (deleted)", so verify it.
         let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_SYMLINKS;
         let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let verified =

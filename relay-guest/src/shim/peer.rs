@@ -1,10 +1,10 @@
-//! Determines an app's file privileges from the process that requests its start. The app cannot
-//! gain more, because `nova-shim exec` sets `no_new_privs`.
+//! Determines an app's file privileges from the process that requests its start. The app cannot gain more, because
+//! `nova-shim exec` sets `no_new_privs`.
 
 use tokio::net::UnixStream;
 
-/// Returns whether the peer can write root-owned files, now or after restoring a saved UID. A peer
-/// that cannot be inspected is assumed to be privileged.
+/// Returns whether the peer can write root-owned files, now or after restoring a saved UID. A peer that cannot be
+/// inspected is assumed to be privileged.
 pub(super) fn is_privileged(app: &UnixStream) -> bool {
     let pid = app.peer_cred().ok().and_then(|peer| peer.pid());
     let status = pid.and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/status")).ok());

@@ -1,11 +1,9 @@
 //! Emulates the kernel's search and execute permission checks for a thread of the app.
 //!
-//! The forwarder can read every directory, but an exec must fail as it would without supervision: a
-//! `PATH` search continues after `EACCES`, and the app must not learn the contents of a directory
-//! it cannot search.
+//! The forwarder can read every directory, but an exec must fail as it would without supervision: a `PATH` search
+//! continues after `EACCES`, and the app must not learn the contents of a directory it cannot search.
 //!
-//! These checks grant nothing, since the kernel repeats them, so uncertain cases count as
-//! permitted.
+//! These checks grant nothing, since the kernel repeats them, so uncertain cases count as permitted.
 
 use std::fs::File;
 use std::io::Read;
@@ -18,8 +16,8 @@ use rustix::thread::CapabilitySet;
 /// The execute bits for owner, group and others.
 const ALL_EXECUTE: u32 = 0o111;
 
-/// Returns whether the thread lacks search or execute permission on `file`. `thread` is its procfs
-/// directory and `link` is a path to `file`.
+/// Returns whether the thread lacks search or execute permission on `file`. `thread` is its procfs directory and `link`
+/// is a path to `file`.
 pub(super) fn is_exec_denied(thread: &OwnedFd, file: &OwnedFd, link: &str) -> bool {
     let Some(stat) = fstat(file).ok().filter(|stat| stat.st_mode & ALL_EXECUTE != ALL_EXECUTE) else { return false };
     // ACLs and procfs can grant more access than the mode shows.

@@ -1,9 +1,8 @@
 //! Pins hard-linked executables by keeping them open while an app may execute them.
 //!
-//! Landlock rules refer to inodes. On overlayfs, an image file with several links (Debian's perl,
-//! `BusyBox`) gets a new inode once its dentry is evicted, after which the rule no longer matches
-//! and the exec fails. Holding the file open prevents eviction. The forwarder opens the files
-//! itself, so the app neither inherits them nor can substitute others.
+//! Landlock rules refer to inodes. On overlayfs, an image file with several links (Debian's perl, `BusyBox`) gets a new
+//! inode once its dentry is evicted, after which the rule no longer matches and the exec fails. Holding the file open
+//! prevents eviction. The forwarder opens the files itself, so the app neither inherits them nor can substitute others.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -28,8 +27,8 @@ impl PinnedFiles {
         Self { files: Vec::new(), permits: permit }
     }
 
-    /// Pins those of `paths` that are hard-linked, resolving them in the app's filesystem view.
-    /// Returns `false` if the user's quota is exhausted.
+    /// Pins those of `paths` that are hard-linked, resolving them in the app's filesystem view. Returns `false` if the
+    /// user's quota is exhausted.
     ///
     /// Must be called before the app creates its Landlock rules. May block.
     pub(super) fn pin_all(&mut self, app: &UnixStream, paths: &[Vec<u8>]) -> bool {

@@ -1,5 +1,5 @@
-//! Finds the files that `execve` or `execveat` would run: the named file and its chain of `#!`
-//! interpreters, resolved as the kernel does.
+//! Finds the files that `execve` or `execveat` would run: the named file and its chain of `#!` interpreters, resolved
+//! as the kernel does.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -24,8 +24,7 @@ const EXECUTABLE: u32 = 0o111;
 /// The resolved target of an exec, before its files are hashed.
 #[derive(Debug)]
 pub(super) struct ResolvedExec {
-    /// The program and its interpreters. Each has its path in the app's root, and an open file if
-    /// it is readable.
+    /// The program and its interpreters. Each has its path in the app's root, and an open file if it is readable.
     pub(super) files: Vec<(Vec<u8>, Option<File>)>,
     /// The argument vector, truncated to the protocol's limits.
     pub(super) arguments: Vec<Vec<u8>>,
@@ -113,8 +112,8 @@ fn read_arguments(memory: &mut ThreadMemory, list: u64) -> io::Result<Vec<Vec<u8
     Ok(arguments)
 }
 
-/// Opens an executable for reading, returning `None` if it is unreadable. Anything the kernel would
-/// not execute is never opened, since reading devices, pipes and procfs files has side effects.
+/// Opens an executable for reading, returning `None` if it is unreadable. Anything the kernel would not execute is
+/// never opened, since reading devices, pipes and procfs files has side effects.
 fn open_program(found: &OwnedFd) -> Result<Option<File>, Errno> {
     let mode = fstat(found)?.st_mode;
     if FileType::from_raw_mode(mode) != FileType::RegularFile || mode & EXECUTABLE == 0 {
@@ -132,8 +131,8 @@ fn read_interpreter(file: &File) -> io::Result<Option<Vec<u8>>> {
     Ok(parse_shebang(&bytes[..read]))
 }
 
-/// Parses a `#!` line like the kernel: blanks around the name are skipped, and a name truncated by
-/// the end of the buffer is rejected.
+/// Parses a `#!` line like the kernel: blanks around the name are skipped, and a name truncated by the end of the
+/// buffer is rejected.
 fn parse_shebang(first_bytes: &[u8]) -> Option<Vec<u8>> {
     let rest = first_bytes.strip_prefix(b"#!")?;
     let is_truncated = first_bytes.len() == BINPRM_BUF_SIZE && !rest.contains(&b'\n');

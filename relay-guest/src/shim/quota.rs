@@ -1,7 +1,6 @@
 //! Per-user admission control for the forwarder's socket, which any program in the guest can reach.
 //!
-//! Quotas cover the two scarce resources: a handshake can block a thread, and an app holds
-//! descriptors while it runs.
+//! Quotas cover the two scarce resources: a handshake can block a thread, and an app holds descriptors while it runs.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,8 +16,8 @@ use tokio::time::timeout;
 const MAX_PENDING_STARTS: usize = 256;
 /// Maximum concurrent handshakes per user.
 const MAX_USER_HANDSHAKES: usize = 32;
-/// Maximum concurrent handshakes in total. Tokio's blocking pool has 512 threads, so this leaves
-/// enough for inspecting executables.
+/// Maximum concurrent handshakes in total. Tokio's blocking pool has 512 threads, so this leaves enough for inspecting
+/// executables.
 const MAX_HANDSHAKES: usize = 256;
 /// Timeout for acquiring the permits of a start.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
@@ -79,8 +78,7 @@ impl StartQuotas {
 }
 
 impl PendingStart {
-    /// Acquires the handshake permits and the permit that the app holds while it runs. Returns
-    /// `None` on timeout.
+    /// Acquires the handshake permits and the permit that the app holds while it runs. Returns `None` on timeout.
     pub(super) async fn admit(self) -> Option<(HandshakePermits, OwnedSemaphorePermit)> {
         let Self { permit, user, threads } = self;
         let acquire = async move {
@@ -95,8 +93,8 @@ impl PendingStart {
 
 /// A thread dedicated to closing connections.
 ///
-/// Before Linux 6.16 a connection may carry descriptors, and closing those can block for as long as
-/// the sender chooses. Further connections then queue here, bounded only by `RLIMIT_NOFILE`.
+/// Before Linux 6.16 a connection may carry descriptors, and closing those can block for as long as the sender chooses.
+/// Further connections then queue here, bounded only by `RLIMIT_NOFILE`.
 #[derive(Debug, Clone)]
 pub(super) struct Closer(Sender<UnixStream>);
 

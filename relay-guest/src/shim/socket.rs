@@ -1,8 +1,8 @@
-//! The socket between `nova-shim exec` and `nova-shim forward`. It is in the abstract namespace, so
-//! that the guest's containers can reach it without a mount.
+//! The socket between `nova-shim exec` and `nova-shim forward`. It is in the abstract namespace, so that the guest's
+//! containers can reach it without a mount.
 //!
-//! It carries [`nova_proto::syscalls`] messages. The seccomp listener is then passed with
-//! `SCM_RIGHTS` on a single byte, and acknowledged with another.
+//! It carries [`nova_proto::syscalls`] messages. The seccomp listener is then passed with `SCM_RIGHTS` on a single
+//! byte, and acknowledged with another.
 
 use std::io;
 use std::os::linux::net::SocketAddrExt;

@@ -1,5 +1,5 @@
-//! Runs a real `nova-relay` over the Unix host link, with the test acting as both host and app. All
-//! I/O is blocking, with a timeout.
+//! Runs a real `nova-relay` over the Unix host link, with the test acting as both host and app. All I/O is blocking,
+//! with a timeout.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};

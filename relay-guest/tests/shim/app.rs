@@ -1,5 +1,4 @@
-//! A scriptable app that makes syscalls on command and prints the resulting errno. It is the test
-//! binary, re-executed.
+//! A scriptable app that makes syscalls on command and prints the resulting errno. It is the test binary, re-executed.
 
 use std::ffi::CString;
 use std::fs::{self, File};

@@ -105,8 +105,7 @@ fn reports_custom_loader() {
     assert!(run().success());
 }
 
-/// Returns a copy of `/bin/true` whose interpreter path is replaced by `other`, which must not be
-/// longer than `usual`.
+/// Returns a copy of `/bin/true` whose interpreter path is replaced by `other`, which must not be longer than `usual`.
 fn with_loader(usual: &str, other: &str) -> Vec<u8> {
     let mut program = fs::read("/bin/true").unwrap();
     let offset = program.windows(usual.len()).position(|bytes| bytes == usual.as_bytes()).unwrap();

@@ -1,5 +1,5 @@
-//! Minimal seccomp BPF filters. Unlisted syscalls are allowed, so tests need not enumerate the
-//! syscalls of the Rust runtime.
+//! Minimal seccomp BPF filters. Unlisted syscalls are allowed, so tests need not enumerate the syscalls of the Rust
+//! runtime.
 
 use nix::libc::{self, c_long};
 

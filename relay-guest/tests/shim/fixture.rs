@@ -27,8 +27,7 @@ use super::node::MockNode;
 use crate::common::TOKEN;
 
 const SHIM: &str = env!("CARGO_BIN_EXE_nova-shim");
-/// Verdict timeout without a hold time. Long enough for a loaded machine, yet short enough for
-/// tests to wait out.
+/// Verdict timeout without a hold time. Long enough for a loaded machine, yet short enough for tests to wait out.
 pub(crate) const VERDICT_TIMEOUT_MS: u64 = 5000;
 pub(crate) const VERDICT_TIMEOUT: Duration = Duration::from_millis(VERDICT_TIMEOUT_MS);
 
@@ -84,8 +83,8 @@ impl Fixture {
         exec.output().unwrap()
     }
 
-    /// Like [`Self::command`], but in a private mount namespace in which `mount` is first run with
-    /// the given arguments from the scratch directory.
+    /// Like [`Self::command`], but in a private mount namespace in which `mount` is first run with the given arguments
+    /// from the scratch directory.
     pub(crate) fn command_with_mount(&self, mount: &str, command: &[&str]) -> Command {
         self.command_in_namespaces(&[], mount, command)
     }
@@ -113,8 +112,8 @@ impl Fixture {
         App::start(self.command(&[&program]))
     }
 
-    /// Passes a descriptor to the forwarder, as any guest process can. The forwarder is stopped
-    /// meanwhile so that it holds the last reference.
+    /// Passes a descriptor to the forwarder, as any guest process can. The forwarder is stopped meanwhile so that it
+    /// holds the last reference.
     pub(crate) fn pass_to_forwarder(&self, descriptor: OwnedFd) -> UnixStream {
         let forwarder = Pid::from_raw(self.forwarder.borrow().id().cast_signed());
         let stream = self.request_plan();
@@ -124,16 +123,15 @@ impl Fixture {
         stream
     }
 
-    /// Performs the `nova-shim exec` handshake with `descriptor` in place of a seccomp listener.
-    /// Returns whether the forwarder accepts it.
+    /// Performs the `nova-shim exec` handshake with `descriptor` in place of a seccomp listener. Returns whether the
+    /// forwarder accepts it.
     pub(crate) fn accepts_as_listener(&self, descriptor: OwnedFd) -> bool {
         let mut stream = self.request_plan();
         send_fd(&stream, descriptor).unwrap();
         matches!(stream.read(&mut [0]), Ok(1))
     }
 
-    /// Returns whether a client that has not requested a plan can pass a descriptor to the
-    /// forwarder.
+    /// Returns whether a client that has not requested a plan can pass a descriptor to the forwarder.
     pub(crate) fn accepts_fd_before_plan(&self) -> bool {
         let file = std::fs::File::open("/dev/null").unwrap();
         send_fd(&self.connect(), file.into()).is_ok()
@@ -151,8 +149,7 @@ impl Fixture {
     /// Opens `count` idle connections as `uid`. Requires root.
     pub(crate) fn idle_connections_as(&self, uid: u32, count: usize) -> Vec<UnixStream> {
         let address = abstract_address(&self.socket).unwrap();
-        // The UID changes for this thread only, and the kernel records it at `connect` for
-        // `SO_PEERCRED`.
+        // The UID changes for this thread only, and the kernel records it at `connect` for `SO_PEERCRED`.
         let connecting = thread::spawn(move || {
             set_thread_uid(Uid::from_raw(uid)).unwrap();
             (0..count).map(|_| UnixStream::connect_addr(&address).unwrap()).collect()
@@ -202,8 +199,8 @@ fn send_fd(stream: &UnixStream, descriptor: OwnedFd) -> rustix::io::Result<usize
     sendmsg(stream, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())
 }
 
-/// Spawns a process that holds a new user namespace. Where ptrace is restricted, an unprivileged
-/// user can only inspect processes inside such a namespace.
+/// Spawns a process that holds a new user namespace. Where ptrace is restricted, an unprivileged user can only inspect
+/// processes inside such a namespace.
 fn spawn_userns_holder() -> Child {
     let mut holder = Command::new("unshare")
         .args(["-Ur", "sh", "-c", "echo; exec sleep 1000"])

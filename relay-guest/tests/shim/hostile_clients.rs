@@ -11,8 +11,7 @@ use super::fixture::Fixture;
 #[ignore = "root: needs root"]
 fn idle_connections_do_not_block_other_user() {
     assert!(geteuid().is_root(), "this test requires root");
-    // Retry, because on a loaded machine the exec may outlast the forwarder's timeout for the first
-    // idle connection.
+    // Retry, because on a loaded machine the exec may outlast the forwarder's timeout for the first idle connection.
     wait_for("an exec that is not delayed by idle connections", || {
         let fixture = Fixture::new();
         fixture.node.allow("/bin/true");

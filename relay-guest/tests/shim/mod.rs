@@ -1,7 +1,7 @@
 //! Tests `nova-shim` with real apps and a mock node.
 //!
-//! The seccomp filter is a small hand-written one. Filters generated from profiles are tested with
-//! the profile compiler.
+//! The seccomp filter is a small hand-written one. Filters generated from profiles are tested with the profile
+//! compiler.
 
 mod app;
 mod exec_paths;
@@ -303,8 +303,7 @@ fn hold_time_extends_verdict_timeout() {
     assert_eq!(app.run("session"), 0, "the hold time should extend the verdict timeout");
 }
 
-/// Returns a TCP stream with unsent data, whose last `close` blocks for `linger`, along with its
-/// peer.
+/// Returns a TCP stream with unsent data, whose last `close` blocks for `linger`, along with its peer.
 fn slow_to_close(linger: Duration) -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let mut slow = TcpStream::connect(listener.local_addr().unwrap()).unwrap();

@@ -120,8 +120,7 @@ impl MockNode {
         self.state().delay = delay;
     }
 
-    /// Sets the time for which syscalls may be held for an operator. Applies to apps started
-    /// afterwards.
+    /// Sets the time for which syscalls may be held for an operator. Applies to apps started afterwards.
     pub(crate) fn set_hold(&self, time: Duration) {
         self.state().hold_ms = u32::try_from(time.as_millis()).unwrap();
     }

@@ -11,8 +11,7 @@ fn sigchld_does_not_interrupt_exec() {
     assert!(chrt.status.success(), "this test requires real-time priority: {chrt:?}");
     let fixture = Fixture::new();
     fixture.node.allow_all();
-    // Simulate a guest with one busy core: while the shell waits, either its child or the forwarder
-    // runs.
+    // Simulate a guest with one busy core: while the shell waits, either its child or the forwarder runs.
     let core = rustix::thread::sched_getcpu().to_string();
     fixture.pin_forwarder(&core);
     let script = "while [ -d /proc/$$ ]; do :; done & for i in $(seq 200); do sh -c ': & exec /bin/echo started'; \

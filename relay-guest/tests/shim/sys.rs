@@ -1,5 +1,5 @@
-//! Raw syscalls for the hostile app, such as racing `execve` against writes to its path and
-//! requesting a seccomp listener.
+//! Raw syscalls for the hostile app, such as racing `execve` against writes to its path and requesting a seccomp
+//! listener.
 #![allow(unsafe_code, reason = "simulates hostile programs with raw syscalls; see each SAFETY comment")]
 
 use std::ffi::{CStr, c_char};
@@ -38,14 +38,14 @@ impl SharedPath {
     }
 }
 
-/// Spawns `path` and waits for it to exit. `posix_spawn` shares the address space until the exec,
-/// so the kernel reads the live buffer.
+/// Spawns `path` and waits for it to exit. `posix_spawn` shares the address space until the exec, so the kernel reads
+/// the live buffer.
 pub(crate) fn spawn(path: &SharedPath) -> Result<(), Errno> {
     let (mut pid, path) = (0, path.bytes.as_ptr().cast());
     let arguments = [c"program".as_ptr().cast_mut(), ptr::null_mut()];
     let environment = [ptr::null_mut()];
-    // SAFETY: `path` stays NUL-terminated however its other bytes change. Both arrays are
-    // null-terminated, and all three outlive the call.
+    // SAFETY: `path` stays NUL-terminated however its other bytes change. Both arrays are null-terminated, and all
+    // three outlive the call.
     let errno = unsafe {
         libc::posix_spawn(&raw mut pid, path, ptr::null(), ptr::null(), arguments.as_ptr(), environment.as_ptr())
     };
@@ -60,8 +60,8 @@ pub(crate) fn spawn(path: &SharedPath) -> Result<(), Errno> {
 pub(crate) fn exec_fd(program: &OwnedFd) -> Result<(), Errno> {
     let arguments = [c"program".as_ptr(), ptr::null()];
     let environment: [*const c_char; 1] = [ptr::null()];
-    // SAFETY: after `fork`, the child only calls the async-signal-safe `execveat` and `_exit` and
-    // does not allocate. Both arrays are null-terminated.
+    // SAFETY: after `fork`, the child only calls the async-signal-safe `execveat` and `_exit` and does not allocate.
+    // Both arrays are null-terminated.
     let pid = unsafe {
         let pid = libc::fork();
         if pid == 0 {
@@ -88,8 +88,7 @@ pub(crate) fn new_listener() -> Result<(), Errno> {
     let mut allow = libc::sock_filter { code: 0x06, jt: 0, jf: 0, k: libc::SECCOMP_RET_ALLOW };
     let filter = libc::sock_fprog { len: 1, filter: &raw mut allow };
     let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER;
-    // SAFETY: `filter` points to one valid instruction, and both outlive the call. The kernel
-    // copies them.
+    // SAFETY: `filter` points to one valid instruction, and both outlive the call. The kernel copies them.
     let result: c_long =
         unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, &raw const filter) };
     Errno::result(result).map(drop)

@@ -84,8 +84,7 @@ fn missing_resources(state: &AdminState, endpoint: &Endpoint) -> Vec<String> {
     guest.into_iter().chain(absent.map(|name| format!("credential:{name}"))).collect()
 }
 
-/// Describes a rejected update. The pod may also be listed with the endpoint as it was before the
-/// update.
+/// Describes a rejected update. The pod may also be listed with the endpoint as it was before the update.
 fn rejected_view(rejection: EndpointRejection) -> EndpointView {
     let EndpointRejection { pod, generation, phase, reason, message } = rejection;
     EndpointView {

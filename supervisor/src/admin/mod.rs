@@ -1,5 +1,4 @@
-//! The admin API, which reports the node's state and explains its decisions. All requests are
-//! read-only.
+//! The admin API, which reports the node's state and explains its decisions. All requests are read-only.
 //!
 //! [`protocol`] defines the requests and responses. `nova_daemon` provides the admin socket itself.
 

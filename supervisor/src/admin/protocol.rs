@@ -78,8 +78,8 @@ pub struct EndpointView {
     pub memory: usize,
     /// Seconds until the SVID expires. `None` if there is no SVID.
     pub svid_ttl_seconds: Option<u64>,
-    /// Prerequisites for egress that this instance is missing: `guest` if the guest has never
-    /// connected to it, and `credential:<name>` for each credential without a value.
+    /// Prerequisites for egress that this instance is missing: `guest` if the guest has never connected to it, and
+    /// `credential:<name>` for each credential without a value.
     #[serde(default)]
     pub lacks: Vec<String>,
 }

@@ -108,8 +108,8 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
     })
 }
 
-/// Parses the operator's input and adds this supervisor's capabilities. Rejects methods that are
-/// always denied, since they never reach the policy.
+/// Parses the operator's input and adds this supervisor's capabilities. Rejects methods that are always denied, since
+/// they never reach the policy.
 fn prepare_input(state: &AdminState, input: Value) -> Result<Input, AdminError> {
     let input = attach_features(parse_input(input)?, &state.capabilities);
     method_guard::check(input.method().unwrap_or_default(), None).map_err(|error| {
@@ -160,8 +160,8 @@ fn recorded_policy(state: &AdminState, revision: &str, notes: &mut Vec<String>) 
     policy
 }
 
-/// Explains a mismatch between the recorded and the replayed verdict. The engine is deterministic,
-/// so a later stage must have denied the call.
+/// Explains a mismatch between the recorded and the replayed verdict. The engine is deterministic, so a later stage
+/// must have denied the call.
 fn explain_mismatch(replayed: &DecisionView, recorded: &DecisionView, detail: &str) -> Option<String> {
     let detail = if detail.is_empty() { String::new() } else { format!(" ({detail})") };
     match (replayed.verdict.as_str(), recorded.verdict.as_str()) {

@@ -17,8 +17,7 @@ use crate::endpoint::EndpointSpec;
 const RUNTIME_MISMATCH_MESSAGE: &str = "the pod runs in a guest, whose sockets are unreachable from the node; its ports must name the socket \
      with target_unix";
 
-/// Inspects a pod's socket and tries to connect to it. Must run on one of the runtime's blocking
-/// threads.
+/// Inspects a pod's socket and tries to connect to it. Must run on one of the runtime's blocking threads.
 pub(super) fn explain(state: &AdminState, pod: &str) -> Result<SocketView, AdminError> {
     let endpoints = state.endpoints.load();
     let Some(endpoint) = endpoints.iter().find(|endpoint| endpoint.spec().pod_uid.as_str() == pod) else {
@@ -85,8 +84,7 @@ fn explain_rejected(state: &AdminState, pod: &str) -> Result<SocketView, AdminEr
     })
 }
 
-/// Returns the file system type and flags of the topmost mount at `dir`. `mountinfo` is in the
-/// format of proc(5).
+/// Returns the file system type and flags of the topmost mount at `dir`. `mountinfo` is in the format of proc(5).
 fn describe_mount(mountinfo: &str, dir: &Path) -> Option<String> {
     let dir = dir.to_str()?;
     let row = mountinfo.lines().rfind(|row| row.split(' ').nth(4) == Some(dir))?;

@@ -26,8 +26,8 @@ pub(super) fn decision(policy: &Policy, decision: &Decision) -> DecisionView {
     }
 }
 
-/// Returns the decision that this node would enforce now. If it lacks the credential for an allowed
-/// call, returns a denial and a remedy.
+/// Returns the decision that this node would enforce now. If it lacks the credential for an allowed call, returns a
+/// denial and a remedy.
 pub(super) fn effective_decision(
     state: &AdminState,
     policy: &Policy,

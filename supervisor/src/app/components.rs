@@ -1,5 +1,4 @@
-//! Assembles the supervisor's components, which watch files and report readiness, warnings and
-//! metrics.
+//! Assembles the supervisor's components, which watch files and report readiness, warnings and metrics.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Fails egress over to the peer instance when only the peer has credentials.
 //!
-//! An instance that starts while the credential store is unavailable has no values, but its peer
-//! may still have them cached. If neither has them, both serve the calls that need none.
+//! An instance that starts while the credential store is unavailable has no values, but its peer may still have them
+//! cached. If neither has them, both serve the calls that need none.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +17,8 @@ use crate::policy::active::PolicyCell;
 /// Interval at which the credentials and the peer instance are checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Advertises to the peer instance while this one can serve all of the endpoint's egress, and flags
-/// the endpoint while only the peer can.
+/// Advertises to the peer instance while this one can serve all of the endpoint's egress, and flags the endpoint while
+/// only the peer can.
 pub(super) async fn watch(
     endpoint: Arc<Endpoint>,
     credentials: Arc<Credentials>,

@@ -1,5 +1,4 @@
-//! Implements the control service's interface to the data plane: listeners, worker threads and
-//! guest acceptors.
+//! Implements the control service's interface to the data plane: listeners, worker threads and guest acceptors.
 
 use std::collections::HashMap;
 use std::io;
@@ -50,8 +49,7 @@ pub(super) struct NodeDataPlane {
     pair: InstancePair,
     runtime: tokio::runtime::Handle,
     vsock_registry: Arc<VsockRegistry>,
-    /// One sender for each time that the port started listening, kept while its connections remain
-    /// open.
+    /// One sender for each time that the port started listening, kept while its connections remain open.
     open_ports: Mutex<HashMap<PortKey, Vec<watch::Sender<PortStage>>>>,
     /// Keyed by `endpoint_key`.
     draining_ports: Arc<Mutex<HashMap<usize, Vec<DrainingPort>>>>,
@@ -77,8 +75,7 @@ impl NodeDataPlane {
         }
     }
 
-    /// Accepts the endpoint's outbound connections on the current runtime, until the returned guard
-    /// is dropped.
+    /// Accepts the endpoint's outbound connections on the current runtime, until the returned guard is dropped.
     fn start_acceptor(&self, endpoint: &Arc<Endpoint>) -> io::Result<Box<dyn Send>> {
         let spec = endpoint.spec();
         let acceptor = EgressAcceptor::new(&self.workers, endpoint, &self.audit, &self.policy);
@@ -92,8 +89,7 @@ impl NodeDataPlane {
                 let listener = HybridListener::bind(&path, self.host_port, vmm_uid).map_err(with_path)?;
                 Ok(Box::new(HybridGuest::listen(listener, acceptor)))
             }
-            // Only the broker can share a socket between both instances. Without one, the app has
-            // no egress socket.
+            // Only the broker can share a socket between both instances. Without one, the app has no egress socket.
             Backend::Uds { .. } => match self.links.sockets.broker() {
                 Some(broker) => Ok(Box::new(EgressListeners::open(broker.to_owned(), acceptor, self.pair.clone()))),
                 None => Ok(Box::new(())),
@@ -122,8 +118,7 @@ impl NodeDataPlane {
         let draining = DrainingPort { spec: port.clone(), stage_tx: Arc::clone(&stage_tx) };
         lock(&self.draining_ports).entry(key).or_default().push(draining);
         let (timeout, draining_ports) = (endpoint.spec().drain_timeout, Arc::clone(&self.draining_ports));
-        // The weak reference keeps the allocation alive, so that no other endpoint can get the same
-        // key.
+        // The weak reference keeps the allocation alive, so that no other endpoint can get the same key.
         let key_guard = Arc::downgrade(endpoint);
         self.runtime.spawn(async move {
             // Wait for the port's last connection to close, or for the drain timeout.
@@ -226,7 +221,6 @@ fn endpoint_key(endpoint: &Arc<Endpoint>) -> usize {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    // Every critical section is a single map operation, so a poisoned lock still holds a consistent
-    // map.
+    // Every critical section is a single map operation, so a poisoned lock still holds a consistent map.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

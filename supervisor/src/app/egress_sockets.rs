@@ -1,5 +1,5 @@
-//! Egress sockets for apps that run on the node. The pod's directory holds one for the proxy and
-//! one for each dependency:
+//! Egress sockets for apps that run on the node. The pod's directory holds one for the proxy and one for each
+//! dependency:
 //!
 //! ```text
 //! mesh.sock                 any destination, as named by Host or the authority
@@ -7,12 +7,12 @@
 //!                           send `localhost` or a path as the host
 //! ```
 //!
-//! The socket broker creates them and passes the same sockets to each instance. Startup does not
-//! wait for them, since an app that makes no outbound calls needs none.
+//! The socket broker creates them and passes the same sockets to each instance. Startup does not wait for them, since
+//! an app that makes no outbound calls needs none.
 //!
-//! The instance that accepts a connection must serve it. An instance that cannot serve, or is
-//! shutting down, therefore stops accepting while its peer serves. If neither can serve, both
-//! accept, because an error response is better than none.
+//! The instance that accepts a connection must serve it. An instance that cannot serve, or is shutting down, therefore
+//! stops accepting while its peer serves. If neither can serve, both accept, because an error response is better than
+//! none.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -31,8 +31,8 @@ use crate::endpoint::EndpointSpec;
 use crate::net::pair::InstancePair;
 use crate::proxy::accept::EgressSocket;
 
-/// Maximum number of dependencies with their own socket. The pod's directory holds few files, and
-/// the app needs some of them.
+/// Maximum number of dependencies with their own socket. The pod's directory holds few files, and the app needs some of
+/// them.
 const MAX_DEPENDENCY_SOCKETS: usize = 16;
 /// Interval at which to check for changed dependencies and for the death of the peer instance.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,8 +53,7 @@ async fn reconcile_loop(broker: PathBuf, acceptor: Arc<EgressAcceptor>, pair: In
     loop {
         let (spec, mut stage, serves) = (acceptor.spec(), acceptor.watch_stage(), acceptor.serves_calls());
         if !serves {
-            // Stop advertising before querying the peer, or both instances could defer to each
-            // other.
+            // Stop advertising before querying the peer, or both instances could defer to each other.
             advertisement = None;
         }
         let defer_to_peer = !serves && pair.peer_serves_egress(spec.ip).await;
@@ -70,8 +69,7 @@ async fn reconcile_loop(broker: PathBuf, acceptor: Arc<EgressAcceptor>, pair: In
     }
 }
 
-/// Returns the sockets that the endpoint should have. Logs once for each dependency that cannot
-/// have one.
+/// Returns the sockets that the endpoint should have. Logs once for each dependency that cannot have one.
 fn desired_sockets(spec: &EndpointSpec, warned: &mut BTreeSet<String>) -> BTreeMap<SocketFile, EgressSocket> {
     let proxy = SocketFile::new(EGRESS_SOCKET).map(|file| (file, EgressSocket::Proxy));
     let mut desired: BTreeMap<_, _> = proxy.into_iter().collect();

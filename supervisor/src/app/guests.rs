@@ -1,7 +1,7 @@
 //! Accepts outbound connections from guests, and from apps on the node that use an egress socket.
 //!
-//! Each connection must pass the endpoint's connection limit and rate limit before it is dispatched
-//! to a data-plane thread. A connection that waits for admission does not block the others.
+//! Each connection must pass the endpoint's connection limit and rate limit before it is dispatched to a data-plane
+//! thread. A connection that waits for admission does not block the others.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -54,14 +54,13 @@ impl EgressAcceptor {
         self.endpoint.watch_stage()
     }
 
-    /// Returns whether this instance can serve a new call to completion, and no worse than its peer
-    /// could.
+    /// Returns whether this instance can serve a new call to completion, and no worse than its peer could.
     pub(super) fn serves_calls(&self) -> bool {
         self.policy.serves_new_calls(&self.endpoint)
     }
 
-    /// Waits for admission. If the connection limit or rate limit rejects the connection, writes an
-    /// audit record and returns `None`.
+    /// Waits for admission. If the connection limit or rate limit rejects the connection, writes an audit record and
+    /// returns `None`.
     async fn admit(self: Arc<Self>) -> Option<Admitted> {
         let accepted_at = Instant::now();
         let admission = self.endpoint.admit(None).await.map_err(Reason::from);
@@ -72,8 +71,7 @@ impl EgressAcceptor {
         admitted.map_err(|reason| self.reject(reason, accepted_at)).ok()
     }
 
-    /// Dispatches an admitted connection to a worker, once few enough of the endpoint's connections
-    /// are pending.
+    /// Dispatches an admitted connection to a worker, once few enough of the endpoint's connections are pending.
     async fn dispatch(&self, stream: GuestSocket, socket: Option<EgressSocket>, (admission, delay): Admitted) {
         let pending = self.endpoint.acquire_accept_permit().await;
         if !self.workers.dispatch_guest(GuestConnection { admission, delay, pending, stream, socket }) {
@@ -89,8 +87,8 @@ impl EgressAcceptor {
 
     /// Runs the accept loop of a hybrid vsock guest.
     ///
-    /// While the loop waits, new connections stay in this guest's listen backlog. The wait is
-    /// brief, or lasts until the next second if the guest has exhausted its denial budget.
+    /// While the loop waits, new connections stay in this guest's listen backlog. The wait is brief, or lasts until the
+    /// next second if the guest has exhausted its denial budget.
     async fn accept_hybrid(self: Arc<Self>, listener: HybridListener) {
         let mut backoff = self.workers.pressure().accept_loop();
         loop {
@@ -112,8 +110,8 @@ impl EgressAcceptor {
             // Keeps a drain from completing before the connection is counted.
             let accepting = self.endpoint.register_acceptor();
             let (acceptor, socket) = (Arc::clone(&self), Some(socket.clone()));
-            // Use a separate task: this one is aborted when the socket is given up or replaced,
-            // which must not drop an accepted connection.
+            // Use a separate task: this one is aborted when the socket is given up or replaced, which must not drop an
+            // accepted connection.
             let task = tokio::spawn(async move {
                 acceptor.admit_and_dispatch(stream, socket).await;
                 drop(accepting);
@@ -170,8 +168,7 @@ impl HybridGuest {
 
 impl Drop for HybridGuest {
     fn drop(&mut self) {
-        // Remove the file now. By the time the aborted task ends, the path may belong to the next
-        // generation.
+        // Remove the file now. By the time the aborted task ends, the path may belong to the next generation.
         let _ = std::fs::remove_file(&self.socket);
         self.accept_task.abort();
     }
@@ -181,8 +178,7 @@ impl Drop for HybridGuest {
 type Admitted = (Admission, Duration);
 type AdmittedStream = (GuestSocket, Admitted);
 
-/// The `AF_VSOCK` guests, by CID. They share one listener, so its accept loop must never wait on a
-/// single guest.
+/// The `AF_VSOCK` guests, by CID. They share one listener, so its accept loop must never wait on a single guest.
 #[derive(Default)]
 pub(super) struct VsockRegistry {
     entries: Mutex<HashMap<u32, VsockEntry>>,
@@ -192,8 +188,7 @@ pub(super) struct VsockRegistry {
 
 impl VsockRegistry {
     fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<u32, VsockEntry>> {
-        // Every critical section is a single map operation, so a poisoned lock still holds a
-        // consistent map.
+        // Every critical section is a single map operation, so a poisoned lock still holds a consistent map.
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -225,8 +220,8 @@ pub(super) async fn accept_vsock(listener: VsockListener, registry: Arc<VsockReg
     }
 }
 
-/// A guest's entry in the [`VsockRegistry`]. Dropping it removes the entry, unless a newer endpoint
-/// has taken over the CID.
+/// A guest's entry in the [`VsockRegistry`]. Dropping it removes the entry, unless a newer endpoint has taken over the
+/// CID.
 pub(super) struct VsockGuest {
     cid: u32,
     registry: Arc<VsockRegistry>,

@@ -70,8 +70,8 @@ impl Component for SvidMonitor {
 
 /// Returns whether less than a third of the SVID's lifetime remains. Sources renew at half.
 ///
-/// The lifetime is capped at a week, because longer-lived certificates are often renewed manually a
-/// few days before they expire.
+/// The lifetime is capped at a week, because longer-lived certificates are often renewed manually a few days before
+/// they expire.
 fn is_overdue(svid: &Svid, now: SystemTime) -> bool {
     const WEEK: Duration = Duration::from_hours(7 * 24);
     svid.not_after.duration_since(now).unwrap_or_default() < svid.lifetime.min(WEEK) / 3

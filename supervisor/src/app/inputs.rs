@@ -1,5 +1,4 @@
-//! External inputs that the supervisor loads at startup and then watches: identities, keys,
-//! certificates and secrets.
+//! External inputs that the supervisor loads at startup and then watches: identities, keys, certificates and secrets.
 //!
 //! The `check` command uses the same code as startup, so the two always agree.
 
@@ -41,8 +40,7 @@ pub struct SectionError {
 struct Diagnostics(Vec<SectionError>);
 
 impl Inputs {
-    /// Opens every input that the configuration names. `dev_ca` provides the CA of the dev identity
-    /// source.
+    /// Opens every input that the configuration names. `dev_ca` provides the CA of the dev identity source.
     ///
     /// Returns all errors at once, each with its configuration section and a remedy.
     pub(super) fn open(
@@ -104,8 +102,7 @@ pub fn error_chain(error: impl Error) -> String {
     error_chain::format_error_chain(&error)
 }
 
-/// Opens the configured token issuers, plus our own trust domain if the identity source provides
-/// its JWT keys.
+/// Opens the configured token issuers, plus our own trust domain if the identity source provides its JWT keys.
 fn open_issuers(config: &Config, identity: Option<&dyn IdentitySource>) -> Result<TokenIssuers, JwksError> {
     let guard = AddressGuard::new(config.lab_destinations.clone(), config.resolver.nat64.clone());
     let issuers = TokenIssuers::open(&config.tokens, &guard)?;

@@ -1,5 +1,5 @@
-//! Inputs to load sharing between a node's two instances: whether a peer exists when no node agent
-//! reports it, and whether this instance can record its decisions.
+//! Inputs to load sharing between a node's two instances: whether a peer exists when no node agent reports it, and
+//! whether this instance can record its decisions.
 
 use std::path::{Component, Path, PathBuf, absolute};
 use std::sync::Arc;
@@ -15,8 +15,7 @@ use crate::policy::active::PolicyCell;
 
 /// Interval at which the audit log's health is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long the audit log must keep failing, or keep working, before traffic moves to the other
-/// instance or back.
+/// How long the audit log must keep failing, or keep working, before traffic moves to the other instance or back.
 const DEBOUNCE_PERIOD: Duration = Duration::from_secs(3);
 
 /// Reports to `control` how many instances serve the same endpoints file.
@@ -29,8 +28,8 @@ pub(super) async fn watch_instance_count(pair: InstancePair, file: PathBuf, cont
 
 /// Makes `file` absolute and removes `..` components without resolving symlinks.
 ///
-/// A symlink in the path may point to a new directory with each release, and instances started
-/// before and after a release must still agree that they read the same file.
+/// A symlink in the path may point to a new directory with each release, and instances started before and after a
+/// release must still agree that they read the same file.
 fn normalize_lexically(file: &Path) -> PathBuf {
     let mut normalized = PathBuf::new();
     for component in absolute(file).as_deref().unwrap_or(file).components() {

@@ -1,5 +1,5 @@
-//! Checks the `net.ipv4.tcp_migrate_req` sysctl, which moves unaccepted connections from a closing
-//! listener to another one.
+//! Checks the `net.ipv4.tcp_migrate_req` sysctl, which moves unaccepted connections from a closing listener to another
+//! one.
 
 use std::fs;
 use std::time::SystemTime;
@@ -8,8 +8,8 @@ use nova_daemon::component::Component;
 
 use crate::net::listen::TCP_MIGRATE_REQ_PATH;
 
-/// Warns if the kernel resets such connections instead. This affects a single instance too, because
-/// a changed port gets new listeners.
+/// Warns if the kernel resets such connections instead. This affects a single instance too, because a changed port gets
+/// new listeners.
 pub(super) struct TcpMigrationCheck;
 
 impl Component for TcpMigrationCheck {

@@ -5,8 +5,8 @@
 //!   -> policy -> slot lock and admin socket -> data-plane threads -> control -> admin API
 //! ```
 //!
-//! The route helper must be spawned before privileges are dropped, and privileges must be dropped
-//! before any thread starts or any untrusted input is read.
+//! The route helper must be spawned before privileges are dropped, and privileges must be dropped before any thread
+//! starts or any untrusted input is read.
 
 mod ca_expiry;
 mod components;
@@ -117,8 +117,8 @@ pub fn run(config: Config) -> Result<(), AppError> {
     if !unconfined.is_empty() {
         return Err(AppError::Diagnostics(unconfined));
     }
-    // Create the run directory early only if necessary: changing its owner needs privileges, and
-    // the route helper runs in it. Otherwise a failed start leaves nothing behind.
+    // Create the run directory early only if necessary: changing its owner needs privileges, and the route helper runs
+    // in it. Otherwise a failed start leaves nothing behind.
     if config.node.run_as.is_some() || matches!(config.routes, RouteConfig::Managed { .. }) {
         RunDir::open(&config.run_dir, config.node.run_as)?;
     }
@@ -175,13 +175,12 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
     let (credentials, identity) = (Arc::clone(&shared.inputs.credentials), Arc::clone(&shared.inputs.identity));
     tokio::spawn(credentials.run_refresh(Arc::clone(&shared.endpoints), identity));
     let feed = open_feed(config, &shared)?;
-    // Acquire this instance's exclusive resources before opening anything that clients or guests
-    // could notice.
+    // Acquire this instance's exclusive resources before opening anything that clients or guests could notice.
     let dedicated = config.node.dedicated.as_ref().map(|workload| workload.as_str());
     let _slot = SlotLock::acquire(&pair.run_dir, config.guests.host_port, dedicated)?;
     let admin_socket = AdminSocket::bind(&config.admin_socket)?;
-    // A second supervisor with the same configuration would have failed by now, without side
-    // effects, so the store is ours.
+    // A second supervisor with the same configuration would have failed by now, without side effects, so the store is
+    // ours.
     if let (IdentityConfig::Dev { bundle_out: Some(path), .. }, Some(certificate)) = (&config.identity, dev_ca) {
         std::fs::write(path, certificate).map_err(system_error("failed to write [identity] bundle_out"))?;
     }
@@ -259,8 +258,7 @@ fn ensure_audit_flushed(audit: &AuditSink, path: &std::path::Path) -> Result<(),
     }
 }
 
-/// Periodically submits the control thread's audit records, which it writes when it rejects guest
-/// connections.
+/// Periodically submits the control thread's audit records, which it writes when it rejects guest connections.
 async fn tick_audit_sink(audit: Arc<AuditSink>) {
     let mut ticks = tokio::time::interval(audit::FLUSH_INTERVAL);
     loop {

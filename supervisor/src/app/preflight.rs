@@ -1,5 +1,5 @@
-//! Side-effect-free checks for problems that would make startup fail. Both `check` and `run` use
-//! them, so the two always agree.
+//! Side-effect-free checks for problems that would make startup fail. Both `check` and `run` use them, so the two
+//! always agree.
 
 use std::fs::FileType;
 use std::path::{Path, PathBuf};
@@ -23,8 +23,7 @@ use crate::policy::bundles::BundleStore;
 
 /// Returns every configuration error, each with its section and a remedy.
 pub fn diagnostics(config: &Config) -> Vec<String> {
-    // An inherited descriptor can be read only once, so substitute a new CA for the one that it
-    // holds.
+    // An inherited descriptor can be read only once, so substitute a new CA for the one that it holds.
     let inputs = Inputs::open(config, DevCa::generate);
     check_files(config).into_iter().chain(inputs.err().iter().flatten().map(ToString::to_string)).collect()
 }
@@ -51,8 +50,8 @@ pub(super) fn check_files(config: &Config) -> Vec<String> {
     diagnostics
 }
 
-/// Returns the reasons why startup would reject this user, kernel or run directory. Call this with
-/// the privileges that startup would have.
+/// Returns the reasons why startup would reject this user, kernel or run directory. Call this with the privileges that
+/// startup would have.
 pub fn check_confinement(config: &Config) -> Vec<String> {
     let uid = privileges::final_uid(config.node.run_as);
     // Apps can see the UID of the process that connects or writes to their socket.
@@ -74,8 +73,8 @@ pub fn check_network_namespace(config: &Config) -> Result<(), SectionError> {
     result.map_err(|error| SectionError { section: "[routes]", error: error.into() })
 }
 
-/// Lists the entries of the endpoints file that would not be served, each with the reason. These
-/// are only warnings, since the supervisor starts and serves the rest.
+/// Lists the entries of the endpoints file that would not be served, each with the reason. These are only warnings,
+/// since the supervisor starts and serves the rest.
 pub fn unserved_endpoints(config: &Config) -> Vec<String> {
     let EndpointSource::File { path } = &config.endpoints else { return Vec::new() };
     // An unusable file or identity source is an error, which `diagnostics` reports.
@@ -104,8 +103,7 @@ pub fn unserved_placements(config: &Config, file: &Path, table: &Table) -> Vec<S
 
 fn missing_svid<G>(inputs: &Inputs, endpoint: &Endpoint<G>) -> Option<String> {
     let svid = inputs.identity.subscribe(IdentityRequest::for_endpoint(endpoint)).borrow().clone();
-    // A remote identity source responds only while the supervisor runs, so only definite failures
-    // count.
+    // A remote identity source responds only while the supervisor runs, so only definite failures count.
     let (SvidState::Pending(reason) | SvidState::Revoked(reason)) = svid else { return None };
     Some(format!("endpoint {}: it has no SVID: {reason}", endpoint.workload.id))
 }
@@ -166,8 +164,7 @@ fn check_output_path(path: &Path, is_accepted_type: impl Fn(&FileType) -> bool) 
     })
 }
 
-/// Reports output paths that are also configured for another purpose, whose file the supervisor
-/// would overwrite.
+/// Reports output paths that are also configured for another purpose, whose file the supervisor would overwrite.
 fn check_path_conflicts(config: &Config) -> Vec<String> {
     let mut inputs: Vec<(&str, &Path)> = vec![("[policy] keys", &config.policy.keys)];
     if let EndpointSource::File { path } = &config.endpoints {

@@ -9,8 +9,7 @@ use tokio::sync::watch;
 use crate::endpoint::EndpointStage;
 use crate::endpoint::table::EndpointTable;
 
-/// Waits for the `READY` endpoints of the first snapshot, skipping any that are removed in the
-/// meantime.
+/// Waits for the `READY` endpoints of the first snapshot, skipping any that are removed in the meantime.
 pub(super) async fn log_time_to_serving(started: Instant, table: Arc<EndpointTable>) {
     table.until_synced().await;
     let stages = ready_stages(&table);
@@ -23,8 +22,8 @@ pub(super) async fn log_time_to_serving(started: Instant, table: Arc<EndpointTab
     tracing::info!(endpoints, %seconds, "all READY endpoints are serving");
 }
 
-/// Returns stage receivers rather than endpoints. Otherwise one app that never becomes healthy
-/// would keep all other endpoints in memory, and counted against the shared connection budget.
+/// Returns stage receivers rather than endpoints. Otherwise one app that never becomes healthy would keep all other
+/// endpoints in memory, and counted against the shared connection budget.
 fn ready_stages(table: &EndpointTable) -> Vec<watch::Receiver<EndpointStage>> {
     let endpoints = table.load();
     let ready = endpoints.iter().filter(|endpoint| endpoint.spec().state == State::Ready);

@@ -1,5 +1,5 @@
-//! Keeps the [`TrustCell`] in sync with the identity source, files and the active policy. It holds
-//! our own roots, federated roots, CRLs and the policy's external CAs.
+//! Keeps the [`TrustCell`] in sync with the identity source, files and the active policy. It holds our own roots,
+//! federated roots, CRLs and the policy's external CAs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,8 +25,7 @@ pub(super) struct TrustManager {
     extra: Mutex<ExtraTrust>,
 }
 
-/// Trust material other than our own roots. If a file becomes unusable, its last good contents stay
-/// in effect.
+/// Trust material other than our own roots. If a file becomes unusable, its last good contents stay in effect.
 #[derive(Default)]
 struct ExtraTrust {
     federated: BTreeMap<String, FederatedBundle>,
@@ -138,11 +137,9 @@ impl ExtraTrust {
     }
 }
 
-/// Merges federated domains from the identity source, under their configured names, with those from
-/// files.
+/// Merges federated domains from the identity source, under their configured names, with those from files.
 ///
-/// A domain whose default name is ambiguous is dropped, because a rule for one domain would also
-/// match the other.
+/// A domain whose default name is ambiguous is dropped, because a rule for one domain would also match the other.
 fn merge_federated(
     configured: &[FederatedConfig],
     from_source: &BTreeMap<String, FederatedBundle>,
@@ -180,8 +177,8 @@ fn external_cas(policy: &Policy) -> Result<BTreeMap<String, Arc<RootSet>>, Ident
         let certificates = certificates.iter().cloned().map(CertificateDer::from).collect();
         Ok((name.clone(), Arc::new(RootSet::from_policy(name, certificates)?)))
     };
-    // Entries without certificates are federated trust domains, whose roots come from the identity
-    // source or the configuration.
+    // Entries without certificates are federated trust domains, whose roots come from the identity source or the
+    // configuration.
     policy.external_cas().iter().filter(|(_, certificates)| !certificates.is_empty()).map(roots).collect()
 }
 

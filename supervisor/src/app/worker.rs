@@ -89,8 +89,7 @@ impl WorkerService {
     /// Creates the services for the current thread. Must be called on its runtime.
     pub(super) fn new(shared: SharedState) -> io::Result<Self> {
         let SharedState { endpoints, policy, registry, inputs, .. } = shared;
-        // Every record updates the sink's reference count, so give each thread its own `Arc` to
-        // avoid contention.
+        // Every record updates the sink's reference count, so give each thread its own `Arc` to avoid contention.
         let audit = Arc::new(AuditSink::clone(&shared.audit));
         let decider = Decider::new(Arc::clone(&policy), Arc::clone(&audit), inputs.credentials);
         let decider = Rc::new(decider.with_features(inputs.parents.features()));

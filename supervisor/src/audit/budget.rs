@@ -1,8 +1,8 @@
 //! Per-endpoint byte budgets for the audit log.
 //!
-//! An endpoint over budget is throttled before its next call. Other endpoints are unaffected, and
-//! no record is dropped. Each caller also has a small reserved share, so that a caller that
-//! exhausts the budget delays neither other callers nor the app's own egress.
+//! An endpoint over budget is throttled before its next call. Other endpoints are unaffected, and no record is dropped.
+//! Each caller also has a small reserved share, so that a caller that exhausts the budget delays neither other callers
+//! nor the app's own egress.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -16,19 +16,17 @@ use nova_proto::ids::PodUid;
 use crate::endpoint::EndpointSpec;
 use crate::limits::Source;
 
-/// By default, an endpoint may use a twentieth of the free disk space per hour. After a ten-hour
-/// night, a single endpoint then leaves more than half of it.
+/// By default, an endpoint may use a twentieth of the free disk space per hour. After a ten-hour night, a single
+/// endpoint then leaves more than half of it.
 const FREE_SPACE_DIVISOR: u64 = 20;
 /// Lower bound of the default budget, about 60 records per second.
 const MIN_BYTES_PER_HOUR: u64 = 100_000_000;
-/// The token bucket window. An hour's budget can be used in one burst, so an occasionally busy
-/// endpoint never waits.
+/// The token bucket window. An hour's budget can be used in one burst, so an occasionally busy endpoint never waits.
 const HOUR: Duration = Duration::from_secs(3600);
 /// An endpoint with less than this much budget left is named in a warning.
 const WARNING_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// Number of per-caller shares, which add up to half a budget. A keyed hash of the source address
-/// selects the share.
+/// Number of per-caller shares, which add up to half a budget. A keyed hash of the source address selects the share.
 const CALLER_SHARES: usize = 64;
 
 /// The budgets of all endpoints, shared by all threads.
@@ -47,8 +45,7 @@ pub(super) struct EndpointBudget {
 }
 
 impl AuditBudgets {
-    /// Gives each endpoint `hourly` bytes per hour, or by default a share of the free space on the
-    /// log's disk.
+    /// Gives each endpoint `hourly` bytes per hour, or by default a share of the free space on the log's disk.
     pub(super) fn new(hourly: Option<u64>, log: &Arc<LogHealth>) -> Self {
         Self { hourly, log: Arc::clone(log), by_pod: Mutex::default(), hasher: RandomState::new() }
     }
@@ -149,8 +146,7 @@ mod tests {
         let source = |n: u8| Source::from(IpAddr::from([192, 0, 2, n]));
         budgets.charge(&budget, source(1), 1_010_000_000);
         assert!(budgets.delay(&budget, source(1)) > Duration::from_secs(30));
-        // The greedy caller uses one of 64 shares. A caller with a different share still has 7.8
-        // MB.
+        // The greedy caller uses one of 64 shares. A caller with a different share still has 7.8 MB.
         let other = (2..=255).map(source).find(|other| budgets.delay(&budget, *other).is_zero()).unwrap();
         for _ in 0..7 {
             assert_eq!(budgets.delay(&budget, other), Duration::ZERO);

@@ -17,8 +17,8 @@ const REQUEST_BUCKETS: Buckets = Buckets([
     1_000, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000, 10_000_000, 60_000_000,
 ]);
 
-/// Counters of decisions and completed records. Their memory is not charged to the connection that
-/// happens to update them first.
+/// Counters of decisions and completed records. Their memory is not charged to the connection that happens to update
+/// them first.
 #[derive(Default)]
 pub(super) struct TrafficCounters {
     records: WorkloadCounters<CounterKey, Totals>,

@@ -131,8 +131,7 @@ impl Entry {
         self.event.reason = reason;
     }
 
-    /// Records that something was allowed on this connection, which exempts it from flood
-    /// summarization.
+    /// Records that something was allowed on this connection, which exempts it from flood summarization.
     pub(crate) fn mark_served(&self) {
         self.served.set(true);
     }
@@ -147,8 +146,8 @@ impl Entry {
         self.event.detail = detail;
     }
 
-    /// Sets a description of the defect in a request, for its sender. It may contain names and
-    /// locations, but never values.
+    /// Sets a description of the defect in a request, for its sender. It may contain names and locations, but never
+    /// values.
     pub(crate) fn set_fault(&mut self, fault: String) {
         self.event.fault = fault;
     }

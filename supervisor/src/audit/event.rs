@@ -25,8 +25,7 @@ pub enum RecordKind {
     Open,
     /// The stream ended. Has the same ID as its `open` record.
     Close,
-    /// The stream was still open when its process was killed. The next process writes this in place
-    /// of `close`.
+    /// The stream was still open when its process was killed. The next process writes this in place of `close`.
     Lost,
     /// A count of suppressed records: denials, and connections on which nothing was allowed.
     Summary,
@@ -65,8 +64,7 @@ pub struct Dest {
     pub canonical: String,
 }
 
-/// Logged in place of a path that could not be parsed. Unambiguous, because a real path starts with
-/// `/` or is `*`.
+/// Logged in place of a path that could not be parsed. Unambiguous, because a real path starts with `/` or is `*`.
 const UNPARSED: &str = "unparsed";
 
 /// The contents of one audit record. Never includes a query string, body, header value or secret.
@@ -107,8 +105,7 @@ pub struct AuditEvent {
     pub fault: String,
     /// Name of the credential, never its value.
     pub credential: Arc<str>,
-    /// Whether the call was upgraded to TLS on port 443, because the app named no port and only 443
-    /// has a rule.
+    /// Whether the call was upgraded to TLS on port 443, because the app named no port and only 443 has a rule.
     pub upgraded: bool,
     /// The server name of a ClientHello that was rejected because of it.
     pub sni: String,
@@ -127,14 +124,12 @@ pub struct AuditEvent {
     pub close: Option<Reason>,
     /// Number of records that a summary replaces.
     pub count: Option<u64>,
-    /// The canonical decision input. Only its hash and the parts not found in other fields are
-    /// written, which is enough for a replay.
+    /// The canonical decision input. Only its hash and the parts not found in other fields are written, which is enough
+    /// for a replay.
     pub input: Option<Arc<Input>>,
-    /// Whether anything on this connection was allowed. Not serialized; if false, the record may be
-    /// suppressed.
+    /// Whether anything on this connection was allowed. Not serialized; if false, the record may be suppressed.
     pub served: bool,
-    /// The time and result of the policy evaluation, before any other check. Written only to the
-    /// OPA decision log.
+    /// The time and result of the policy evaluation, before any other check. Written only to the OPA decision log.
     pub decision: Option<(SystemTime, Decision)>,
 }
 

@@ -1,8 +1,7 @@
 //! Per-thread flood control for the audit log.
 //!
-//! Beyond a per-second limit, denials and connections on which nothing was allowed are counted
-//! instead of written, so that a flood cannot fill the disk. All other records are charged to the
-//! endpoint's budget.
+//! Beyond a per-second limit, denials and connections on which nothing was allowed are counted instead of written, so
+//! that a flood cannot fill the disk. All other records are charged to the endpoint's budget.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -65,8 +64,8 @@ struct EndpointWindow {
 }
 
 impl FloodControl {
-    /// Counts `event` and returns true if it is suppressible and this second's `limit` is
-    /// exhausted. The caller must then not write it.
+    /// Counts `event` and returns true if it is suppressible and this second's `limit` is exhausted. The caller must
+    /// then not write it.
     pub(super) fn try_suppress(&mut self, event: &AuditEvent, limit: u32) -> bool {
         let second = unix_time(event.time).as_secs();
         let is_exhausted = |window: &EndpointWindow| window.second == second && window.denials >= limit;
@@ -99,8 +98,7 @@ impl FloodControl {
         }
     }
 
-    /// Returns the time until this endpoint's denials may be written again, or `None` if they may
-    /// be now.
+    /// Returns the time until this endpoint's denials may be written again, or `None` if they may be now.
     pub(super) fn denial_backoff(&self, pod: &PodUid, limit: u32) -> Option<Duration> {
         let window = self.by_pod.get(pod)?;
         let now = unix_time(SystemTime::now());
@@ -108,8 +106,7 @@ impl FloodControl {
         is_exhausted.then(|| Duration::from_secs(1).saturating_sub(Duration::from_nanos(now.subsec_nanos().into())))
     }
 
-    /// Returns how long the endpoint's next call must wait under its byte budget, which all threads
-    /// share.
+    /// Returns how long the endpoint's next call must wait under its byte budget, which all threads share.
     pub(super) fn budget_delay(
         &self,
         endpoint: &EndpointSpec,

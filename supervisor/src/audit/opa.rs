@@ -1,7 +1,7 @@
 //! Mirrors decisions in OPA's decision log format, for collectors that consume it.
 //!
-//! Each decision produces one event, written along with its audit record. The event holds only the
-//! policy's result. The outcome of the call is in the audit log, under the same ID.
+//! Each decision produces one event, written along with its audit record. The event holds only the policy's result. The
+//! outcome of the call is in the audit log, under the same ID.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -105,8 +105,8 @@ impl DecisionLogEncoder {
     }
 }
 
-/// Removes the token's subject and claims unless a rule for its issuer reads them, and returns JSON
-/// pointers (RFC 6901) to the removed values.
+/// Removes the token's subject and claims unless a rule for its issuer reads them, and returns JSON pointers (RFC 6901)
+/// to the removed values.
 ///
 /// An input holds no other secrets, since it has no query, headers or body.
 fn mask<'a>(policy: &Policy, input: &'a Input) -> serde_json::Result<(MaskedInput<'a>, Vec<String>)> {

@@ -1,5 +1,4 @@
-//! Typestates of a call's audit record. A call can be denied only until any of it has reached the
-//! upstream.
+//! Typestates of a call's audit record. A call can be denied only until any of it has reached the upstream.
 //!
 //! ```text
 //! Record --deny--> "deny"
@@ -21,16 +20,15 @@ use super::sink::AuditSink;
 use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
 
-/// An open audit record. It starts as a denial with [`Reason::Aborted`], which is correct for a
-/// call that is cancelled early.
+/// An open audit record. It starts as a denial with [`Reason::Aborted`], which is correct for a call that is cancelled
+/// early.
 pub struct Record {
     entry: Entry,
     /// The verdict and reason of a granted call, applied once something has been sent.
     granted: Option<(Verdict, Reason)>,
 }
 
-/// The record of a call that has at least partly reached the upstream. It can still fail, but can
-/// no longer be denied.
+/// The record of a call that has at least partly reached the upstream. It can still fail, but can no longer be denied.
 pub struct SentRecord(Entry);
 
 /// The record of a call after an attempt to send it.
@@ -71,8 +69,8 @@ impl Record {
 
     /// Records the engine's verdict.
     ///
-    /// A granted call counts as an error until something has been sent. In the connect phase, which
-    /// sends nothing, the verdict applies immediately.
+    /// A granted call counts as an error until something has been sent. In the connect phase, which sends nothing, the
+    /// verdict applies immediately.
     pub fn verdict(&mut self, verdict: Verdict, reason: Reason, rule: &Arc<str>, credential: &Arc<str>) {
         let is_granted = verdict != Verdict::Deny && reason != Reason::Connect;
         self.granted = is_granted.then_some((verdict, reason));
@@ -90,8 +88,8 @@ impl Record {
         self.entry.event.reason = reason;
     }
 
-    /// Writes an `open` record once the upstream is connected, before anything is sent. This record
-    /// then becomes the `close` record.
+    /// Writes an `open` record once the upstream is connected, before anything is sent. This record then becomes the
+    /// `close` record.
     pub(crate) fn write_open(&mut self) {
         self.allow();
         self.entry.write_open();
@@ -103,14 +101,12 @@ impl Record {
         SentRecord(self.entry)
     }
 
-    /// Advances the record after a send attempt. `maybe_sent` is whether anything may have reached
-    /// the upstream.
+    /// Advances the record after a send attempt. `maybe_sent` is whether anything may have reached the upstream.
     pub(crate) fn after_attempt(self, maybe_sent: bool) -> AttemptRecord {
         if maybe_sent { AttemptRecord::Sent(self.into_sent()) } else { AttemptRecord::Unsent(self) }
     }
 
-    /// Records why a call was aborted, before its record is dropped. [`Reason::Malformed`] is
-    /// attributed to the client.
+    /// Records why a call was aborted, before its record is dropped. [`Reason::Malformed`] is attributed to the client.
     pub fn abort(&mut self, maybe_sent: bool, close: Reason) {
         match (maybe_sent, close) {
             (true, Reason::Malformed) => self.fail(close),
@@ -137,8 +133,7 @@ impl SentRecord {
 }
 
 impl AttemptRecord {
-    /// Ends the call because of a client error: as a denial if nothing was sent, and as an error
-    /// otherwise.
+    /// Ends the call because of a client error: as a denial if nothing was sent, and as an error otherwise.
     pub(crate) fn reject(&mut self, reason: Reason) {
         match self {
             Self::Unsent(record) => record.deny(reason),

@@ -1,5 +1,5 @@
-//! Recovers streams that a killed process left open. The next process to use the log writes a
-//! `lost` record for each `open` that has no `close`.
+//! Recovers streams that a killed process left open. The next process to use the log writes a `lost` record for each
+//! `open` that has no `close`.
 //!
 //! Only the tail of the log and of its most recent rotation are scanned, in the background.
 
@@ -16,13 +16,11 @@ use serde_json::Value;
 use super::event::RecordKind;
 use super::sink::AuditSink;
 
-/// Bytes scanned at the end of each file: about half a million records, or a second or two of
-/// reading.
+/// Bytes scanned at the end of each file: about half a million records, or a second or two of reading.
 const MAX_SCAN_BYTES: u64 = 256 * 1024 * 1024;
 /// Limit on the `open` records held during the scan, enough for 100,000 streams.
 const MAX_HELD_BYTES: usize = 64 * 1024 * 1024;
-/// Fields of an `open` record that do not carry over: the stream's totals, and the link to the
-/// preceding record.
+/// Fields of an `open` record that do not carry over: the stream's totals, and the link to the preceding record.
 const DROPPED_FIELDS: [&str; 4] = ["bytes_in", "bytes_out", "duration_us", "previous"];
 
 /// The tails of the audit log files, as the previous process left them.
@@ -48,8 +46,7 @@ struct OpenStreams {
 struct OrderedFields(Vec<(String, Value)>);
 
 impl LostStreamScan {
-    /// Captures the tails of the log at `path`. Call this after acquiring the log and before
-    /// opening any stream.
+    /// Captures the tails of the log at `path`. Call this after acquiring the log and before opening any stream.
     pub fn new(path: &Path) -> Self {
         // Skip missing files and devices.
         let rotated = latest_rotation(path);

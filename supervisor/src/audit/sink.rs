@@ -39,8 +39,8 @@ pub struct AuditSink {
     budgets: Arc<AuditBudgets>,
     summaries: Arc<Mutex<Summaries>>,
     counters: Arc<TrafficCounters>,
-    /// The optional OPA decision log. It is only a copy for collectors, so lost events cause a
-    /// warning but deny no call.
+    /// The optional OPA decision log. It is only a copy for collectors, so lost events cause a warning but deny no
+    /// call.
     decision_log: Option<(Arc<DecisionLogEncoder>, AuditLog)>,
 }
 
@@ -89,8 +89,7 @@ impl AuditSink {
         }))
     }
 
-    /// Returns whether new requests may be allowed: either the log is writable, or
-    /// `[audit] required` is off.
+    /// Returns whether new requests may be allowed: either the log is writable, or `[audit] required` is off.
     pub fn is_writable(&self) -> bool {
         !self.required || self.log.is_writable()
     }
@@ -110,8 +109,8 @@ impl AuditSink {
             .then(|| format!("[audit] opa_file cannot be written ({cause}), {lost} events were lost; {remedy}"))
     }
 
-    /// Submits this thread's records if they are due. Every thread that writes records must call
-    /// this every [`super::FLUSH_INTERVAL`].
+    /// Submits this thread's records if they are due. Every thread that writes records must call this every
+    /// [`super::FLUSH_INTERVAL`].
     pub fn tick(&self) {
         BUFFER.with_borrow_mut(|buffer| {
             self.write_summaries(buffer, false);
@@ -124,8 +123,7 @@ impl AuditSink {
 
     /// Submits this thread's records, and waits until everything submitted so far is in the file.
     ///
-    /// Returns the number of records still buffered after a write failure, or `None` if the writer
-    /// is stuck.
+    /// Returns the number of records still buffered after a write failure, or `None` if the writer is stuck.
     pub fn flush(&self) -> Option<u64> {
         BUFFER.with_borrow_mut(|buffer| {
             self.write_summaries(buffer, true);
@@ -136,8 +134,7 @@ impl AuditSink {
         })
     }
 
-    /// Delays callers and endpoints that have exceeded their audit budget. Must be awaited before a
-    /// call is decided.
+    /// Delays callers and endpoints that have exceeded their audit budget. Must be awaited before a call is decided.
     ///
     /// `client_addr` is `None` for calls from the endpoint's own app.
     pub(crate) async fn throttle(&self, endpoint: &EndpointSpec, client_addr: Option<SocketAddr>) {
@@ -148,9 +145,8 @@ impl AuditSink {
         }
     }
 
-    /// Yields to other tasks, since a denial has no other await point, or sleeps until the next
-    /// second if the endpoint's denial budget is exhausted. Must be awaited before a denial is
-    /// sent.
+    /// Yields to other tasks, since a denial has no other await point, or sleeps until the next second if the
+    /// endpoint's denial budget is exhausted. Must be awaited before a denial is sent.
     pub(crate) async fn throttle_denial(&self, pod: &PodUid) {
         match BUFFER.with_borrow(|buffer| buffer.flood_control.denial_backoff(pod, self.denials_per_second)) {
             Some(backoff) => tokio::time::sleep(backoff).await,
@@ -191,20 +187,18 @@ impl AuditSink {
         });
     }
 
-    /// Writes a `lost` record. It is not charged to a budget, since its endpoint may no longer
-    /// exist.
+    /// Writes a `lost` record. It is not charged to a budget, since its endpoint may no longer exist.
     pub(super) fn write_lost(&self, records: &mut RecordBuffer, event: &impl Serialize) {
         self.log.append(records, false, |out| write_json_line(event, out));
     }
 
-    /// Waits until the `lost` records are in the file. A stuck writer is reported by the readiness
-    /// check instead.
+    /// Waits until the `lost` records are in the file. A stuck writer is reported by the readiness check instead.
     pub(super) fn flush_lost(&self, records: &mut RecordBuffer) {
         let _ = self.log.flush(records);
     }
 
-    /// Merges this thread's suppressed counts into the shared ones, and writes the summary records
-    /// if they are due or `force` is set.
+    /// Merges this thread's suppressed counts into the shared ones, and writes the summary records if they are due or
+    /// `force` is set.
     fn write_summaries(&self, buffer: &mut ThreadBuffer, force: bool) {
         let due = {
             // Every update leaves the counts consistent, even if it panics.
@@ -279,8 +273,7 @@ pub fn next_decision_id() -> String {
 
 fn random_prefix() -> u64 {
     let mut bytes = [0; 8];
-    // Without entropy, fall back to the address of a thread-local, which is unique within this
-    // process.
+    // Without entropy, fall back to the address of a thread-local, which is unique within this process.
     if getrandom::fill(&mut bytes).is_err() {
         return IDS.with(|ids| std::ptr::from_ref(ids) as u64) | 1;
     }

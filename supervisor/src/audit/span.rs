@@ -14,8 +14,8 @@ pub(super) struct RecordSpan(Option<Box<Span>>);
 impl RecordSpan {
     /// Opens the span for a new record. A request's parent is the current span, its connection.
     pub(super) fn open(event: &AuditEvent) -> Self {
-        // The subscriber's span storage is shared and never shrinks, so its growth must not count
-        // against the memory limit of one connection.
+        // The subscriber's span storage is shared and never shrinks, so its growth must not count against the memory
+        // limit of one connection.
         let span = MemoryOwner::run_unowned(|| match event.kind {
             RecordKind::Connection => debug_span!(
                 parent: None,

@@ -1,8 +1,8 @@
 //! Decides whether a call receives the credential that its rule names.
 //!
-//! The policy grants a credential by name. The node additionally requires that the credential's
-//! declaration lists the host, the supervisor itself originates TLS to that host, the node agent
-//! lists the credential for the pod, and the node has a value that fits the form.
+//! The policy grants a credential by name. The node additionally requires that the credential's declaration lists the
+//! host, the supervisor itself originates TLS to that host, the node agent lists the credential for the pod, and the
+//! node has a value that fits the form.
 
 use std::sync::Arc;
 
@@ -63,8 +63,7 @@ impl From<UnavailableReason> for CredentialDenialReason {
     }
 }
 
-/// Returns the credential that an allow decision names, if any. An endpoint may use only the
-/// credentials that it lists.
+/// Returns the credential that an allow decision names, if any. An endpoint may use only the credentials that it lists.
 pub(super) fn for_decision(
     policy: &Policy,
     input: &Input,
@@ -90,9 +89,8 @@ pub(super) fn for_decision(
     }
 }
 
-/// Returns whether the policy allows the decision's credential to be sent to the destination. The
-/// compiler guarantees this, but a bundle built by another tool must not be able to send a secret
-/// elsewhere.
+/// Returns whether the policy allows the decision's credential to be sent to the destination. The compiler guarantees
+/// this, but a bundle built by another tool must not be able to send a secret elsewhere.
 pub(super) fn may_send(policy: &Policy, input: &Input, decision: &Decision) -> bool {
     decision.credential.is_empty()
         || (find_declaration(policy, input, decision).is_some() && is_sent_over_tls(policy, input, decision))
@@ -105,8 +103,8 @@ fn find_declaration<'p>(policy: &'p Policy, input: &Input, decision: &Decision) 
     declaration.hosts.iter().any(|listed| listed == host).then_some(declaration)
 }
 
-/// Returns whether the call is an egress request sent over TLS that the supervisor originates and
-/// verifies against the destination host name.
+/// Returns whether the call is an egress request sent over TLS that the supervisor originates and verifies against the
+/// destination host name.
 fn is_sent_over_tls(policy: &Policy, input: &Input, decision: &Decision) -> bool {
     let is_request = (input.direction(), input.phase()) == (Direction::Egress, Phase::Request);
     let Some((host, port)) = input.host().zip(input.dest_port()).filter(|_| is_request) else { return false };

@@ -1,5 +1,5 @@
-//! The single authorization point. Ingress, proxy requests, tunnels, SOCKS5 and dependencies all go
-//! through [`Decider`], and `dial` opens a connection only for the resulting [`Permit`].
+//! The single authorization point. Ingress, proxy requests, tunnels, SOCKS5 and dependencies all go through
+//! [`Decider`], and `dial` opens a connection only for the resulting [`Permit`].
 
 mod cache;
 mod credential;
@@ -25,8 +25,7 @@ use crate::net::stream::PlaintextProof;
 use crate::policy::active::PolicyCell;
 use crate::reason::Reason;
 
-/// Audit detail for an IP target that no `cidr` rule covers. Usually the app resolved an allowed
-/// name itself.
+/// Audit detail for an IP target that no `cidr` rule covers. Usually the app resolved an allowed name itself.
 const ADDRESS_WITHOUT_RULE: &str = "ip_target_no_cidr_rule";
 
 /// Authorization for exactly the call described by `input`, granted by the bundle `policy`.
@@ -44,8 +43,7 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// Restricts the request to HTTP/1.1, because its target has characters that only the HTTP/1.1
-    /// gate can write.
+    /// Restricts the request to HTTP/1.1, because its target has characters that only the HTTP/1.1 gate can write.
     pub(crate) fn require_http1(self) -> Self {
         Self { only_http1: true, ..self }
     }
@@ -82,8 +80,8 @@ impl Permit {
         self.policy.egress_target(self.input.workload(), &self.decision.rule_id, host, port)
     }
 
-    /// Returns whether `new` reaches the same destination by the same route and still trusts every
-    /// CA that `self` trusts for it.
+    /// Returns whether `new` reaches the same destination by the same route and still trusts every CA that `self`
+    /// trusts for it.
     fn is_target_preserved_by(&self, new: &Self) -> bool {
         let (before, after) = match (self.target(), new.target()) {
             (Some(before), Some(after)) => (before, after),
@@ -111,8 +109,8 @@ impl Permit {
         }
     }
 
-    /// Returns whether an HTTP request would be sent in plaintext. False for opaque streams, which
-    /// are forwarded as the app sent them.
+    /// Returns whether an HTTP request would be sent in plaintext. False for opaque streams, which are forwarded as the
+    /// app sent them.
     fn strips_tls(&self) -> bool {
         self.input.phase() == Phase::Request && self.target().is_some() && !self.originates_tls()
     }
@@ -164,8 +162,8 @@ impl Decider {
         self.decide_request(input, None, record)
     }
 
-    /// Decides a request. `plaintext` proves that the request reached the supervisor without TLS.
-    /// Without that proof, no rule can permit sending it on without TLS.
+    /// Decides a request. `plaintext` proves that the request reached the supervisor without TLS. Without that proof,
+    /// no rule can permit sending it on without TLS.
     ///
     /// # Errors
     /// As [`Decider::decide`].
@@ -236,15 +234,14 @@ impl Decider {
         Ok(permit)
     }
 
-    /// Returns whether the active policy allows `input`, without issuing a permit or writing an
-    /// audit record.
+    /// Returns whether the active policy allows `input`, without issuing a permit or writing an audit record.
     pub(crate) fn would_allow(&self, endpoint: &str, input: Input) -> bool {
         let input = attach_features(input, &self.features);
         self.current_policy().is_some_and(|policy| self.evaluate_cached(&policy, endpoint, input).1.allow)
     }
 
-    /// Returns whether the active policy still allows `permit`. Without an active policy, new calls
-    /// are denied but open ones continue.
+    /// Returns whether the active policy still allows `permit`. Without an active policy, new calls are denied but open
+    /// ones continue.
     pub fn still_allows(&self, permit: &Permit) -> bool {
         let Some(policy) = self.current_policy() else { return true };
         // A decision depends only on the bundle and the input.
@@ -252,8 +249,8 @@ impl Decider {
             return true;
         }
         let decision = self.reevaluate(&policy, &permit.input);
-        // The request was sent with a specific credential. A rule that names a different one
-        // authorizes a different call.
+        // The request was sent with a specific credential. A rule that names a different one authorizes a different
+        // call.
         let same_credential =
             permit.credential.as_ref().is_none_or(|credential| credential.name() == &*decision.credential);
         let input = Arc::clone(&permit.input);
@@ -271,8 +268,8 @@ impl Decider {
             && credential::may_send(&new_permit.policy, &new_permit.input, &new_permit.decision)
     }
 
-    /// Evaluates `input` through the decision cache. Evaluation costs more than all other
-    /// processing of a request combined.
+    /// Evaluates `input` through the decision cache. Evaluation costs more than all other processing of a request
+    /// combined.
     fn evaluate_cached(&self, policy: &Policy, endpoint: &str, input: Input) -> (Arc<Input>, Decision) {
         if let Some(cached) = self.cache.borrow_mut().get(endpoint, &input) {
             return cached;
@@ -283,11 +280,10 @@ impl Decider {
         (input, decision)
     }
 
-    /// Re-evaluates the input of an existing permit. Most open streams and requests share their
-    /// inputs, so this usually hits the cache.
+    /// Re-evaluates the input of an existing permit. Most open streams and requests share their inputs, so this usually
+    /// hits the cache.
     fn reevaluate(&self, policy: &Policy, input: &Arc<Input>) -> Decision {
-        // All endpoints of a workload get the same decisions, so the workload serves as the cache
-        // key.
+        // All endpoints of a workload get the same decisions, so the workload serves as the cache key.
         let endpoint = input.workload();
         if let Some((_, cached)) = self.cache.borrow_mut().get(endpoint, input) {
             return cached;
@@ -338,13 +334,11 @@ pub(crate) fn attach_features(input: Input, features: &[Arc<str>]) -> Input {
     if input.direction() == Direction::Egress { input.with_features(features.iter().cloned()) } else { input }
 }
 
-/// Resolves when the stream or request authorized by `permit` must be aborted. A drain lets it
-/// finish.
+/// Resolves when the stream or request authorized by `permit` must be aborted. A drain lets it finish.
 pub(crate) async fn until_revoked(watcher: &mut CloseWatcher, decider: &Decider, permit: &Permit) -> Reason {
     loop {
         match watcher.next().await {
-            // Every watcher starts with this event, since the policy may have changed during the
-            // dial.
+            // Every watcher starts with this event, since the policy may have changed during the dial.
             ConnectionEvent::PolicyChanged if decider.still_allows(permit) => {}
             ConnectionEvent::PolicyChanged => return Reason::PolicyRevoked,
             ConnectionEvent::Closed => return Reason::Draining,

@@ -1,5 +1,4 @@
-//! The `check` command: validates the configuration and the files that it references, without side
-//! effects.
+//! The `check` command: validates the configuration and the files that it references, without side effects.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -32,8 +31,7 @@ pub(super) fn check(config: &Path, placements: Option<&Path>) -> Result<ExitCode
     let mut placement_table = None;
     for file in endpoints_file.into_iter().chain(placements) {
         match read(file).and_then(|bytes| parse(file, &bytes, domain)) {
-            // Errors in the configured endpoints file are reported below, with the same wording as
-            // at startup.
+            // Errors in the configured endpoints file are reported below, with the same wording as at startup.
             Err(_) if Some(file) == endpoints_file => {}
             Err(report) => diagnostics.push(report),
             Ok(table) => {
@@ -58,8 +56,8 @@ pub(super) fn check(config: &Path, placements: Option<&Path>) -> Result<ExitCode
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs the preflight checks with the user and capabilities that the supervisor will have. Even as
-/// root, it cannot write everywhere.
+/// Runs the preflight checks with the user and capabilities that the supervisor will have. Even as root, it cannot
+/// write everywhere.
 fn preflight_unprivileged(config: &Config) -> Result<Vec<String>, CliError> {
     if nix::unistd::geteuid().is_root() {
         privileges::drop(CapabilitySet::NET_BIND_SERVICE, config.node.run_as)
@@ -75,8 +73,7 @@ fn parse(file: &Path, bytes: &[u8], trust_domain: &str) -> Result<nova_model::Ta
     parsed.map_err(|report| report.to_string())
 }
 
-/// Reports ports that name a certificate missing from the configuration. Neither file reveals this
-/// error on its own.
+/// Reports ports that name a certificate missing from the configuration. Neither file reveals this error on its own.
 fn unknown_certificates(file: &Path, table: &nova_model::Table, config: &Config) -> Vec<String> {
     let is_configured = |name: &str| config.certificates.iter().any(|certificate| certificate.name == name);
     let diagnostic = |placement: &nova_model::Placement, port: &nova_model::Port| {

@@ -30,9 +30,8 @@ pub(crate) struct ExplainArgs {
     direction: Option<Direction>,
     /// Decision phase
     ///
-    /// connect checks whether the peers may connect at all, opaque covers uninspected bytes, and
-    /// request covers one HTTP request. Defaults to request with --method, opaque with --icmp, and
-    /// connect otherwise.
+    /// connect checks whether the peers may connect at all, opaque covers uninspected bytes, and request covers one
+    /// HTTP request. Defaults to request with --method, opaque with --icmp, and connect otherwise.
     #[arg(long, value_enum)]
     phase: Option<Phase>,
     /// Egress: calling workload

@@ -9,11 +9,9 @@ use toml::de::DeValue;
 use super::value::{self, ParseResult};
 use super::{ServiceTransport, ServiceUrl};
 
-/// At this interval, a thousand nodes with ten credentials each send the store 330 requests per
-/// second.
+/// At this interval, a thousand nodes with ten credentials each send the store 330 requests per second.
 const DEFAULT_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-/// Long enough to repair a store, but short compared with the lifetime of a secret that must be
-/// revoked.
+/// Long enough to repair a store, but short compared with the lifetime of a secret that must be revoked.
 const DEFAULT_MAX_STALE: Duration = Duration::from_hours(1);
 /// The default path template, which gives each workload its own directory.
 const DEFAULT_PATH_TEMPLATE: &str = "secret/data/nova/{tenant}/{workload}/{name}";
@@ -120,8 +118,7 @@ fn parse_vault(section: &mut Section<'_>, dev: bool) -> Option<VaultConfig> {
     Some(VaultConfig { url, uid, ca, path, login, refresh, max_stale })
 }
 
-/// Parses a path template. Each placeholder must be a whole segment, so that no two credentials
-/// share a path.
+/// Parses a path template. Each placeholder must be a whole segment, so that no two credentials share a path.
 fn parse_path_template(value: &DeValue<'_>) -> ParseResult<String> {
     let text = value::text(value)?;
     let invalid =

@@ -6,8 +6,7 @@ use nova_daemon::config::Document;
 
 use super::{InterceptionConfig, value};
 
-/// Longer than most processes run. One that reads its trust store only once and runs longer must be
-/// restarted.
+/// Longer than most processes run. One that reads its trust store only once and runs longer must be restarted.
 const DEFAULT_POD_CA_LIFETIME: Duration = Duration::from_hours(90 * 24);
 /// A shorter-lived CA could expire before the pod's app makes its first call.
 const MIN_POD_CA_LIFETIME: Duration = Duration::from_hours(1);

@@ -1,7 +1,7 @@
 //! The supervisor's validated configuration. Each component receives only its own section.
 //!
-//! [`Config::load`] reads `supervisor.toml` and reports all errors at once. Generic parsing lives
-//! in [`nova_daemon::config`].
+//! [`Config::load`] reads `supervisor.toml` and reports all errors at once. Generic parsing lives in
+//! [`nova_daemon::config`].
 
 mod credentials;
 mod egress;
@@ -83,8 +83,8 @@ impl Config {
         Self::parse(&text, path)
     }
 
-    /// Validates `text` as the contents of `file`, which is not read. Relative paths are resolved
-    /// against its directory.
+    /// Validates `text` as the contents of `file`, which is not read. Relative paths are resolved against its
+    /// directory.
     ///
     /// # Errors
     /// Returns every diagnostic with its position and remedy.
@@ -103,8 +103,7 @@ pub struct NodeConfig {
     pub instance: String,
     /// The instance's slot: 0 (A) or 1 (B).
     pub slot: u8,
-    /// The only workload that this instance serves. If `None`, it serves all workloads without a
-    /// dedicated supervisor.
+    /// The only workload that this instance serves. If `None`, it serves all workloads without a dedicated supervisor.
     pub dedicated: Option<WorkloadId>,
     /// Number of data-plane threads. Defaults to one per core.
     pub workers: usize,
@@ -191,8 +190,7 @@ pub struct FederatedConfig {
 /// The `[interception]` section.
 #[derive(Debug, Clone)]
 pub struct InterceptionConfig {
-    /// Chain and key files of the intermediate CA that signs each pod's CA. If `None`, pod CAs are
-    /// self-signed.
+    /// Chain and key files of the intermediate CA that signs each pod's CA. If `None`, pod CAs are self-signed.
     pub intermediate: Option<(PathBuf, PathBuf)>,
     /// Validity period of a pod's CA.
     pub lifetime: Duration,
@@ -310,13 +308,12 @@ pub struct AuditConfig {
     pub file: PathBuf,
     /// Whether new requests are denied while the log cannot be written. Defaults to true.
     pub required: bool,
-    /// Path of a copy of the decisions in OPA's decision log format. Best effort: a write failure
-    /// never denies a request.
+    /// Path of a copy of the decisions in OPA's decision log format. Best effort: a write failure never denies a
+    /// request.
     pub opa_file: Option<PathBuf>,
-    /// Denial records per endpoint and second, in units of 512 bytes. Further denials are only
-    /// counted.
+    /// Denial records per endpoint and second, in units of 512 bytes. Further denials are only counted.
     pub denials_per_second: u32,
-    /// Hourly budget for an endpoint's other records, beyond which its calls are throttled.
-    /// Defaults to a share of the free disk space.
+    /// Hourly budget for an endpoint's other records, beyond which its calls are throttled. Defaults to a share of the
+    /// free disk space.
     pub bytes_per_hour: Option<u64>,
 }

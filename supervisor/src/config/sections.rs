@@ -1,5 +1,5 @@
-//! Parsers for the sections of `supervisor.toml`. Each reads all of its keys before failing, so
-//! that every error is reported.
+//! Parsers for the sections of `supervisor.toml`. Each reads all of its keys before failing, so that every error is
+//! reported.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -44,8 +44,7 @@ const SECTIONS: [&str; 20] = [
 const DEFAULT_POLL_WAIT: Duration = Duration::from_secs(30);
 /// Most intermediate proxies close idle connections sooner than this.
 const MAX_POLL_WAIT: Duration = Duration::from_mins(5);
-/// Default denial records per endpoint and second. At one kilobyte each, a flood writes less than a
-/// gigabyte per hour.
+/// Default denial records per endpoint and second. At one kilobyte each, a flood writes less than a gigabyte per hour.
 const DEFAULT_DENIALS_PER_SECOND: u32 = 200;
 /// A higher value would be no limit in practice.
 const MAX_DENIALS_PER_SECOND: u32 = 1_000_000;
@@ -116,8 +115,8 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
     })
 }
 
-/// Returns a directory under `[guests] root`, which both instances share. The leading dot avoids
-/// collisions with pod UIDs. A dedicated instance runs as a different user and gets its own.
+/// Returns a directory under `[guests] root`, which both instances share. The leading dot avoids collisions with pod
+/// UIDs. A dedicated instance runs as a different user and gets its own.
 fn default_run_dir(node: &NodeConfig, guests: &GuestConfig) -> PathBuf {
     let suffix = node.dedicated.as_ref().map(|workload| format!("-{workload}")).unwrap_or_default();
     guests.root.join(format!(".supervisor{suffix}"))

@@ -1,5 +1,4 @@
-//! Parsers for lists of named entries: `[[certificates]]`, `[[tokens]]` and federated trust
-//! domains.
+//! Parsers for lists of named entries: `[[certificates]]`, `[[tokens]]` and federated trust domains.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! URLs of the services that the supervisor fetches from: `https://`, `http://` on loopback, or
-//! `unix://`.
+//! URLs of the services that the supervisor fetches from: `https://`, `http://` on loopback, or `unix://`.
 
 use std::path::PathBuf;
 

@@ -28,8 +28,7 @@ pub(super) fn workload(value: &DeValue<'_>) -> ParseResult<WorkloadId> {
     nova_model::parse_workload_id(text(value)?).map_err(|error| InvalidValueError::new(error.to_string(), remedy))
 }
 
-/// Parses an asymmetric JWT algorithm. HMAC is rejected because any verifier of such tokens could
-/// also forge them.
+/// Parses an asymmetric JWT algorithm. HMAC is rejected because any verifier of such tokens could also forge them.
 pub(super) fn algorithm(value: &DeValue<'_>) -> ParseResult<jsonwebtoken::Algorithm> {
     use jsonwebtoken::{Algorithm, AlgorithmFamily};
     let remedy = "use one or more of RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA";

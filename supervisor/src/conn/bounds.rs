@@ -27,8 +27,7 @@ pub struct HttpLimits {
 impl HttpLimits {
     /// Creates the limits for a connection whose requests travel in the direction `flow`.
     pub fn new(endpoint: &Arc<Endpoint>, limits: &Limits, flow: Flow) -> Self {
-        // Use per-connection `Rc`s so that requests never touch a reference count shared between
-        // threads.
+        // Use per-connection `Rc`s so that requests never touch a reference count shared between threads.
         let limiter = |flow| Rc::new(BandwidthLimiter::new(endpoint, flow));
         Self {
             request_head: framing::MessageLimits {

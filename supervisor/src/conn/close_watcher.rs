@@ -1,5 +1,4 @@
-//! Watches for events that close a connection early: drain, certificate expiry, eviction and policy
-//! changes.
+//! Watches for events that close a connection early: drain, certificate expiry, eviction and policy changes.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,8 +18,7 @@ use crate::reason::Reason;
 /// Time allowed for a connection to finish after its endpoint is closed or suspended.
 const CLOSE_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
-/// Resolves when the endpoint has closed and the grace period has elapsed. The connection must then
-/// be dropped.
+/// Resolves when the endpoint has closed and the grace period has elapsed. The connection must then be dropped.
 pub async fn until_close_deadline(endpoint: &Endpoint) {
     until_closed(endpoint).await;
     tokio::time::sleep(CLOSE_GRACE_PERIOD).await;
@@ -29,14 +27,12 @@ pub async fn until_close_deadline(endpoint: &Endpoint) {
 /// Resolves when the endpoint is closed or suspended.
 pub async fn until_closed(endpoint: &Endpoint) {
     let mut stage = endpoint.watch_stage();
-    // Skip the initial `Waiting` stage. Connections that arrive during it are rejected by a
-    // separate stage check.
+    // Skip the initial `Waiting` stage. Connections that arrive during it are rejected by a separate stage check.
     let _ = stage.wait_for(|stage| *stage > EndpointStage::Waiting).await;
     let _ = stage.wait_for(|stage| matches!(stage, EndpointStage::Closed | EndpointStage::Waiting)).await;
 }
 
-/// Resolves when the port has closed and the grace period has elapsed. The connection must then be
-/// dropped.
+/// Resolves when the port has closed and the grace period has elapsed. The connection must then be dropped.
 pub async fn until_port_close_deadline(port: &OpenPort) {
     port.wait_for(PortStage::Closed).await;
     tokio::time::sleep(CLOSE_GRACE_PERIOD).await;
@@ -47,13 +43,12 @@ thread_local! {
     static REAUTHORIZE_SEMAPHORE: Rc<Semaphore> = Rc::new(Semaphore::new(1));
 }
 
-/// Resolves when this connection may be re-authorized. A policy change wakes every connection, and
-/// evaluating them back to back would starve the thread's other tasks.
+/// Resolves when this connection may be re-authorized. A policy change wakes every connection, and evaluating them back
+/// to back would starve the thread's other tasks.
 async fn throttle_reauthorization() {
     let semaphore = REAUTHORIZE_SEMAPHORE.with(Rc::clone);
     let permit = semaphore.acquire().await;
-    // Let other ready tasks run first. This connection is then evaluated before the next waiter is
-    // polled.
+    // Let other ready tasks run first. This connection is then evaluated before the next waiter is polled.
     tokio::task::yield_now().await;
     drop(permit);
 }
@@ -83,8 +78,7 @@ async fn eviction_requested(eviction: &mut Option<EvictionHandle>) {
     }
 }
 
-/// Watches the endpoint and port stages, the policy and the peer certificate on behalf of one
-/// connection.
+/// Watches the endpoint and port stages, the policy and the peer certificate on behalf of one connection.
 pub struct CloseWatcher {
     stage: watch::Receiver<EndpointStage>,
     port: Option<watch::Receiver<PortStage>>,
@@ -136,8 +130,8 @@ impl LifetimeTimer {
 }
 
 impl CloseWatcher {
-    /// Creates a watcher. The policy may have changed during the dial or handshake that followed
-    /// the decision, so the first policy event fires immediately and the caller compares revisions.
+    /// Creates a watcher. The policy may have changed during the dial or handshake that followed the decision, so the
+    /// first policy event fires immediately and the caller compares revisions.
     pub fn new(endpoint: &Endpoint, policy: &PolicyCell) -> Self {
         let mut policy = policy.watch();
         policy.mark_changed();
@@ -186,8 +180,7 @@ impl CloseWatcher {
         Self { port: Some(port.watch()), ..self }
     }
 
-    /// Makes `next` report the current stage again, for use when the connection is handed to
-    /// another handler.
+    /// Makes `next` report the current stage again, for use when the connection is handed to another handler.
     pub(crate) fn replay_stage(&mut self) {
         self.last_stage_event = None;
     }

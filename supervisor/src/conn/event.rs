@@ -11,8 +11,8 @@ pub enum ConnectionEvent {
     Draining,
     /// The peer's certificate has expired or the connection is being evicted. Shut down gracefully.
     Shutdown(Reason),
-    /// The peer's identity is no longer valid, or the connection has held too much memory for too
-    /// long. Abort immediately.
+    /// The peer's identity is no longer valid, or the connection has held too much memory for too long. Abort
+    /// immediately.
     Abort(Reason),
     /// The connection has reached its maximum lifetime. Shut down gracefully.
     LifetimeExpired,

@@ -7,15 +7,13 @@ use std::task::Context;
 use futures_util::task::AtomicWaker;
 use http::Response;
 
-/// Maximum total header size of the interim responses in one exchange. Responses beyond it are
-/// dropped: they are advisory, and would accumulate in memory if the client is not reading.
+/// Maximum total header size of the interim responses in one exchange. Responses beyond it are dropped: they are
+/// advisory, and would accumulate in memory if the client is not reading.
 const MAX_HEADER_BYTES: usize = 16 * 1024;
-/// Maximum number of interim responses in one exchange. Clients may fail on more, as our own gates
-/// do.
+/// Maximum number of interim responses in one exchange. Clients may fail on more, as our own gates do.
 const MAX_RESPONSES: usize = 16;
 
-/// The interim responses of the current exchange. Thread-safe because hyper requires its callback
-/// to be `Send + Sync`.
+/// The interim responses of the current exchange. Thread-safe because hyper requires its callback to be `Send + Sync`.
 #[derive(Clone, Default)]
 pub struct InterimResponses(Arc<Shared>);
 
@@ -54,8 +52,7 @@ impl InterimResponses {
         self.0.waker.wake();
     }
 
-    /// Passes each queued response to `send`, and registers the task to be woken when another
-    /// arrives.
+    /// Passes each queued response to `send`, and registers the task to be woken when another arrives.
     pub fn send(&self, cx: &Context<'_>, mut send: impl FnMut(Response<()>)) {
         self.0.waker.register(cx.waker());
         loop {

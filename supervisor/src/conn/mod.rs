@@ -4,8 +4,8 @@
 //! Accepted ----identify----> Identified ----decide----> Permit ----dial----> Stream
 //! ```
 //!
-//! Each stage is a type that only the preceding step can construct. The audit record travels with
-//! the connection, so dropping any stage closes the connection and writes its record.
+//! Each stage is a type that only the preceding step can construct. The audit record travels with the connection, so
+//! dropping any stage closes the connection and writes its record.
 
 pub mod body;
 mod bounds;
@@ -76,8 +76,8 @@ impl Accepted {
     /// Wraps a connection that has already been admitted.
     pub(crate) fn from_admission(admission: Admission, sink: &Arc<AuditSink>, direction: Direction) -> Self {
         let endpoint = Arc::clone(admission.endpoint());
-        // Copy the spec: every request clones this `Arc`, and must not contend on a reference count
-        // shared with other threads.
+        // Copy the spec: every request clones this `Arc`, and must not contend on a reference count shared with other
+        // threads.
         let spec = Arc::new(EndpointSpec::clone(&endpoint.spec()));
         let record = Record::open(sink, RecordKind::Connection, direction, &spec);
         Self { endpoint, spec, record, admission }

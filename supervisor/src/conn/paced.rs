@@ -20,14 +20,13 @@ pub struct BodyRules {
 }
 
 impl BodyRules {
-    /// Creates rules for request bodies. At least one byte per second is required, so that a client
-    /// cannot hold a connection by trickling data.
+    /// Creates rules for request bodies. At least one byte per second is required, so that a client cannot hold a
+    /// connection by trickling data.
     pub(crate) fn for_request(limiter: Rc<BandwidthLimiter>, timeout: Duration) -> Self {
         Self { limiter, progress: Some((timeout, timeout.as_secs().max(1))) }
     }
 
-    /// Creates rules for response bodies. These may be sparse event streams, so any byte counts as
-    /// progress.
+    /// Creates rules for response bodies. These may be sparse event streams, so any byte counts as progress.
     pub(crate) fn for_response(limiter: Rc<BandwidthLimiter>, timeout: Duration) -> Self {
         Self { limiter, progress: Some((timeout, 1)) }
     }
@@ -37,8 +36,7 @@ impl BodyRules {
         self.progress.map(|(timeout, _)| timeout)
     }
 
-    /// Disables the progress timeout, for streams such as gRPC whose sender may stay idle
-    /// indefinitely.
+    /// Disables the progress timeout, for streams such as gRPC whose sender may stay idle indefinitely.
     #[must_use]
     pub(crate) fn without_timeout(self) -> Self {
         Self { progress: None, ..self }
@@ -67,8 +65,8 @@ impl PacedBody {
         self.charged.is_none() && self.uncharged.is_empty()
     }
 
-    /// Polls for the next frame, emitting buffered data before reading from `source`. Fails with
-    /// `timeout_error` if the sender stalls.
+    /// Polls for the next frame, emitting buffered data before reading from `source`. Fails with `timeout_error` if the
+    /// sender stalls.
     pub(super) fn poll<E>(
         &mut self,
         cx: &mut Context<'_>,
@@ -120,8 +118,7 @@ impl PacedBody {
     }
 }
 
-/// Tracks time spent waiting for the sender. Delays caused by the receiver or the bandwidth limit
-/// do not count.
+/// Tracks time spent waiting for the sender. Delays caused by the receiver or the bandwidth limit do not count.
 #[derive(Default)]
 struct Progress {
     received: u64,

@@ -22,8 +22,7 @@ pub struct PeerWatcher {
 }
 
 impl PeerWatcher {
-    /// Creates a watcher. The trust bundle may have changed since the handshake, so the first check
-    /// runs immediately.
+    /// Creates a watcher. The trust bundle may have changed since the handshake, so the first check runs immediately.
     pub fn new(identity: PeerIdentity, verifier: Arc<PeerVerifier>) -> Self {
         let mut trust = verifier.trust().watch();
         trust.mark_changed();
@@ -59,8 +58,7 @@ impl PeerWatcher {
         }
     }
 
-    /// Returns the reason the peer would be rejected now, if any. Ignores expiry, which has its own
-    /// grace period.
+    /// Returns the reason the peer would be rejected now, if any. Ignores expiry, which has its own grace period.
     fn reverify(&self) -> Option<Reason> {
         self.verifier.reverify(&self.identity).err().map(HandshakeError::reason)
     }

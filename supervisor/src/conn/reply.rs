@@ -1,5 +1,5 @@
-//! Error responses for denied or failed requests, as RFC 9457 problem details or a gRPC status.
-//! They reveal nothing about the node to external clients.
+//! Error responses for denied or failed requests, as RFC 9457 problem details or a gRPC status. They reveal nothing
+//! about the node to external clients.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
@@ -36,8 +36,7 @@ struct ProblemDetails<'a> {
 pub enum ErrorFormat {
     /// An HTTP error status with RFC 9457 problem details.
     Problem,
-    /// HTTP 200 with a gRPC status and no body. gRPC clients treat any other HTTP status as a
-    /// broken server.
+    /// HTTP 200 with a gRPC status and no body. gRPC clients treat any other HTTP status as a broken server.
     Grpc,
     /// Like `Grpc`, with the gRPC-Web content type.
     GrpcWeb,
@@ -57,8 +56,8 @@ impl ErrorFormat {
 
 /// Builds the error response for `reason`.
 ///
-/// `call` describes the request and is passed only for guests on this node, which also receive the
-/// command that explains the denial. External clients receive only the decision ID.
+/// `call` describes the request and is passed only for guests on this node, which also receive the command that
+/// explains the denial. External clients receive only the decision ID.
 pub(crate) fn error_response(
     record: &mut Entry,
     reason: Reason,
@@ -76,16 +75,16 @@ pub(crate) fn error_response(
     response
 }
 
-/// Serializes a complete HTTP/1.1 error response with `Connection: close`. Used for clients that
-/// did not speak HTTP but may log the bytes they receive.
+/// Serializes a complete HTTP/1.1 error response with `Connection: close`. Used for clients that did not speak HTTP but
+/// may log the bytes they receive.
 pub(crate) fn raw_error_response(record: &mut Entry, reason: Reason, call: &str) -> Vec<u8> {
     let public = reason.public();
     let body = problem_body(record, public, Some(call));
     serialize_response(StatusCode::from_u16(public.status()).unwrap_or_default(), record.decision_id(), &body)
 }
 
-/// Serializes the response for a request that the gate rejected. No audit record exists yet, so a
-/// new decision ID is returned with it.
+/// Serializes the response for a request that the gate rejected. No audit record exists yet, so a new decision ID is
+/// returned with it.
 pub(crate) fn raw_gate_error_response(error: &RejectionDiagnostic) -> (String, Vec<u8>) {
     let (id, status) = (next_decision_id(), error.reason.status());
     let problem = ProblemDetails {
@@ -114,14 +113,12 @@ fn serialize_response(status: StatusCode, id: &str, body: &[u8]) -> Vec<u8> {
 
 impl ProblemDetails<'_> {
     fn to_json(&self) -> Vec<u8> {
-        // Serializing strings and numbers cannot fail. Even with an empty body, the header would
-        // carry the ID.
+        // Serializing strings and numbers cannot fail. Even with an empty body, the header would carry the ID.
         serde_json::to_vec(self).unwrap_or_default()
     }
 }
 
-/// Returns the specific validation error, if there is one, or else the generic description of the
-/// reason.
+/// Returns the specific validation error, if there is one, or else the generic description of the reason.
 fn detail<'a>(record: &'a Entry, public: PublicReason, call: Option<&str>) -> &'a str {
     match record.fault_text() {
         "" if call.is_some() => public.guest_message(),
@@ -157,8 +154,8 @@ fn problem_response(record: &mut Entry, public: PublicReason, call: Option<&str>
     response
 }
 
-/// Builds a gRPC Trailers-Only response. For guests the message includes the call, because gRPC
-/// libraries choose the authority themselves and do not display it.
+/// Builds a gRPC Trailers-Only response. For guests the message includes the call, because gRPC libraries choose the
+/// authority themselves and do not display it.
 fn trailers_only(
     record: &mut Entry,
     public: PublicReason,

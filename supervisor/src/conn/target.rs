@@ -1,5 +1,4 @@
-//! Request path canonicalization. Only the canonical path and the unmodified method are authorized
-//! and forwarded.
+//! Request path canonicalization. Only the canonical path and the unmodified method are authorized and forwarded.
 
 use std::borrow::Cow;
 
@@ -12,12 +11,10 @@ use crate::audit::Record;
 use crate::protocol::framing::unescape_target;
 use crate::reason::Reason;
 
-/// Returns the canonical path of `uri`, noting any parse error in `record`. `*` is valid only for
-/// OPTIONS.
+/// Returns the canonical path of `uri`, noting any parse error in `record`. `*` is valid only for OPTIONS.
 ///
 /// # Errors
-/// [`Reason::BadPath`] if the path is invalid, or [`Reason::Unsupported`] if the method is never
-/// forwarded.
+/// [`Reason::BadPath`] if the path is invalid, or [`Reason::Unsupported`] if the method is never forwarded.
 pub fn canonical_path(method: &Method, uri: &Uri, record: &mut Record) -> Result<CanonicalPath, Reason> {
     method_guard::check(method.as_str(), None).map_err(|_| Reason::Unsupported)?;
     let target = origin_form(uri);

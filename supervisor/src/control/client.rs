@@ -1,6 +1,5 @@
-//! gRPC client for the node agent's `SyncEndpoints` stream. Applies updates, reports endpoint
-//! statuses and reconnects indefinitely. Endpoints keep serving unchanged while the agent is
-//! unreachable.
+//! gRPC client for the node agent's `SyncEndpoints` stream. Applies updates, reports endpoint statuses and reconnects
+//! indefinitely. Endpoints keep serving unchanged while the agent is unreachable.
 
 use std::convert::Infallible;
 use std::path::PathBuf;

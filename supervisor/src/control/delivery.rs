@@ -1,5 +1,4 @@
-//! Rejects individual endpoints whose app socket this node cannot reach, with a remedy for the
-//! source.
+//! Rejects individual endpoints whose app socket this node cannot reach, with a remedy for the source.
 
 use nova_model::{Backend, PortTarget};
 use nova_proto::uds::UdsRejectReason;
@@ -47,8 +46,8 @@ pub(crate) fn check(row: EndpointResult, sockets: &AppSockets) -> EndpointResult
     })
 }
 
-/// Returns whether the pod requested socket delivery but has a guest with a port that targets
-/// something else. Such a pod is still served, since the socket is only an alternative transport.
+/// Returns whether the pod requested socket delivery but has a guest with a port that targets something else. Such a
+/// pod is still served, since the socket is only an alternative transport.
 pub(crate) fn is_mismatched(spec: &EndpointSpec) -> bool {
     let Some(requested) = &spec.delivery else { return false };
     let is_requested_socket =

@@ -25,9 +25,8 @@ impl Diagnostics {
         self.add(reason, format!("{prefix}{diagnostic}"));
     }
 
-    /// Adds an error if the endpoint belongs to another instance. `own_workload` is set on a
-    /// dedicated supervisor. Nothing is ever requested for a rejected endpoint, in particular no
-    /// SVID.
+    /// Adds an error if the endpoint belongs to another instance. `own_workload` is set on a dedicated supervisor.
+    /// Nothing is ever requested for a rejected endpoint, in particular no SVID.
     pub(super) fn check_instance(&mut self, own_workload: Option<&WorkloadId>, workload: &str, is_dedicated: bool) {
         match own_workload {
             None if is_dedicated => {
@@ -42,8 +41,7 @@ impl Diagnostics {
         }
     }
 
-    /// Returns the endpoint, or a rejection with the first error's reason code and all error
-    /// messages.
+    /// Returns the endpoint, or a rejection with the first error's reason code and all error messages.
     pub(super) fn finish(self, endpoint: Option<EndpointSpec>, pod: String, generation: u64) -> EndpointResult {
         // A missing backend is temporary, so it must not mask a permanent error.
         let primary = self

@@ -1,5 +1,4 @@
-//! Endpoint source for nodes without a node agent. Watches a file, and keeps the current endpoints
-//! if it is invalid.
+//! Endpoint source for nodes without a node agent. Watches a file, and keeps the current endpoints if it is invalid.
 
 use std::path::PathBuf;
 
@@ -52,8 +51,7 @@ impl FileSource {
         Self { dedicated, ..self }
     }
 
-    /// Reads the file once, as a snapshot. Entries that this instance cannot serve appear as
-    /// rejections.
+    /// Reads the file once, as a snapshot. Entries that this instance cannot serve appear as rejections.
     ///
     /// # Errors
     /// Fails if the file cannot be read or is invalid.

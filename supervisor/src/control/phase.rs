@@ -49,8 +49,7 @@ impl Phase {
     }
 }
 
-/// The reason for an endpoint's phase, used as the `reason` field of a status and as a metric
-/// label.
+/// The reason for an endpoint's phase, used as the `reason` field of a status and as a metric label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum PhaseReason {
@@ -86,8 +85,7 @@ pub enum PhaseReason {
     UnknownIsolation,
     /// A dedicated endpoint was sent to the shared supervisor.
     DedicatedNotHere,
-    /// This instance is dedicated to one workload, and the endpoint is not one of its dedicated
-    /// pods.
+    /// This instance is dedicated to one workload, and the endpoint is not one of its dedicated pods.
     OnlyOneWorkload,
     /// The port mode is unknown to this build.
     UnsupportedMode,

@@ -1,5 +1,4 @@
-//! The control service's dependencies on the rest of the supervisor, as traits so that tests can
-//! substitute fakes.
+//! The control service's dependencies on the rest of the supervisor, as traits so that tests can substitute fakes.
 
 use std::io;
 use std::net::IpAddr;
@@ -44,37 +43,33 @@ pub trait DataPlane: Send + Sync + 'static {
     /// Binds one socket per thread for `port`, with `IP_FREEBIND`, without listening.
     fn bind(&self, endpoint: &Arc<Endpoint>, port: &Port) -> io::Result<Vec<OwnedFd>>;
 
-    /// Listens on the sockets from [`DataPlane::bind`] and hands them to the data-plane threads.
-    /// The threads close them at stage `Draining`, or when the port is handed over or closed.
+    /// Listens on the sockets from [`DataPlane::bind`] and hands them to the data-plane threads. The threads close them
+    /// at stage `Draining`, or when the port is handed over or closed.
     fn listen(&self, endpoint: &Arc<Endpoint>, port: &Port, sockets: Vec<OwnedFd>) -> io::Result<()>;
 
-    /// Stops listening until the next [`DataPlane::listen`], so that the other instance receives
-    /// new clients. Open connections continue, except that HTTP connections are shut down
-    /// gracefully.
+    /// Stops listening until the next [`DataPlane::listen`], so that the other instance receives new clients. Open
+    /// connections continue, except that HTTP connections are shut down gracefully.
     fn hand_over_port(&self, endpoint: &Arc<Endpoint>, port: &Port);
 
-    /// Stops listening on a port that an update removed. Its connections drain like those of an
-    /// endpoint: in-flight requests may finish until the endpoint's drain timeout.
+    /// Stops listening on a port that an update removed. Its connections drain like those of an endpoint: in-flight
+    /// requests may finish until the endpoint's drain timeout.
     fn close_port(&self, endpoint: &Arc<Endpoint>, port: &Port);
 
-    /// Aborts the connections of any removed port that `port` replaces with a different mode or
-    /// protocol.
+    /// Aborts the connections of any removed port that `port` replaces with a different mode or protocol.
     fn supersede(&self, endpoint: &Arc<Endpoint>, port: &Port);
 
-    /// Opens the acceptor for the guest's connections. Dropping the returned value closes it and
-    /// frees the socket path.
+    /// Opens the acceptor for the guest's connections. Dropping the returned value closes it and frees the socket path.
     ///
-    /// The acceptor must accept during `EgressOnly`, `Serving` and `Draining`, since open proxy
-    /// connections may make further requests. It must call `presence_lost` when the presence
-    /// connection ends. While a lost guest is awaited, it accepts only presence connections and
-    /// calls `presence_restored`. For an app on the node, the other instance may accept instead.
+    /// The acceptor must accept during `EgressOnly`, `Serving` and `Draining`, since open proxy connections may make
+    /// further requests. It must call `presence_lost` when the presence connection ends. While a lost guest is awaited,
+    /// it accepts only presence connections and calls `presence_restored`. For an app on the node, the other instance
+    /// may accept instead.
     fn accept_guest(&self, endpoint: &Arc<Endpoint>) -> io::Result<Box<dyn Send>>;
 
     /// Runs one health check of `port` through the relay. The caller applies the timeout.
     fn check_health(&self, endpoint: &Arc<Endpoint>, port: &Port) -> BoxFuture<'static, Result<(), HealthError>>;
 
-    /// Returns whether the guest's VMM has exited, or `false` if unknown. The caller applies the
-    /// timeout.
+    /// Returns whether the guest's VMM has exited, or `false` if unknown. The caller applies the timeout.
     fn is_gone(&self, endpoint: &Arc<Endpoint>) -> BoxFuture<'static, bool>;
 }
 

@@ -1,5 +1,5 @@
-//! Delivers guest presence changes to the control service. Only the latest change per endpoint is
-//! kept, so senders never wait.
+//! Delivers guest presence changes to the control service. Only the latest change per endpoint is kept, so senders
+//! never wait.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};

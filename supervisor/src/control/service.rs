@@ -1,5 +1,5 @@
-//! The control service. Owns the endpoint table, applies updates and events one at a time, and
-//! executes the resulting actions.
+//! The control service. Owns the endpoint table, applies updates and events one at a time, and executes the resulting
+//! actions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,8 +41,8 @@ enum Command {
 }
 
 impl ControlHandle {
-    /// Creates the service and returns its handle and its future. The future must be spawned on the
-    /// control runtime, and runs until every handle is dropped or `shutdown` completes.
+    /// Creates the service and returns its handle and its future. The future must be spawned on the control runtime,
+    /// and runs until every handle is dropped or `shutdown` completes.
     pub fn new(services: Services) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (commands, queue) = mpsc::channel(COMMAND_CHANNEL_CAPACITY);
         let statuses = Arc::new(StatusQueue::new(services.timing.status_interval));
@@ -60,8 +60,7 @@ impl ControlHandle {
         (control, service.run(queue))
     }
 
-    /// Sets the number of instances, including this one, across which endpoint caps and rates are
-    /// divided.
+    /// Sets the number of instances, including this one, across which endpoint caps and rates are divided.
     pub(crate) fn set_live_slots(&self, live_slots: u32) {
         self.endpoints.budget().set_live_slots(live_slots);
     }
@@ -71,8 +70,7 @@ impl ControlHandle {
         self.endpoints.rejections().set_source_error(error);
     }
 
-    /// Applies an update. Returns once the table has it, without waiting for the endpoints to
-    /// converge.
+    /// Applies an update. Returns once the table has it, without waiting for the endpoints to converge.
     pub async fn apply(&self, update: Update) {
         let (done, applied) = oneshot::channel();
         if self.commands.send(Command::Apply(update, done)).await.is_ok() {
@@ -80,14 +78,12 @@ impl ControlHandle {
         }
     }
 
-    /// Reports that a guest's presence connection has closed. Callable from any thread without
-    /// waiting.
+    /// Reports that a guest's presence connection has closed. Callable from any thread without waiting.
     pub fn presence_lost(&self, pod: &PodUid, generation: u64) {
         self.presence.record(EndpointKey { pod: pod.clone(), generation }, false);
     }
 
-    /// Reports that a lost guest has reconnected with the same boot token. Callable from any thread
-    /// without waiting.
+    /// Reports that a lost guest has reconnected with the same boot token. Callable from any thread without waiting.
     pub fn presence_restored(&self, pod: &PodUid, generation: u64) {
         self.presence.record(EndpointKey { pod: pod.clone(), generation }, true);
     }
@@ -159,8 +155,7 @@ impl ControlService {
         }
         let mut actions = self.table.apply(update).into_iter();
         self.execute(actions.by_ref().take(ACTION_BATCH_SIZE).collect());
-        // This thread also serves guests and the admin socket, so a large snapshot must not block
-        // it.
+        // This thread also serves guests and the admin socket, so a large snapshot must not block it.
         while actions.len() > 0 {
             tokio::task::yield_now().await;
             self.execute(actions.by_ref().take(ACTION_BATCH_SIZE).collect());
@@ -226,8 +221,7 @@ impl ControlService {
                 Action::Drain(key, reason) => self.stop(&key, StopMode::Drain(reason)),
                 Action::Close(key, reason) => {
                     self.stop(&key, StopMode::Abort(reason));
-                    // A task that has just exited misses the abort, but the source still waits for
-                    // DRAINED.
+                    // A task that has just exited misses the abort, but the source still waits for DRAINED.
                     if let Some(running) = self.get_running(&key) {
                         running.reporter.resend_if_drained();
                     }

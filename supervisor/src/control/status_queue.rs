@@ -1,5 +1,4 @@
-//! Queue of statuses to report to the node agent. It stays bounded during agent outages and phase
-//! flapping.
+//! Queue of statuses to report to the node agent. It stays bounded during agent outages and phase flapping.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -29,8 +28,8 @@ pub struct Status {
     pub open_connections: u32,
 }
 
-/// Pending statuses, kept in order per endpoint. Consecutive statuses with the same phase are
-/// coalesced and rate-limited.
+/// Pending statuses, kept in order per endpoint. Consecutive statuses with the same phase are coalesced and
+/// rate-limited.
 pub struct StatusQueue {
     min_interval: Duration,
     inner: Mutex<Inner>,
@@ -71,8 +70,8 @@ impl StatusQueue {
         self.notify.notify_one();
     }
 
-    /// Discards pending statuses, because live endpoints report theirs again. `Drained` statuses
-    /// are kept, as they are never repeated.
+    /// Discards pending statuses, because live endpoints report theirs again. `Drained` statuses are kept, as they are
+    /// never repeated.
     pub fn reset(&self) {
         let mut inner = self.lock();
         let old = std::mem::take(&mut *inner);
@@ -116,8 +115,7 @@ impl Inner {
     fn push(&mut self, status: Status, min_interval: Duration) {
         let (now, key) = (Instant::now(), (status.pod.clone(), status.generation));
         let mut statuses = self.remove_queue(&key);
-        // The node agent already knows the phase of a delayed status, so replace it instead of
-        // queueing behind it.
+        // The node agent already knows the phase of a delayed status, so replace it instead of queueing behind it.
         let is_delayed =
             statuses.back().is_some_and(|(queued_at, last)| self.due_time(*queued_at, last, min_interval) > now);
         match statuses.back_mut() {

@@ -1,8 +1,6 @@
-//! Validates the order of a `SyncEndpoints` stream: a snapshot comes first, and revisions strictly
-//! increase.
+//! Validates the order of a `SyncEndpoints` stream: a snapshot comes first, and revisions strictly increase.
 
-/// A protocol violation. The supervisor closes the stream and reconnects, keeping its current
-/// endpoints.
+/// A protocol violation. The supervisor closes the stream and reconnects, keeping its current endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StreamError {
     #[error("the stream does not start with a snapshot")]

@@ -1,8 +1,8 @@
-//! Credential source backed by a directory with one file per credential, named after it. All
-//! workloads get the same values.
+//! Credential source backed by a directory with one file per credential, named after it. All workloads get the same
+//! values.
 //!
-//! Symlinks are followed, so a Kubernetes volume mount works as is. `..data` and other names
-//! starting with a dot are ignored. Each file is opened once and validated through its descriptor.
+//! Symlinks are followed, so a Kubernetes volume mount works as is. `..data` and other names starting with a dot are
+//! ignored. Each file is opened once and validated through its descriptor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -85,8 +85,7 @@ impl DirectorySource {
         Ok(files)
     }
 
-    /// Reads new and changed files and returns any errors. An invalid file keeps its previous
-    /// value.
+    /// Reads new and changed files and returns any errors. An invalid file keeps its previous value.
     fn reread(&self, files: &BTreeMap<String, Fingerprint>) -> Vec<CredentialReloadError> {
         let (old, mut next, mut errors) = (self.entries.load_full(), BTreeMap::new(), Vec::new());
         for (name, file_version) in files {
@@ -96,8 +95,7 @@ impl DirectorySource {
                 continue;
             }
             match (self.read(name), cached) {
-                // Swapping the whole directory changes the fingerprint even if the value is the
-                // same.
+                // Swapping the whole directory changes the fingerprint even if the value is the same.
                 (Ok(value), cached) => {
                     let credential = Credential::new(name, value, cached.map(|cached| &*cached.credential));
                     next.insert(

@@ -20,8 +20,7 @@ pub(super) fn for_body(kind: BodyKind, value: &[u8]) -> Zeroizing<Vec<u8>> {
     }
 }
 
-/// Builds a header value that HPACK never indexes, `Debug` hides, and the last clone zeroizes on
-/// drop.
+/// Builds a header value that HPACK never indexes, `Debug` hides, and the last clone zeroizes on drop.
 pub(super) fn secret_header(scheme: &[u8], text: &[u8]) -> Result<HeaderValue, InjectionError> {
     let mut bytes = Zeroizing::new(Vec::with_capacity(scheme.len() + text.len()));
     bytes.extend_from_slice(scheme);
@@ -39,8 +38,7 @@ pub(super) fn for_query(value: &[u8]) -> Zeroizing<Vec<u8>> {
     text
 }
 
-/// Escapes `value` for a JSON string. Values contain no control characters, so only `"` and `\`
-/// need escaping.
+/// Escapes `value` for a JSON string. Values contain no control characters, so only `"` and `\` need escaping.
 fn for_json(value: &[u8]) -> Zeroizing<Vec<u8>> {
     let mut text = Zeroizing::new(Vec::with_capacity(value.len() * 2));
     for &byte in value {

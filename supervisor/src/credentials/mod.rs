@@ -1,16 +1,15 @@
-//! Credential injection. The policy refers to credentials by name, and the supervisor inserts their
-//! values into guest requests, so apps never hold them.
+//! Credential injection. The policy refers to credentials by name, and the supervisor inserts their values into guest
+//! requests, so apps never hold them.
 //!
 //! ```text
 //! directory or Vault --> CredentialValue --> Credential --> Injection --> request head
 //! ```
 //!
-//! Values are kept in dedicated memory and read only by `forms`, `sigv4` and `echo`. They implement
-//! neither `Debug` nor `Display`, and no error in this module quotes a file or a response. This
-//! module grants nothing: the policy decision selects the credential for each request.
+//! Values are kept in dedicated memory and read only by `forms`, `sigv4` and `echo`. They implement neither `Debug` nor
+//! `Display`, and no error in this module quotes a file or a response. This module grants nothing: the policy decision
+//! selects the credential for each request.
 //!
-//! Each `CredentialSource` is a submodule that refreshes its own values and is constructed in
-//! [`Credentials::open`].
+//! Each `CredentialSource` is a submodule that refreshes its own values and is constructed in [`Credentials::open`].
 
 mod directory;
 mod echo;
@@ -47,8 +46,7 @@ pub use self::placeholder::{PREFIX, find_in_head, first_name};
 pub use self::value::{CredentialValue, InvalidCredentialError};
 use self::vault::VaultSource;
 
-/// Bounds the wait at endpoint start, so that a slow store does not block traffic that needs no
-/// credential.
+/// Bounds the wait at endpoint start, so that a slow store does not block traffic that needs no credential.
 const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The version to assign to the next new value.
@@ -92,8 +90,7 @@ impl Credential {
 pub enum UnavailableReason {
     /// The source has no usable value.
     Missing,
-    /// The source has not responded yet, or has been unreachable for so long that the cached value
-    /// expired.
+    /// The source has not responded yet, or has been unreachable for so long that the cached value expired.
     Stale,
 }
 
@@ -108,8 +105,8 @@ trait CredentialSource: Component {
     /// Returns all credentials currently in memory.
     fn cached(&self) -> Vec<Arc<Credential>>;
 
-    /// Keeps the credentials listed by `endpoints` up to date. Files are instead watched through
-    /// the component's reload hook.
+    /// Keeps the credentials listed by `endpoints` up to date. Files are instead watched through the component's reload
+    /// hook.
     fn run_refresh(
         self: Arc<Self>,
         endpoints: Arc<EndpointTable>,
@@ -122,8 +119,8 @@ trait CredentialSource: Component {
 pub struct Credentials(Option<Arc<dyn CredentialSource>>);
 
 impl Credentials {
-    /// Opens the configured source, reading any files immediately. An invalid value produces a
-    /// warning and leaves its credential missing.
+    /// Opens the configured source, reading any files immediately. An invalid value produces a warning and leaves its
+    /// credential missing.
     ///
     /// # Errors
     /// Fails if the source cannot be read at all.
@@ -152,8 +149,8 @@ impl Credentials {
             .any(|name| matches!(self.get(&endpoint.workload, name), Err(UnavailableReason::Stale)))
     }
 
-    /// Briefly waits for the first fetch of the endpoint's credentials, so that the app's first
-    /// requests are not denied.
+    /// Briefly waits for the first fetch of the endpoint's credentials, so that the app's first requests are not
+    /// denied.
     pub(crate) async fn wait_for_fetch(&self, endpoint: &EndpointSpec) {
         let Some(source) = &self.0 else { return };
         let fetched = source.wait_for_fetch(&endpoint.workload, &endpoint.credentials);

@@ -1,11 +1,10 @@
-//! Placeholders that an app writes in place of a credential: `nova_credential_<name>`. They use
-//! only characters that header, URL, form and JSON encodings leave unchanged. The name ends at the
-//! first character that is not valid in a name.
+//! Placeholders that an app writes in place of a credential: `nova_credential_<name>`. They use only characters that
+//! header, URL, form and JSON encodings leave unchanged. The name ends at the first character that is not valid in a
+//! name.
 //!
-//! A placeholder is not secret. In a request head it is rejected wherever it is not replaced: the
-//! call would fail upstream anyway, and an attempt to use it at another host belongs in the audit
-//! log. Bodies may quote placeholders, as LLM prompts do, and are left alone unless the credential
-//! declares their media type.
+//! A placeholder is not secret. In a request head it is rejected wherever it is not replaced: the call would fail
+//! upstream anyway, and an attempt to use it at another host belongs in the audit log. Bodies may quote placeholders,
+//! as LLM prompts do, and are left alone unless the credential declares their media type.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -78,8 +77,8 @@ pub(super) fn substitute(
     Ok(Some(output))
 }
 
-/// Returns the name in the first placeholder of a head. Searches headers, Basic credentials, and
-/// the target both raw and percent-decoded.
+/// Returns the name in the first placeholder of a head. Searches headers, Basic credentials, and the target both raw
+/// and percent-decoded.
 pub fn find_in_head(head: &Parts) -> Option<String> {
     find_in_headers(&head.headers).or_else(|| {
         let target = head.uri.path_and_query().map_or("", |target| target.as_str());

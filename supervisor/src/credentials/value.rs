@@ -6,8 +6,7 @@ use nova_daemon::sys::SecretBytes;
 use serde::{Deserialize, Deserializer};
 use zeroize::Zeroizing;
 
-/// Maximum value size in bytes. Large enough for signed tokens, and small relative to a 64 KiB
-/// request head.
+/// Maximum value size in bytes. Large enough for signed tokens, and small relative to a 64 KiB request head.
 pub(super) const MAX_VALUE_LEN: usize = 16 * 1024;
 
 /// An invalid credential value. Never contains any part of the value.
@@ -85,8 +84,7 @@ impl CredentialValue {
     /// Parses the contents of a credential file, ignoring one trailing line feed.
     ///
     /// # Errors
-    /// Fails if the value is empty, too long or contains control characters, or if allocation
-    /// fails.
+    /// Fails if the value is empty, too long or contains control characters, or if allocation fails.
     pub fn parse(file: &[u8]) -> Result<Self, InvalidCredentialError> {
         if file.len() > MAX_VALUE_LEN {
             return Err(InvalidCredentialError::TooLong);
@@ -176,8 +174,7 @@ impl AwsKeys {
     }
 }
 
-/// Returns whether `text` is UTF-8 without control characters, and so safe in a header, query or
-/// body.
+/// Returns whether `text` is UTF-8 without control characters, and so safe in a header, query or body.
 fn is_printable(text: &[u8]) -> bool {
     std::str::from_utf8(text).is_ok_and(|text| !text.chars().any(char::is_control))
 }

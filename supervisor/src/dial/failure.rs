@@ -9,8 +9,8 @@ use crate::net::outbound::ConnectError;
 use crate::net::ssrf_guard::ForbiddenReason;
 use crate::reason::Reason;
 
-/// Audit detail for a workload address that cannot be used as the source, because its route is gone
-/// or it has moved to another node.
+/// Audit detail for a workload address that cannot be used as the source, because its route is gone or it has moved to
+/// another node.
 const NO_SOURCE_ADDRESS: &str = "no_source_address";
 
 impl UpstreamDialError {
@@ -41,8 +41,7 @@ impl UpstreamDialError {
         match error {
             ConnectError::TimedOut => Self::for_addr(Reason::UpstreamTimeout, addr),
             ConnectError::PortsExhausted => Self::for_addr(Reason::LimitPorts, addr),
-            // A reset means that the destination is up. A port without a listener gives
-            // `ECONNREFUSED` instead.
+            // A reset means that the destination is up. A port without a listener gives `ECONNREFUSED` instead.
             ConnectError::Failed(error) if error.kind() == io::ErrorKind::ConnectionReset => {
                 Self::for_addr(Reason::UpstreamClosed, addr)
             }
@@ -53,14 +52,13 @@ impl UpstreamDialError {
         }
     }
 
-    /// Returns whether the destination itself is unreachable, which counts against its circuit
-    /// breaker.
+    /// Returns whether the destination itself is unreachable, which counts against its circuit breaker.
     pub(super) fn is_destination_down(self) -> bool {
         matches!(self.reason, Reason::ResolveFailed | Reason::UpstreamRefused | Reason::UpstreamTimeout)
     }
 
-    /// Returns whether another address of the same host might succeed. A certificate error is
-    /// reported rather than retried, since it means that the wrong server responded.
+    /// Returns whether another address of the same host might succeed. A certificate error is reported rather than
+    /// retried, since it means that the wrong server responded.
     pub(super) fn is_address_specific(self) -> bool {
         matches!(
             self.reason,

@@ -1,7 +1,7 @@
 //! Happy Eyeballs (RFC 8305): races connection attempts across the addresses of one host.
 //!
-//! Address families alternate, starting with IPv6. A new attempt starts every 250 ms or as soon as
-//! one fails, and the first connection wins.
+//! Address families alternate, starting with IPv6. A new attempt starts every 250 ms or as soon as one fails, and the
+//! first connection wins.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, SocketAddr};
@@ -39,8 +39,8 @@ pub(super) fn interleave_families(addresses: &[IpAddr]) -> Vec<IpAddr> {
 
 /// Returns the first connection to succeed, along with its address.
 ///
-/// On return, `addresses` holds the candidates that neither failed nor won. If every attempt fails,
-/// returns the last error.
+/// On return, `addresses` holds the candidates that neither failed nor won. If every attempt fails, returns the last
+/// error.
 pub(super) async fn race<T>(
     addresses: &mut Vec<SocketAddr>,
     connect: impl AsyncFn(SocketAddr) -> Result<T, UpstreamDialError>,

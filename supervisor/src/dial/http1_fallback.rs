@@ -1,9 +1,7 @@
-//! Tracks external hosts with broken HTTP/2. These negotiate it but then send responses that no
-//! client accepts, for example with HTTP/1.1 connection headers. Only HTTP/1.1 is offered to them
-//! for a while.
+//! Tracks external hosts with broken HTTP/2. These negotiate it but then send responses that no client accepts, for
+//! example with HTTP/1.1 connection headers. Only HTTP/1.1 is offered to them for a while.
 //!
-//! The state is per pod, so that a response provoked by one app cannot affect another app's
-//! requests.
+//! The state is per pod, so that a response provoked by one app cannot affect another app's requests.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;

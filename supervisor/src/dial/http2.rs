@@ -32,8 +32,8 @@ pub(super) enum Http2SendError {
     UnexpectedUpgrade,
 }
 
-/// Sends a request and waits for the response head, passing interim responses to `on_interim`.
-/// Dropping the future resets the stream.
+/// Sends a request and waits for the response head, passing interim responses to `on_interim`. Dropping the future
+/// resets the stream.
 pub(super) async fn send_request(
     sender: SendRequest<Bytes>,
     streams: OpenedStreams,
@@ -63,8 +63,8 @@ pub(super) async fn send_request(
     Ok(Response::from_parts(head, UpstreamBody::Http2(body)))
 }
 
-/// Starts sending the body concurrently, since the response may arrive before it ends. Most bodies
-/// complete immediately and need no task.
+/// Starts sending the body concurrently, since the response may arrive before it ends. Most bodies complete immediately
+/// and need no task.
 async fn start_upload(body: RequestBody, stream: SendStream<Bytes>) -> UploadTask {
     let mut sending = Box::pin(send_body(body, stream));
     match poll_immediate(sending.as_mut()).await {

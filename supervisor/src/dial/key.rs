@@ -1,5 +1,5 @@
-//! Connection pool keys. A key contains everything that distinguishes upstream connections. When
-//! any of it changes, the old connections are no longer found and eventually expire.
+//! Connection pool keys. A key contains everything that distinguishes upstream connections. When any of it changes, the
+//! old connections are no longer found and eventually expire.
 
 use nova_engine::data::EgressTarget;
 use nova_model::PortTarget;
@@ -29,8 +29,8 @@ pub struct PoolKey {
 enum Destination {
     /// The local app, on behalf of one caller.
     Guest { target: Option<PortTarget>, caller: String },
-    /// An egress destination. Its address is not part of the key: it is resolved and checked at
-    /// connect time, and no connection is reused for longer than five minutes.
+    /// An egress destination. Its address is not part of the key: it is resolved and checked at connect time, and no
+    /// connection is reused for longer than five minutes.
     Egress {
         host: String,
         port: u16,
@@ -40,8 +40,7 @@ enum Destination {
         tls: bool,
         /// Serial number of the caller's SVID, which is presented as the client certificate.
         svid: String,
-        /// Version of the trust bundle that verified the callee, or 0 if the destination is not a
-        /// workload.
+        /// Version of the trust bundle that verified the callee, or 0 if the destination is not a workload.
         trust: u64,
         /// Credential name and version, so that one connection never carries two different values.
         credential: Option<(String, u64)>,
@@ -51,8 +50,8 @@ enum Destination {
 }
 
 impl PoolKey {
-    /// Creates the key for requests to the app of `spec`. `connect` is the connection's permit, and
-    /// `caller` the digest of the client's certificate.
+    /// Creates the key for requests to the app of `spec`. `connect` is the connection's permit, and `caller` the digest
+    /// of the client's certificate.
     pub(crate) fn for_guest(
         spec: &EndpointSpec,
         connect: &Permit,

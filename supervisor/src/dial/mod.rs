@@ -1,5 +1,5 @@
-//! Opens connections for permits. The destination is derived solely from the permit's input and
-//! granting rule, so callers of this module cannot choose another.
+//! Opens connections for permits. The destination is derived solely from the permit's input and granting rule, so
+//! callers of this module cannot choose another.
 
 mod failure;
 mod happy_eyeballs;
@@ -62,8 +62,7 @@ pub use self::pooled::PooledUpstream;
 pub use self::protocol::UpstreamProtocol;
 pub use self::send_marker::SendMarker;
 
-/// Audit details that identify the exhausted connection limit: per destination, or of the guest's
-/// relay.
+/// Audit details that identify the exhausted connection limit: per destination, or of the guest's relay.
 const DESTINATION_LIMIT: &str = "destination";
 const RELAY_LIMIT: &str = "relay";
 /// How long a dial waits for capacity under these limits.
@@ -94,8 +93,8 @@ pub struct Dialer {
     parents: Arc<ParentProxies>,
     pools: Rc<Pools>,
     http1_fallbacks: Http1FallbackCache,
-    /// Sequence number of this thread's next ping. The kernel assigns each ping's identifier, so
-    /// threads need not coordinate.
+    /// Sequence number of this thread's next ping. The kernel assigns each ping's identifier, so threads need not
+    /// coordinate.
     next_sequence: Cell<u16>,
 }
 
@@ -119,8 +118,7 @@ impl Dialer {
         &self.pools
     }
 
-    /// Returns the pool for requests that `permit` grants to `caller`, with responses subject to
-    /// `limits`.
+    /// Returns the pool for requests that `permit` grants to `caller`, with responses subject to `limits`.
     pub fn pool(
         &self,
         permit: &Permit,
@@ -138,8 +136,8 @@ impl Dialer {
         pool
     }
 
-    /// Closes idle connections that have expired, or whose endpoint is draining, gone, or has dials
-    /// waiting for relay capacity.
+    /// Closes idle connections that have expired, or whose endpoint is draining, gone, or has dials waiting for relay
+    /// capacity.
     pub fn tick(&self) {
         let endpoints = self.endpoints.load();
         self.http1_fallbacks.tick();
@@ -152,12 +150,11 @@ impl Dialer {
         });
     }
 
-    /// Connects to the app named by an ingress permit, for a client at `from`. Waits if the guest's
-    /// relay is at capacity.
+    /// Connects to the app named by an ingress permit, for a client at `from`. Waits if the guest's relay is at
+    /// capacity.
     ///
     /// # Errors
-    /// Fails if the permit does not match a port of the endpoint, the wait times out, or the app is
-    /// unreachable.
+    /// Fails if the permit does not match a port of the endpoint, the wait times out, or the app is unreachable.
     pub(crate) async fn connect_guest(
         &self,
         permit: &Permit,
@@ -180,8 +177,8 @@ impl Dialer {
         Ok((stream, link))
     }
 
-    /// Connects to the destination of an egress permit from the caller's own address. Notes in
-    /// `record` the address that was dialed or blocked, and any canonical DNS name.
+    /// Connects to the destination of an egress permit from the caller's own address. Notes in `record` the address
+    /// that was dialed or blocked, and any canonical DNS name.
     ///
     /// # Errors
     /// Returns the reason for the failure. Its detail is already in `record`.
@@ -229,8 +226,7 @@ impl Dialer {
         })
     }
 
-    /// Resolves the host once, then tries its addresses until one connects and authenticates as the
-    /// destination.
+    /// Resolves the host once, then tries its addresses until one connects and authenticates as the destination.
     async fn dial(
         &self,
         permit: &Permit,

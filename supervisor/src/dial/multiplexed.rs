@@ -34,8 +34,8 @@ const CONNECTION_WINDOW: u32 = STREAM_WINDOW * MAX_STREAMS as u32;
 pub(super) const ZERO_STREAMS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Per-stream send buffer, in bytes, for a server that is not reading.
 const SEND_BUFFER_SIZE: usize = 64 * 1024;
-/// Maximum header list size accepted by h2. h2 treats a larger one as a protocol error, so this is
-/// well above any endpoint's limit, which the gate enforces separately.
+/// Maximum header list size accepted by h2. h2 treats a larger one as a protocol error, so this is well above any
+/// endpoint's limit, which the gate enforces separately.
 const MAX_HEADER_LIST_SIZE: u32 = 256 * 1024;
 
 /// A cloneable handle to an HTTP/2 connection that tracks its active streams.
@@ -77,8 +77,7 @@ struct ConnectionState {
 pub(super) struct StreamReservation(Rc<ConnectionState>);
 
 impl Http2Connection {
-    /// Performs the HTTP/2 handshake with a peer known to support it. No exchange starts after
-    /// `expires_at`.
+    /// Performs the HTTP/2 handshake with a peer known to support it. No exchange starts after `expires_at`.
     pub(super) async fn handshake(
         stream: Stream,
         max_streams: MaxConcurrentStreams,
@@ -117,8 +116,8 @@ impl Http2Connection {
             callee,
         });
         let task_state = Rc::clone(&state);
-        // Runs until all senders are dropped, the server closes, or its certificate is no longer
-        // trusted. Errors surface through the active streams.
+        // Runs until all senders are dropped, the server closes, or its certificate is no longer trusted. Errors
+        // surface through the active streams.
         tokio::task::spawn_local(memory::with_new_account(async move {
             let closed = poll_fn(|cx| {
                 let mut connection = task_state.connection.borrow_mut();
@@ -154,8 +153,7 @@ impl Http2Connection {
 
     /// Returns the concurrent stream limit, or 0 if the connection accepts no streams.
     ///
-    /// Until the first response arrives, this is the limit learned from other connections to the
-    /// same server.
+    /// Until the first response arrives, this is the limit learned from other connections to the same server.
     fn stream_limit(&self) -> usize {
         let Some(allowed) = self.state.advertised_stream_limit() else { return 0 };
         if allowed > 0 && self.state.settings_known.get() {
@@ -164,8 +162,7 @@ impl Http2Connection {
         if allowed == 0 { 0 } else { self.max_streams.0.get() }
     }
 
-    /// Records that a response has arrived and publishes the server's stream limit for future
-    /// connections.
+    /// Records that a response has arrived and publishes the server's stream limit for future connections.
     pub(super) fn on_response(&self) {
         self.state.settings_known.set(true);
         self.stream_limit();
@@ -180,11 +177,11 @@ impl Http2Connection {
         self.state.streams.clone()
     }
 
-    /// Resolves once the server's stream limit is zero and no stream has been opened after `last`,
-    /// meaning that a queued request would wait forever.
+    /// Resolves once the server's stream limit is zero and no stream has been opened after `last`, meaning that a
+    /// queued request would wait forever.
     ///
-    /// Await this after [`ZERO_STREAMS_TIMEOUT`]. A later stream may belong to the queued request,
-    /// in which case the response timeout applies instead.
+    /// Await this after [`ZERO_STREAMS_TIMEOUT`]. A later stream may belong to the queued request, in which case the
+    /// response timeout applies instead.
     pub(super) async fn wait_until_stalled(&self, last: u32) {
         while self.last_stream_id() == last {
             if self.state.advertised_stream_limit() == Some(0) {
@@ -216,8 +213,7 @@ impl Http2Connection {
     }
 
     pub(super) fn is_open(&self) -> bool {
-        // A fresh handle has no pending stream, so `poll_ready` reports a closed connection
-        // immediately.
+        // A fresh handle has no pending stream, so `poll_ready` reports a closed connection immediately.
         let readiness = self.sender.clone().poll_ready(&mut Context::from_waker(Waker::noop()));
         !matches!(readiness, Poll::Ready(Err(_)))
     }

@@ -14,8 +14,7 @@ impl Dialer {
     /// Pings the address in an ICMP permit from the caller's own address.
     ///
     /// # Errors
-    /// Fails if the permit is not for ICMP, the address is blocked, the caller has no IPv4 address,
-    /// or sending fails.
+    /// Fails if the permit is not for ICMP, the address is blocked, the caller has no IPv4 address, or sending fails.
     pub(crate) async fn ping(&self, permit: &Permit, caller: &Endpoint) -> Result<PendingPing, UpstreamDialError> {
         let to = permit.ping().ok_or(UpstreamDialError::new(Reason::NoGrant))?.address;
         self.check_ping_target(IpAddr::V4(to))
@@ -43,8 +42,7 @@ impl PendingPing {
     /// Waits for the echo reply.
     ///
     /// # Errors
-    /// [`Reason::UpstreamTimeout`] on timeout, or [`Reason::UpstreamRefused`] on any other I/O
-    /// error.
+    /// [`Reason::UpstreamTimeout`] on timeout, or [`Reason::UpstreamRefused`] on any other I/O error.
     pub(crate) async fn wait_for_reply(self) -> Result<(), Reason> {
         self.0.wait_for_reply().await.map_err(|error| failure_reason(&error))
     }

@@ -1,5 +1,4 @@
-//! Per-thread HTTP connection pools, holding idle HTTP/1.1 connections and shared HTTP/2
-//! connections.
+//! Per-thread HTTP connection pools, holding idle HTTP/1.1 connections and shared HTTP/2 connections.
 //!
 //! A connection serves only requests with the same [`PoolKey`].
 
@@ -21,24 +20,21 @@ use crate::net::stream::Stream;
 use crate::protocol::framing::MessageLimits;
 use crate::reason::Reason;
 
-/// Maximum idle connections per key, sized to typical client concurrency. With a lower limit, one
-/// in seven requests from 64 clients had to dial through the guest's relay.
+/// Maximum idle connections per key, sized to typical client concurrency. With a lower limit, one in seven requests
+/// from 64 clients had to dial through the guest's relay.
 const MAX_IDLE: usize = 64;
 /// Below 5 s, the shortest keep-alive timeout that servers commonly use.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-/// Stricter idle limit for requests that cannot be retried, since the server may be closing an
-/// older connection.
+/// Stricter idle limit for requests that cannot be retried, since the server may be closing an older connection.
 const NON_RETRYABLE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Age at which even a busy connection accepts no new requests, since its host name may now resolve
-/// elsewhere.
+/// Age at which even a busy connection accepts no new requests, since its host name may now resolve elsewhere.
 const MAX_AGE: Duration = Duration::from_mins(5);
 
 /// All connection pools of one thread.
 #[derive(Default)]
 pub struct Pools {
     by_key: RefCell<HashMap<PoolKey, Rc<Pool>>>,
-    /// Pools that belong to a single client connection and end with it, each with its target pod
-    /// and generation.
+    /// Pools that belong to a single client connection and end with it, each with its target pod and generation.
     private: RefCell<Vec<(PodUid, u64, Weak<Pool>)>>,
 }
 
@@ -49,8 +45,8 @@ impl Pools {
         Rc::clone(self.by_key.borrow_mut().entry(key).or_insert_with_key(new))
     }
 
-    /// Creates a pool for one connection of an anonymous client. It is not shared, because the next
-    /// connection from that address may be another client's.
+    /// Creates a pool for one connection of an anonymous client. It is not shared, because the next connection from
+    /// that address may be another client's.
     pub(crate) fn new_private(
         &self,
         (pod, generation): (&PodUid, u64),
@@ -62,8 +58,8 @@ impl Pools {
         pool
     }
 
-    /// Closes expired idle connections and all idle connections of pod generations that are no
-    /// longer in use, then drops unused pools.
+    /// Closes expired idle connections and all idle connections of pod generations that are no longer in use, then
+    /// drops unused pools.
     pub fn tick(&self, in_use: impl Fn(&PodUid, u64) -> bool) {
         let idle_timeout =
             |pod: &PodUid, generation| if in_use(pod, generation) { IDLE_TIMEOUT } else { Duration::ZERO };
@@ -103,8 +99,8 @@ pub struct Pool {
     idle: RefCell<Vec<(HttpUpstream, Instant)>>,
     shared: RefCell<Vec<Http2Connection>>,
     max_streams: MaxConcurrentStreams,
-    /// Allows one dial at a time when the shared connections are full. The waiters then use streams
-    /// on the new connection.
+    /// Allows one dial at a time when the shared connections are full. The waiters then use streams on the new
+    /// connection.
     dial_lock: Semaphore,
     /// Time and reason of the last failed dial.
     last_failure: Cell<Option<(Instant, Reason)>>,
@@ -137,8 +133,8 @@ impl Pool {
         self.http1_fallback.get_or_init(http1_fallback);
     }
 
-    /// Records that the host negotiated HTTP/2 but does not speak it correctly. Returns whether
-    /// HTTP/1.1 can be tried instead.
+    /// Records that the host negotiated HTTP/2 but does not speak it correctly. Returns whether HTTP/1.1 can be tried
+    /// instead.
     pub(crate) fn fall_back_to_http1(&self) -> bool {
         let Some(http1_fallback) = self.http1_fallback.get() else { return false };
         http1_fallback.activate();
@@ -147,8 +143,8 @@ impl Pool {
         true
     }
 
-    /// Reserves a stream on a shared connection, or else takes the most recently used suitable idle
-    /// connection, preferring those pinned to this client.
+    /// Reserves a stream on a shared connection, or else takes the most recently used suitable idle connection,
+    /// preferring those pinned to this client.
     pub(crate) fn checkout(&self, requirements: ConnectionRequirements<'_>) -> Option<HttpUpstream> {
         let now = Instant::now();
         let idle_timeout = if requirements.non_retryable { NON_RETRYABLE_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
@@ -178,8 +174,7 @@ impl Pool {
         None
     }
 
-    /// Opens a connection with `dial`, or reserves a stream on one that another request opened
-    /// meanwhile.
+    /// Opens a connection with `dial`, or reserves a stream on one that another request opened meanwhile.
     ///
     /// # Errors
     /// Fails if the quota is exhausted, or the dial or handshake fails.
@@ -202,9 +197,9 @@ impl Pool {
         if let Some(upstream) = self.checkout(requirements) {
             return Ok(upstream);
         }
-        // Share the failure of a dial that ended during the wait, or the queue would time out on a
-        // dead app one by one. A closed connection or an exhausted budget is not shared: the next
-        // dial may succeed, and otherwise fails fast.
+        // Share the failure of a dial that ended during the wait, or the queue would time out on a dead app one by one.
+        // A closed connection or an exhausted budget is not shared: the next dial may succeed, and otherwise fails
+        // fast.
         let is_shared_failure = |reason| !matches!(reason, Reason::UpstreamClosed | Reason::LimitProcess);
         if let Some((_, reason)) = self
             .last_failure
@@ -255,8 +250,8 @@ impl Pool {
         }
     }
 
-    /// Closes connections that have been idle for `idle_timeout`, have expired, or are pinned to a
-    /// closed client connection.
+    /// Closes connections that have been idle for `idle_timeout`, have expired, or are pinned to a closed client
+    /// connection.
     fn close_idle(&self, idle_timeout: Duration) {
         let now = Instant::now();
         let is_fresh = |since| now.duration_since(since) < idle_timeout;
@@ -270,9 +265,8 @@ impl Pool {
     }
 }
 
-/// Returns the remaining validity of the server certificate, including its final second, as a
-/// handshake would. CA expiry is left to the next handshake, since the verified chain may differ
-/// from the one that was sent.
+/// Returns the remaining validity of the server certificate, including its final second, as a handshake would. CA
+/// expiry is left to the next handshake, since the verified chain may differ from the one that was sent.
 fn certificate_ttl(stream: &Stream) -> Duration {
     let Some(expiry) = stream.server_certificate().and_then(not_after) else { return Duration::MAX };
     (expiry + Duration::from_secs(1)).duration_since(SystemTime::now()).unwrap_or_default()

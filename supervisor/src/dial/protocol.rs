@@ -26,8 +26,8 @@ pub enum UpstreamProtocol {
 impl UpstreamProtocol {
     /// Selects the protocol for an egress permit's destination, given the app's HTTP `version`.
     ///
-    /// Cleartext has no ALPN, so an app that uses HTTP/2 with prior knowledge is assumed to know
-    /// that the destination supports it.
+    /// Cleartext has no ALPN, so an app that uses HTTP/2 with prior knowledge is assumed to know that the destination
+    /// supports it.
     pub(crate) fn for_permit(permit: &Permit, version: Version) -> Self {
         let protocol = match permit.target() {
             Some(
@@ -54,8 +54,7 @@ impl UpstreamProtocol {
 
     /// Returns whether `stream` uses HTTP/2.
     ///
-    /// ALPN decides for TLS, defaulting to HTTP/1.1 if the server selected nothing. For cleartext,
-    /// `self` decides.
+    /// ALPN decides for TLS, defaulting to HTTP/1.1 if the server selected nothing. For cleartext, `self` decides.
     pub(super) fn is_http2(self, stream: &Stream) -> bool {
         match stream {
             Stream::TlsClient(..) => stream.alpn() == Some(ALPN_HTTP2),
@@ -64,8 +63,7 @@ impl UpstreamProtocol {
     }
 }
 
-/// Returns the ALPN protocols to offer for `permit`. The list is empty for opaque traffic, whose
-/// protocol is unknown.
+/// Returns the ALPN protocols to offer for `permit`. The list is empty for opaque traffic, whose protocol is unknown.
 ///
 /// `only_http1` is set for hosts whose HTTP/2 support is known to be broken.
 pub(super) fn alpn_for_permit(permit: &Permit, only_http1: bool) -> Alpn {

@@ -19,8 +19,7 @@ use crate::reason::Reason;
 
 /// Maximum number of addresses attempted per name. The SSRF guard still checks all of them.
 const MAX_DIAL_ADDRESSES: usize = 8;
-/// Maximum labels and bytes a name may prepend to a wildcard rule's domain. Limits DNS
-/// exfiltration.
+/// Maximum labels and bytes a name may prepend to a wildcard rule's domain. Limits DNS exfiltration.
 const MAX_WILDCARD_LABELS: usize = 3;
 const MAX_WILDCARD_BYTES: usize = 100;
 /// How long a name sent to a parent proxy is cached, and so exempt from the DNS query rate limit.
@@ -52,9 +51,8 @@ impl SourceAddrs {
 impl Dialer {
     /// Resolves `host` once and checks every resulting address.
     ///
-    /// A single forbidden address rejects the whole name: a DNS answer that mixes public and
-    /// private addresses is an attack or a misconfiguration, and a retry must not pick the other
-    /// half.
+    /// A single forbidden address rejects the whole name: a DNS answer that mixes public and private addresses is an
+    /// attack or a misconfiguration, and a retry must not pick the other half.
     ///
     /// `canonical` is set to the canonical name even if the addresses are rejected.
     pub(super) async fn resolve_addresses(
@@ -94,8 +92,8 @@ impl Dialer {
             return Err(UpstreamDialError::from_detail(Reason::ResolveFailed, LookupError::NoAddress.as_str()));
         }
         if !matches!(target, EgressTarget::Workload { .. }) {
-            // Check only the addresses to be dialed: each check queries the kernel, and a name may
-            // have thousands of addresses.
+            // Check only the addresses to be dialed: each check queries the kernel, and a name may have thousands of
+            // addresses.
             for address in &usable {
                 self.ensure_not_local(*address)
                     .map_err(|reason| UpstreamDialError::forbidden(reason, *address, port))?;
@@ -106,8 +104,8 @@ impl Dialer {
 
     /// Checks whether `host` may be sent to a parent proxy.
     ///
-    /// The proxy resolves the name itself, which allows the same exfiltration as a local lookup, so
-    /// the same name checks and rate limit apply.
+    /// The proxy resolves the name itself, which allows the same exfiltration as a local lookup, so the same name
+    /// checks and rate limit apply.
     pub(super) async fn check_proxied_name(
         parent: &str,
         host: &str,
@@ -127,9 +125,8 @@ impl Dialer {
 
     /// Returns a workload's addresses on this node.
     ///
-    /// Used only when no DNS servers are configured, since DNS also covers pods on other nodes.
-    /// Endpoints that are starting or stopping are sorted last rather than omitted, because another
-    /// instance may be serving them.
+    /// Used only when no DNS servers are configured, since DNS also covers pods on other nodes. Endpoints that are
+    /// starting or stopping are sorted last rather than omitted, because another instance may be serving them.
     fn local_addresses(&self, name: &str, workload: &SpiffeId) -> Option<ResolvedName> {
         if self.resolver.has_servers() || self.resolver.static_addresses(name).is_some() {
             return None;
@@ -195,8 +192,7 @@ impl Dialer {
         let local_owner =
             self.endpoints.load().by_ip(address).map(|endpoint| endpoint.spec().workload.spiffe_id.clone());
         match (target, local_owner) {
-            // Our own listeners are reachable only through a rule that names the workload at that
-            // address.
+            // Our own listeners are reachable only through a rule that names the workload at that address.
             (EgressTarget::Workload { spiffe_id, .. }, Some(owner)) if owner == *spiffe_id => Ok(()),
             (_, Some(_)) => Err(ForbiddenReason::OwnListener),
             // The workload may be served by another instance on this node.
@@ -209,8 +205,7 @@ impl Dialer {
         }
     }
 
-    /// Checks a ping target, using the same checks as for a connection to an address named by a
-    /// rule.
+    /// Checks a ping target, using the same checks as for a connection to an address named by a rule.
     pub(super) fn check_ping_target(&self, address: IpAddr) -> Result<(), ForbiddenReason> {
         if self.endpoints.load().by_ip(address).is_some() {
             return Err(ForbiddenReason::OwnListener);
@@ -219,8 +214,8 @@ impl Dialer {
         self.ensure_not_local(address)
     }
 
-    /// Rejects this node's own addresses, which would expose local services to the guest. Not
-    /// applied to workload targets.
+    /// Rejects this node's own addresses, which would expose local services to the guest. Not applied to workload
+    /// targets.
     fn ensure_not_local(&self, address: IpAddr) -> Result<(), ForbiddenReason> {
         if self.guard.is_lab(address) {
             return Ok(());
@@ -235,8 +230,7 @@ fn static_addresses(addresses: impl Into<Arc<[IpAddr]>>) -> ResolvedName {
     ResolvedName { addresses: addresses.into(), canonical: None }
 }
 
-/// Rejects names of the local host or a metadata service, and wildcard matches that exceed the
-/// limits.
+/// Rejects names of the local host or a metadata service, and wildcard matches that exceed the limits.
 fn check_name(host: &str, target: &EgressTarget) -> Result<(), UpstreamDialError> {
     let reject = |detail| Err(UpstreamDialError::from_detail(Reason::NameForbidden, detail));
     if Host::parse(host).is_ok_and(|host| host.is_special_name()) {

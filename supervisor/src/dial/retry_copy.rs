@@ -1,10 +1,9 @@
 //! Support for retrying a request on another connection.
 //!
-//! A request that an HTTP/2 server did not process may be retried regardless of its method. That
-//! covers streams reset with `REFUSED_STREAM` and streams above the last stream ID of a GOAWAY (RFC
-//! 9113, section 8.7). Any other request may have been processed, so it is retried only if its
-//! method is safe and it was sent on an idle connection that closed before any response (RFC 9110,
-//! section 9.2.2).
+//! A request that an HTTP/2 server did not process may be retried regardless of its method. That covers streams reset
+//! with `REFUSED_STREAM` and streams above the last stream ID of a GOAWAY (RFC 9113, section 8.7). Any other request
+//! may have been processed, so it is retried only if its method is safe and it was sent on an idle connection that
+//! closed before any response (RFC 9110, section 9.2.2).
 //!
 //! Requests with a body are never retried, because bodies are not buffered.
 

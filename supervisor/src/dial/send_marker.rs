@@ -1,5 +1,5 @@
-//! Detects whether any part of a request was sent, so that the audit record never reports a
-//! possibly processed request as denied.
+//! Detects whether any part of a request was sent, so that the audit record never reports a possibly processed request
+//! as denied.
 
 use crate::protocol::framing::{GateHandle, OpenedStreams};
 
@@ -20,8 +20,8 @@ pub enum SendMarker {
 }
 
 impl SendMarker {
-    /// Returns whether any of the request may have been sent. On HTTP/2, any newly opened stream is
-    /// assumed to be the request's.
+    /// Returns whether any of the request may have been sent. On HTTP/2, any newly opened stream is assumed to be the
+    /// request's.
     pub(crate) fn was_sent(&self) -> bool {
         match self {
             Self::Http1 { gate, writes } => gate.write_count() != *writes,

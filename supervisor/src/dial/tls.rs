@@ -1,5 +1,4 @@
-//! TLS origination: mTLS with the caller's SVID to workloads, and hostname-verified TLS to external
-//! hosts.
+//! TLS origination: mTLS with the caller's SVID to workloads, and hostname-verified TLS to external hosts.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -30,8 +29,8 @@ const EXTERNAL_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Handshake timeout for workloads. Longer because the callee's node may queue handshakes.
 const WORKLOAD_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Maximum cached workload configurations per thread. The cache is not notified when a callee goes
-/// away, and a miss costs only microseconds.
+/// Maximum cached workload configurations per thread. The cache is not notified when a callee goes away, and a miss
+/// costs only microseconds.
 const MAX_WORKLOAD_CONFIGS: usize = 1024;
 
 /// Failure detail: a gRPC upstream did not negotiate HTTP/2.
@@ -67,8 +66,7 @@ impl TlsOriginator {
         self.trust.version()
     }
 
-    /// Performs an mTLS handshake, presenting the caller's SVID and requiring the peer to be
-    /// exactly `callee`.
+    /// Performs an mTLS handshake, presenting the caller's SVID and requiring the peer to be exactly `callee`.
     pub(super) async fn connect_workload(
         &self,
         stream: Stream,
@@ -90,8 +88,8 @@ impl TlsOriginator {
         Ok(stream)
     }
 
-    /// Performs a TLS handshake with an external host, verifying its name against the Web PKI roots
-    /// or the rule's own CA.
+    /// Performs a TLS handshake with an external host, verifying its name against the Web PKI roots or the rule's own
+    /// CA.
     pub(super) async fn connect_external(
         &self,
         stream: Stream,

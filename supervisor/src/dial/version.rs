@@ -10,8 +10,8 @@ use crate::reason::Reason;
 pub(super) fn to_http1<B: Body>(request: &mut Request<B>) -> Result<(), Reason> {
     let may_ignore_body = [Method::GET, Method::HEAD, Method::DELETE, Method::OPTIONS].contains(request.method());
     if may_ignore_body && !request.body().is_end_stream() {
-        // A server that ignores the body of such a request would parse it as the next request, so
-        // close the connection afterwards.
+        // A server that ignores the body of such a request would parse it as the next request, so close the connection
+        // afterwards.
         request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         if request.body().size_hint().exact().is_none() {
             // hyper omits a GET body of unknown length unless this header is set.
@@ -48,9 +48,8 @@ pub(super) fn to_http2<B: Body>(request: &mut Request<B>, scheme: &Scheme) -> Re
     Ok(())
 }
 
-/// Adds `Content-Length` if the length is known and the request has no framing header. A zero
-/// length is added only for methods that usually have a body, for which some servers would
-/// otherwise return 411.
+/// Adds `Content-Length` if the length is known and the request has no framing header. A zero length is added only for
+/// methods that usually have a body, for which some servers would otherwise return 411.
 fn set_content_length<B: Body>(request: &mut Request<B>) {
     let expects_body = [Method::POST, Method::PUT, Method::PATCH].contains(request.method());
     let headers = request.headers();

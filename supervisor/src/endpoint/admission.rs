@@ -1,7 +1,7 @@
 //! Admission control for an endpoint's connections.
 //!
-//! Limits delay before they deny: a connection over the limit is queued until capacity frees up,
-//! round-robin across sources.
+//! Limits delay before they deny: a connection over the limit is queued until capacity frees up, round-robin across
+//! sources.
 
 use std::net::IpAddr;
 use std::sync::{Arc, PoisonError};
@@ -25,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 impl Endpoint {
     /// Admits a connection from `source`, or from the guest if it is `None`.
     ///
-    /// At the limit, this waits and evicts idle connections. Each waiter holds one of the
-    /// endpoint's spare descriptors. When those run out, only one connection per source may wait.
+    /// At the limit, this waits and evicts idle connections. Each waiter holds one of the endpoint's spare descriptors.
+    /// When those run out, only one connection per source may wait.
     ///
     /// # Errors
     /// Fails if the wait times out or too many connections are already waiting.
@@ -88,11 +88,9 @@ impl Endpoint {
         self.handshakes.acquire(source.into(), self.max_handshakes()).await
     }
 
-    /// Acquires a permit for a handshake that intercepts the app's outbound TLS. The caller must
-    /// apply a timeout.
+    /// Acquires a permit for a handshake that intercepts the app's outbound TLS. The caller must apply a timeout.
     ///
-    /// These are counted separately so that an app's outbound connections cannot starve its inbound
-    /// callers.
+    /// These are counted separately so that an app's outbound connections cannot starve its inbound callers.
     pub(crate) async fn acquire_interception(&self) -> HandshakePermit {
         self.interceptions.acquire(Source::GUEST, self.max_handshakes()).await
     }
@@ -112,14 +110,13 @@ impl Endpoint {
         self.links.count_from_guest()
     }
 
-    /// Returns whether callers are waiting for a connection to the app, so that idle ones should be
-    /// closed.
+    /// Returns whether callers are waiting for a connection to the app, so that idle ones should be closed.
     pub(crate) fn has_link_waiters(&self) -> bool {
         self.links.has_waiters()
     }
 
-    /// Returns whether capacity is scarce enough that connections in direction `flow` should close
-    /// after their response instead of being kept alive.
+    /// Returns whether capacity is scarce enough that connections in direction `flow` should close after their response
+    /// instead of being kept alive.
     pub(crate) fn is_crowded(&self, flow: Flow) -> bool {
         let is_full = self.open_connections() >= self.max_connections().div_ceil(4) * 3;
         is_full || (flow == Flow::FromGuest && self.links.is_crowded())

@@ -1,8 +1,7 @@
 //! Per-endpoint bandwidth limiting with a token bucket.
 //!
-//! Each chunk is charged before it is forwarded and then delayed as needed. A connection at the
-//! limit is slowed but never aborted, and the endpoint's connections share the rate fairly across
-//! threads.
+//! Each chunk is charged before it is forwarded and then delayed as needed. A connection at the limit is slowed but
+//! never aborted, and the endpoint's connections share the rate fairly across threads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,11 +9,10 @@ use std::time::Duration;
 use super::Endpoint;
 use crate::limits::flow::Flow;
 
-/// Chunks are sized to this fraction of a second at the configured rate, so that connections
-/// interleave finely.
+/// Chunks are sized to this fraction of a second at the configured rate, so that connections interleave finely.
 const CHUNKS_PER_SECOND: u64 = 32;
-/// Bounds on the chunk size. Smaller chunks cost more than they gain in fairness, and a read
-/// returns no more than the maximum.
+/// Bounds on the chunk size. Smaller chunks cost more than they gain in fairness, and a read returns no more than the
+/// maximum.
 const CHUNK_SIZE_RANGE: std::ops::RangeInclusive<u64> = 1024..=64 * 1024;
 
 /// An endpoint's bandwidth limit in one direction. Each direction gets the full rate.
@@ -28,8 +26,7 @@ impl BandwidthLimiter {
         Self { endpoint: Arc::clone(endpoint), flow }
     }
 
-    /// Returns the maximum bytes to charge at a time, or `None` if bandwidth is currently
-    /// unlimited.
+    /// Returns the maximum bytes to charge at a time, or `None` if bandwidth is currently unlimited.
     pub(crate) fn chunk_size(&self) -> Option<usize> {
         let rate = self.endpoint.bytes_per_second();
         let chunk_size = (rate / CHUNKS_PER_SECOND).clamp(*CHUNK_SIZE_RANGE.start(), *CHUNK_SIZE_RANGE.end());

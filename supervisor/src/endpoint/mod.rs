@@ -39,8 +39,7 @@ pub use crate::limits::ping_limiter::{MAX_OUTSTANDING_PINGS, PingPermit};
 use crate::reason::Reason;
 use crate::tls::SvidCell;
 
-/// Maximum request bodies buffered at once per endpoint. Their bytes are charged to the
-/// connection's memory account.
+/// Maximum request bodies buffered at once per endpoint. Their bytes are charged to the connection's memory account.
 const MAX_BUFFERED_BODIES: usize = 16;
 
 /// The traffic that an endpoint may serve. Only the control service changes it.
@@ -95,8 +94,7 @@ pub struct Endpoint {
     is_new: AtomicBool,
     /// Whether new inbound connections are left to the peer instance.
     pub defers_to_peer: watch::Sender<bool>,
-    /// Whether the peer instance has credentials for this endpoint that this instance could not
-    /// fetch.
+    /// Whether the peer instance has credentials for this endpoint that this instance could not fetch.
     pub peer_has_credentials: watch::Sender<bool>,
     /// Tracks the wait for the guest's first connection.
     pub first_contact: FirstContact,
@@ -179,8 +177,7 @@ impl Endpoint {
         self.stage() == EndpointStage::Serving && self.spec().guest.backend.has_guest()
     }
 
-    /// Advances to `stage`. The only backward transition is to `Waiting`, which suspends a lost
-    /// guest.
+    /// Advances to `stage`. The only backward transition is to `Waiting`, which suspends a lost guest.
     pub fn advance(&self, stage: EndpointStage) {
         self.is_new.fetch_and(stage == EndpointStage::Waiting, Ordering::Relaxed);
         self.stage.send_if_modified(|current| {
@@ -237,8 +234,7 @@ impl Endpoint {
     /// Admits one connection without waiting.
     ///
     /// # Errors
-    /// Fails if the endpoint is at its connection limit or has exhausted its share of the process
-    /// budget.
+    /// Fails if the endpoint is at its connection limit or has exhausted its share of the process budget.
     pub fn try_admit(self: &Arc<Self>) -> Result<Admission, AdmissionError> {
         let max = self.max_connections();
         let increment = |open: usize| (open < max).then_some(open + 1);
@@ -263,8 +259,7 @@ impl Endpoint {
         self.charge_connection_within(Duration::MAX).unwrap_or_default()
     }
 
-    /// Like [`Endpoint::charge_connection`], but returns `None` if the wait would exceed
-    /// `max_wait`.
+    /// Like [`Endpoint::charge_connection`], but returns `None` if the wait would exceed `max_wait`.
     pub(crate) fn charge_connection_within(&self, max_wait: Duration) -> Option<Duration> {
         self.accept_limiter.charge_rate(self.connections_per_second(), max_wait)
     }
@@ -279,8 +274,7 @@ impl Endpoint {
         self.accept_limiter.acquire().await
     }
 
-    /// Charges a DNS lookup against the rate limit and returns how long it must wait, or `None` if
-    /// that is too long.
+    /// Charges a DNS lookup against the rate limit and returns how long it must wait, or `None` if that is too long.
     pub(crate) fn charge_lookup(&self) -> Option<Duration> {
         self.dns_cache.charge_lookup(self.lookups_per_second())
     }
@@ -317,8 +311,8 @@ impl Endpoint {
         usize::try_from(self.share.instance_share(limit as u64)).unwrap_or(usize::MAX)
     }
 
-    /// Acquires a permit for a ping under `rule`, which allows `rate` per second. Returns `None` if
-    /// a limit is exceeded.
+    /// Acquires a permit for a ping under `rule`, which allows `rate` per second. Returns `None` if a limit is
+    /// exceeded.
     #[must_use]
     pub(crate) fn try_acquire_ping(&self, rule: &str, rate: u32) -> Option<PingPermit> {
         self.pings.try_acquire(rule, self.share.instance_share(rate.into()))

@@ -10,8 +10,7 @@ use tokio::sync::watch;
 pub enum PortStage {
     /// New connections are accepted.
     Open,
-    /// The peer instance accepts new connections. Open ones continue, except those that can
-    /// reconnect between requests.
+    /// The peer instance accepts new connections. Open ones continue, except those that can reconnect between requests.
     HandedOver,
     /// New connections are not accepted, and in-flight requests may finish.
     Draining,
@@ -37,8 +36,7 @@ impl OpenPort {
         *self.stage.borrow()
     }
 
-    /// Subscribes to stage changes. A removed port publishes its final stage before the sender is
-    /// dropped.
+    /// Subscribes to stage changes. A removed port publishes its final stage before the sender is dropped.
     pub fn watch(&self) -> watch::Receiver<PortStage> {
         self.stage.clone()
     }
@@ -55,8 +53,7 @@ impl OpenPort {
 
 /// Returns whether `new` has the number or name of `old` but a different mode or protocol.
 ///
-/// Connections to `old` must then be closed, since `new` would not have accepted them on the same
-/// terms.
+/// Connections to `old` must then be closed, since `new` would not have accepted them on the same terms.
 pub(crate) fn is_incompatible_replacement(new: &Port, old: &Port) -> bool {
     let is_same_port = new.port == old.port || new.name == old.name;
     is_same_port && (new.mode != old.mode || new.protocol != old.protocol)

@@ -1,8 +1,8 @@
 //! Limits the upstream connections (to the app or to destinations) that one client can cause.
 //!
-//! Admitting a client connection pays for two file descriptors: its own and one upstream
-//! connection's. An HTTP/2 client may need more, and a pooled connection belongs to no client. Each
-//! upstream connection therefore holds a [`Lease`] that records where its descriptor is charged:
+//! Admitting a client connection pays for two file descriptors: its own and one upstream connection's. An HTTP/2 client
+//! may need more, and a pooled connection belongs to no client. Each upstream connection therefore holds a [`Lease`]
+//! that records where its descriptor is charged:
 //!
 //! | Upstream connection | Charged to |
 //! |---|---|
@@ -27,8 +27,8 @@ pub(crate) struct Lease(ChargedTo);
 
 /// A lease held jointly by a connection's user and the task that drives it.
 ///
-/// It is released when both are gone, since only then is the descriptor closed. It may be charged
-/// elsewhere in the meantime ([`SharedLease::mark_idle`]).
+/// It is released when both are gone, since only then is the descriptor closed. It may be charged elsewhere in the
+/// meantime ([`SharedLease::mark_idle`]).
 #[derive(Clone)]
 pub(crate) struct SharedLease(Rc<RefCell<Option<Lease>>>);
 
@@ -82,8 +82,8 @@ impl Lease {
         spare.map(|spare| Self(ChargedTo::Spare(spare))).ok_or(self)
     }
 
-    /// Moves the charge from the client to the endpoint, because the connection is multiplexed and
-    /// may outlive the client's.
+    /// Moves the charge from the client to the endpoint, because the connection is multiplexed and may outlive the
+    /// client's.
     ///
     /// Fails under the same conditions as [`UpstreamQuota::acquire`].
     pub(crate) fn into_shared(self) -> Result<Self, AdmissionError> {

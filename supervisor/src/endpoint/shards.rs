@@ -5,8 +5,7 @@ use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hash};
 use std::sync::Arc;
 
-/// With a few thousand entries, this balances the cost of cloning the shard pointers against that
-/// of cloning one shard.
+/// With a few thousand entries, this balances the cost of cloning the shard pointers against that of cloning one shard.
 const SHARD_COUNT: usize = 64;
 
 #[derive(Clone)]

@@ -31,8 +31,8 @@ impl Endpoints {
         self.by_ip.get(&ip)
     }
 
-    /// Returns the endpoint with the given `AF_VSOCK` CID. This is a linear search, because a CID
-    /// may change within a generation.
+    /// Returns the endpoint with the given `AF_VSOCK` CID. This is a linear search, because a CID may change within a
+    /// generation.
     pub fn by_cid(&self, cid: u32) -> Option<&Arc<Endpoint>> {
         self.iter().find(|endpoint| endpoint.spec().guest.backend == Backend::Vsock { cid })
     }

@@ -1,7 +1,7 @@
 //! The restrictions that a CA certificate places on the certificates below it.
 //!
-//! As in OpenSSL and Go, trusted roots are checked like intermediates: an operator that trusts a
-//! constrained CA expects its constraints to be enforced.
+//! As in OpenSSL and Go, trusted roots are checked like intermediates: an operator that trusts a constrained CA expects
+//! its constraints to be enforced.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Server certificates loaded from files, for ports that clients outside the mesh reach under a
-//! name that the SVID lacks.
+//! Server certificates loaded from files, for ports that clients outside the mesh reach under a name that the SVID
+//! lacks.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,13 +24,13 @@ pub struct ServerCertificate {
 }
 
 impl ServerCertificate {
-    /// Loads a chain and its key. An expired certificate is accepted, since clients report that
-    /// more clearly than the supervisor could.
+    /// Loads a chain and its key. An expired certificate is accepted, since clients report that more clearly than the
+    /// supervisor could.
     ///
     /// # Errors
     ///
-    /// Fails if a file is unreadable, the key file is readable by others, the key does not match,
-    /// or the leaf is not a server certificate.
+    /// Fails if a file is unreadable, the key file is readable by others, the key does not match, or the leaf is not a
+    /// server certificate.
     pub fn read(chain: &Path, key: &Path) -> Result<Self, IdentityError> {
         let certificates = pem::certificates(&display_path(chain), &read(chain, FileAccess::Public)?)?;
         let (not_before, not_after) = check_leaf(&display_path(chain), &certificates)?;

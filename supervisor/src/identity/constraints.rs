@@ -34,8 +34,7 @@ struct GeneralName<'a> {
 }
 
 impl<'a> NameConstraints<'a> {
-    /// Parses the contents of the extension's SEQUENCE. x509-parser is not used because it skips a
-    /// malformed list.
+    /// Parses the contents of the extension's SEQUENCE. x509-parser is not used because it skips a malformed list.
     pub(super) fn parse(der: &'a [u8]) -> Result<Self, Error> {
         let lists = elements(der)?;
         let tags: Vec<_> = lists.iter().map(context_tag).collect::<Result<_, _>>()?;

@@ -24,8 +24,7 @@ const AUTHORITY_KEY_ID_OID: Oid<'static> = oid!(2.5.29.35);
 #[derive(Default)]
 pub struct CrlSet {
     lists: Vec<Arc<Crl>>,
-    /// Per CRL, whether it applies only until its `nextUpdate` because it was superseded or its
-    /// file was removed.
+    /// Per CRL, whether it applies only until its `nextUpdate` because it was superseded or its file was removed.
     superseded: Vec<bool>,
     grace: Duration,
 }
@@ -51,8 +50,7 @@ struct Crl {
 impl CrlSet {
     /// Loads PEM or DER CRLs from files, and from the `.crl` and `.pem` files in directories.
     ///
-    /// An expired CRL remains usable for `grace`. After that, all peers that it may cover are
-    /// rejected.
+    /// An expired CRL remains usable for `grace`. After that, all peers that it may cover are rejected.
     ///
     /// # Errors
     ///
@@ -64,8 +62,8 @@ impl CrlSet {
 
     /// Reloads the CRLs, returning the new set and any errors.
     ///
-    /// An unusable file keeps its previous CRLs in force. A removed CRL applies until it expires,
-    /// so that losing a file or directory does not reinstate revoked certificates.
+    /// An unusable file keeps its previous CRLs in force. A removed CRL applies until it expires, so that losing a file
+    /// or directory does not reinstate revoked certificates.
     pub fn reload(&self, paths: &[impl AsRef<Path>], grace: Duration) -> (Self, Vec<IdentityError>) {
         let (mut crls, mut errors) = (Self { grace, ..Self::default() }, Vec::new());
         for path in paths {
@@ -106,8 +104,8 @@ impl CrlSet {
         self.lists.extend(old.lists.iter().filter(|crl| Path::new(&crl.origin).starts_with(path)).cloned());
     }
 
-    /// Iterates over all CRLs except those that are both expired and superseded, which operators
-    /// often leave in the directory.
+    /// Iterates over all CRLs except those that are both expired and superseded, which operators often leave in the
+    /// directory.
     fn in_force(&self, now: SystemTime) -> impl Iterator<Item = &Arc<Crl>> {
         let all = self.lists.iter().zip(&self.superseded);
         all.filter(move |(crl, superseded)| now < crl.next_update || !**superseded).map(|(crl, _)| crl)
@@ -115,9 +113,8 @@ impl CrlSet {
 
     /// Rejects a revoked certificate. `signer` is the issuing CA's key, if that CA may sign CRLs.
     ///
-    /// CAs may share a name, and a CA may have several CRLs. All CRLs signed by `signer` apply. If
-    /// the only CRLs for this issuer name have other signers, the status is unknown and the
-    /// certificate is rejected.
+    /// CAs may share a name, and a CA may have several CRLs. All CRLs signed by `signer` apply. If the only CRLs for
+    /// this issuer name have other signers, the status is unknown and the certificate is rejected.
     pub(super) fn check(
         &self,
         certificate: &Cert<'_>,
@@ -180,14 +177,12 @@ impl Crl {
         is_signer
     }
 
-    /// Returns the CA and certificate range that this CRL covers. The newest CRL of a scope
-    /// supersedes the others.
+    /// Returns the CA and certificate range that this CRL covers. The newest CRL of a scope supersedes the others.
     fn scope(&self) -> CrlScope<'_> {
         (self.list.issuer(), &self.authority_key_id, self.list.issuing_distribution_point())
     }
 
-    /// Returns the ordering key. `thisUpdate` comes first because an older CRL may have a later
-    /// `nextUpdate`.
+    /// Returns the ordering key. `thisUpdate` comes first because an older CRL may have a later `nextUpdate`.
     fn dates(&self) -> CrlDates {
         (self.this_update, self.next_update)
     }

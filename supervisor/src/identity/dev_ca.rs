@@ -1,5 +1,4 @@
-//! An embedded P-256 CA for development nodes and labs. Its key and all issued keys exist only in
-//! memory.
+//! An embedded P-256 CA for development nodes and labs. Its key and all issued keys exist only in memory.
 
 use std::io::Read;
 use std::os::fd::OwnedFd;
@@ -41,8 +40,7 @@ pub struct IssuedCertificate {
 }
 
 impl DevCa {
-    /// Generates a new CA. Its subject includes a random value so that two dev CAs are never
-    /// confused.
+    /// Generates a new CA. Its subject includes a random value so that two dev CAs are never confused.
     pub fn generate() -> Result<Self, IdentityError> {
         let key = EcKey::generate()?;
         let now = SystemTime::now();
@@ -57,8 +55,7 @@ impl DevCa {
         Ok(Self { certificate: certificate.into(), issuer: Issuer::new(params, key), not_after: now + CA_LIFETIME })
     }
 
-    /// Reads a CA certificate and PKCS#8 key in PEM from an inherited file descriptor, then closes
-    /// it.
+    /// Reads a CA certificate and PKCS#8 key in PEM from an inherited file descriptor, then closes it.
     ///
     /// # Errors
     ///
@@ -97,8 +94,8 @@ impl DevCa {
         self.issue_between(id, dns, now - BACKDATE, now + ttl)
     }
 
-    /// Like [`issue`](Self::issue) with an explicit validity period, which lets labs create expired
-    /// certificates. `not_after` is capped at the CA's expiry.
+    /// Like [`issue`](Self::issue) with an explicit validity period, which lets labs create expired certificates.
+    /// `not_after` is capped at the CA's expiry.
     pub fn issue_between(
         &self,
         id: &SpiffeId,
@@ -119,8 +116,8 @@ impl DevCa {
         pem::encode("CERTIFICATE", &self.certificate).to_string()
     }
 
-    /// Returns the certificate and key in the format that [`from_fd`](Self::from_fd) reads.
-    /// Intended for a pipe to a child process, never for a file.
+    /// Returns the certificate and key in the format that [`from_fd`](Self::from_fd) reads. Intended for a pipe to a
+    /// child process, never for a file.
     pub fn to_pem(&self) -> Result<Zeroizing<String>, IdentityError> {
         let certificate = pem::encode("CERTIFICATE", &self.certificate);
         let key = pem::encode("PRIVATE KEY", &self.issuer.key().to_pkcs8()?);
@@ -135,8 +132,8 @@ impl DevCa {
         RootSet::from_der("the dev CA", vec![self.certificate.clone()])
     }
 
-    /// Issues and verifies a test certificate, to catch defects in an imported CA such as an
-    /// unusual subject, missing keyCertSign or expiry.
+    /// Issues and verifies a test certificate, to catch defects in an imported CA such as an unusual subject, missing
+    /// keyCertSign or expiry.
     fn self_test(&self) -> Result<(), IdentityError> {
         let id = probe_id()?;
         let probe = self.issue(&id, "probe.nova", BACKDATE)?;
@@ -182,8 +179,7 @@ fn leaf_params(
         SanType::DnsName(dns.try_into().map_err(invalid)?),
     ];
     params.is_ca = IsCa::ExplicitNoCa;
-    // Strict clients, such as Python 3.13 and later, reject certificates without an authority key
-    // identifier.
+    // Strict clients, such as Python 3.13 and later, reject certificates without an authority key identifier.
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];

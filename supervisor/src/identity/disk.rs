@@ -1,7 +1,7 @@
 //! Reads certificates, keys and other secrets from disk.
 //!
-//! Each file is opened once and checked through its descriptor, which avoids TOCTOU races. Paths
-//! are resolved on every read, since a Kubernetes secret's `..data` symlink may change.
+//! Each file is opened once and checked through its descriptor, which avoids TOCTOU races. Paths are resolved on every
+//! read, since a Kubernetes secret's `..data` symlink may change.
 
 use std::fs::File;
 use std::io::Read;
@@ -13,8 +13,7 @@ use zeroize::Zeroizing;
 
 use super::IdentityError;
 
-/// Far larger than any chain or bundle. Keeps a wrong path, such as a log or a disk, from
-/// exhausting memory.
+/// Far larger than any chain or bundle. Keeps a wrong path, such as a log or a disk, from exhausting memory.
 const MAX_FILE_SIZE: u64 = 1024 * 1024;
 
 /// The permissions required of a file.

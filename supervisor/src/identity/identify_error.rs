@@ -4,8 +4,8 @@ use nova_proto::ids::SpiffeId;
 
 use super::leaf::LeafError;
 
-/// Maximum intermediates that a peer may send. Real chains have one to three, but some peers send
-/// their whole store. All are retained while the peer is connected.
+/// Maximum intermediates that a peer may send. Real chains have one to three, but some peers send their whole store.
+/// All are retained while the peer is connected.
 pub(super) const MAX_INTERMEDIATES: usize = 16;
 
 /// The reason a certificate chain was rejected.

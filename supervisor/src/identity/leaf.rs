@@ -1,7 +1,7 @@
 //! Structural checks on end-entity certificates, applied before any signature is verified.
 //!
-//! SVIDs must follow the SPIFFE X.509-SVID specification (sections 2 to 4). Certificates from
-//! external CAs that identify their holder by other names must follow RFC 5280.
+//! SVIDs must follow the SPIFFE X.509-SVID specification (sections 2 to 4). Certificates from external CAs that
+//! identify their holder by other names must follow RFC 5280.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -38,8 +38,8 @@ pub enum LeafError {
 
 /// The fields of a well-formed but unverified leaf.
 pub(super) struct Leaf {
-    /// The single URI SAN. If `None`, the certificate is not an SVID, though an external CA may
-    /// vouch for its other names.
+    /// The single URI SAN. If `None`, the certificate is not an SVID, though an external CA may vouch for its other
+    /// names.
     pub(super) spiffe_id: Option<SpiffeId>,
     pub(super) names: CertificateNames,
     pub(super) serial: String,
@@ -74,8 +74,7 @@ impl Leaf {
     }
 }
 
-/// Parses exactly one certificate. Trailing bytes are rejected because another parser might
-/// interpret them.
+/// Parses exactly one certificate. Trailing bytes are rejected because another parser might interpret them.
 pub(super) fn parse_certificate<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, LeafError> {
     match X509Certificate::from_der(der) {
         Ok(([], certificate)) => Ok(certificate),
@@ -84,8 +83,8 @@ pub(super) fn parse_certificate<'a>(der: &'a CertificateDer<'_>) -> Result<X509C
     }
 }
 
-/// Returns the subject's common name, or the last one if there are several, as Go does. For display
-/// only, never for authorization.
+/// Returns the subject's common name, or the last one if there are several, as Go does. For display only, never for
+/// authorization.
 pub fn common_name(der: &CertificateDer<'_>) -> Option<String> {
     let certificate = parse_certificate(der).ok()?;
     let name = certificate.subject().iter_common_name().last()?;

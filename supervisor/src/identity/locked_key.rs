@@ -1,8 +1,6 @@
-//! Private keys stored in dedicated pages that are excluded from core dumps and, if
-//! `RLIMIT_MEMLOCK` allows, from swap.
+//! Private keys stored in dedicated pages that are excluded from core dumps and, if `RLIMIT_MEMLOCK` allows, from swap.
 //!
-//! The key is parsed into a rustls signing key for one handshake at a time, and aws-lc wipes that
-//! copy afterwards.
+//! The key is parsed into a rustls signing key for one handshake at a time, and aws-lc wipes that copy afterwards.
 
 use std::{fmt, io};
 

@@ -1,16 +1,14 @@
-//! Workload identity and peer authentication: SVIDs, their sources, trust bundles and certificate
-//! chain validation.
+//! Workload identity and peer authentication: SVIDs, their sources, trust bundles and certificate chain validation.
 //!
-//! [`identify`] is the only function that turns a certificate chain into an identity. Both the TLS
-//! verifier and code that needs the peer's identity after the handshake call it, so the two cannot
-//! disagree. [`reidentify`] repeats the check for a connected peer when the trust bundles change.
+//! [`identify`] is the only function that turns a certificate chain into an identity. Both the TLS verifier and code
+//! that needs the peer's identity after the handshake call it, so the two cannot disagree. [`reidentify`] repeats the
+//! check for a connected peer when the trust bundles change.
 //!
 //! [`PodCaIssuer`] creates per-pod CAs for TLS interception.
 //!
-//! SVIDs come from [`SpireSource`] (the SPIRE agent), [`FilesSource`] (certificates on disk) or
-//! [`DevSource`] (an embedded CA, for development only). Each source watches its input and pushes
-//! new SVIDs to subscribers. Private keys stay in this process: they are never logged, written to
-//! disk or sent to a guest.
+//! SVIDs come from [`SpireSource`] (the SPIRE agent), [`FilesSource`] (certificates on disk) or [`DevSource`] (an
+//! embedded CA, for development only). Each source watches its input and pushes new SVIDs to subscribers. Private keys
+//! stay in this process: they are never logged, written to disk or sent to a guest.
 
 mod authority;
 mod certificate;

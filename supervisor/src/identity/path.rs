@@ -1,12 +1,12 @@
 //! Certification path building and validation (RFC 5280, Section 6).
 //!
-//! The search starts at a trusted root and moves down, so a key verifies signatures only after a
-//! trusted key has signed it. Names and key identifiers select the candidates. An attacker can copy
-//! those, so the search also gives up after a few bad signatures.
+//! The search starts at a trusted root and moves down, so a key verifies signatures only after a trusted key has signed
+//! it. Names and key identifiers select the candidates. An attacker can copy those, so the search also gives up after a
+//! few bad signatures.
 //!
-//! webpki parses every certificate and checks the leaf against its issuer. Its own path builder is
-//! not used: it starts at the leaf, tries every order of CAs that share a name, ignores most
-//! constraints of a root, and rejects every SVID below a URI name constraint.
+//! webpki parses every certificate and checks the leaf against its issuer. Its own path builder is not used: it starts
+//! at the leaf, tries every order of CAs that share a name, ignores most constraints of a root, and rejects every SVID
+//! below a URI name constraint.
 
 use std::cell::Cell;
 use std::time::{Duration, UNIX_EPOCH};
@@ -21,11 +21,10 @@ use super::leaf::parse_certificate;
 use super::signature::is_signed_by;
 use super::subject;
 
-/// Maximum signature checks per peer. A chain needs one per certificate, and more if some are
-/// expired or cross-signed.
+/// Maximum signature checks per peer. A chain needs one per certificate, and more if some are expired or cross-signed.
 const MAX_SIGNATURES: usize = 16;
-/// Maximum failed signature checks per peer. A valid chain has failures only if its CAs share a
-/// name and lack key identifiers.
+/// Maximum failed signature checks per peer. A valid chain has failures only if its CAs share a name and lack key
+/// identifiers.
 const MAX_BAD_SIGNATURES: usize = 6;
 
 /// A trusted root.
@@ -165,8 +164,7 @@ impl<'a> PeerChain<'a> {
         checked.inspect_err(|_| self.bad_signatures.update(|count| count + 1))
     }
 
-    /// Applies the constraints of every CA on the path to `child`, which `issuer` has signed, and
-    /// continues below it.
+    /// Applies the constraints of every CA on the path to `child`, which `issuer` has signed, and continues below it.
     fn extend_path(
         &self,
         issuer: &Issuer<'_>,

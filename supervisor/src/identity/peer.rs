@@ -8,8 +8,7 @@
 //!   no SPIFFE ID            likewise, but only a CA with name-based rules  -> ca = Some(its name)
 //! ```
 //!
-//! A local ID signed by a partner's CA is therefore rejected, whatever the policy grants that
-//! partner.
+//! A local ID signed by a partner's CA is therefore rejected, whatever the policy grants that partner.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -31,8 +30,7 @@ pub struct PeerIdentity {
     pub spiffe_id: Option<SpiffeId>,
     /// The leaf's other names, if its external CA has rules that match on them.
     pub names: Option<Arc<CertificateNames>>,
-    /// The name of the external or federated CA that verified the chain, or `None` for the local
-    /// bundle.
+    /// The name of the external or federated CA that verified the chain, or `None` for the local bundle.
     pub ca: Option<String>,
     /// SHA-256 of the leaf's DER, lower-case hex.
     pub cert_sha256: String,
@@ -47,8 +45,7 @@ pub struct PeerIdentity {
 }
 
 impl PeerIdentity {
-    /// Returns the peer's name for audit records: its SPIFFE ID, or a name prefixed with `dns:` or
-    /// `cn:`.
+    /// Returns the peer's name for audit records: its SPIFFE ID, or a name prefixed with `dns:` or `cn:`.
     pub fn label(&self) -> String {
         let name = |names: &CertificateNames| match (names.dns.first(), &names.cn) {
             (Some(dns), _) => format!("dns:{dns}"),
@@ -75,8 +72,7 @@ pub enum CertUsage {
 ///
 /// # Errors
 ///
-/// Fails unless the chain yields exactly one identity and verifies against the CA responsible for
-/// it.
+/// Fails unless the chain yields exactly one identity and verifies against the CA responsible for it.
 pub fn identify(
     leaf: &CertificateDer<'_>,
     intermediates: &[CertificateDer<'_>],
@@ -89,13 +85,12 @@ pub fn identify(
 
 /// Revalidates a connected peer against `bundles`.
 ///
-/// Validity periods are checked as of the original handshake, so certificates that have expired
-/// since then are still accepted.
+/// Validity periods are checked as of the original handshake, so certificates that have expired since then are still
+/// accepted.
 ///
 /// # Errors
 ///
-/// Same as [`identify`]. An expiry error here means that the certificate was not part of the
-/// originally valid path.
+/// Same as [`identify`]. An expiry error here means that the certificate was not part of the originally valid path.
 pub fn reidentify(
     peer: &PeerIdentity,
     bundles: &TrustBundles,
@@ -126,8 +121,7 @@ fn identify_at(
             return Err(IdentifyError::Chain(webpki::Error::NameConstraintViolation));
         }
     }
-    // A federated domain vouches only for its SPIFFE IDs, even if an external CA of the same name
-    // has name-based rules.
+    // A federated domain vouches only for its SPIFFE IDs, even if an external CA of the same name has name-based rules.
     let is_federated = parsed.spiffe_id.as_ref().is_some_and(|id| bundles.federated(id.trust_domain()).is_some());
     let uses_names = !is_federated && ca.as_deref().is_some_and(|ca| bundles.has_named_peers(ca));
     let owned = std::iter::once(leaf).chain(intermediates).map(|der| der.clone().into_owned());
@@ -211,8 +205,7 @@ fn build_chain<'a>(
     PeerChain::new(leaf, intermediates, usage, time, crls).map_err(IdentifyError::Chain)
 }
 
-/// Verifies a chain against the bundle of the ID's trust domain if that is known, or else against
-/// any external CA.
+/// Verifies a chain against the bundle of the ID's trust domain if that is known, or else against any external CA.
 fn verify_spiffe_id(
     chain: &PeerChain<'_>,
     bundles: &TrustBundles,

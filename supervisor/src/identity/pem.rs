@@ -1,5 +1,4 @@
-//! PEM parsing and encoding. All buffers that hold key material are zeroized on drop, including the
-//! parser's own.
+//! PEM parsing and encoding. All buffers that hold key material are zeroized on drop, including the parser's own.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -10,16 +9,14 @@ use zeroize::{Zeroize, Zeroizing};
 
 use super::IdentityError;
 
-/// Parses all certificates in `text`, in order, and fails if there are none. The text may also
-/// contain their key.
+/// Parses all certificates in `text`, in order, and fails if there are none. The text may also contain their key.
 pub(super) fn certificates(origin: &str, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
     let pem_error = |reason: &str| IdentityError::Pem {
         origin: origin.to_owned(),
         section: "certificate",
         reason: reason.to_owned(),
     };
-    // Discard the parser's error. It may quote a line, which includes the key if the line breaks
-    // were lost.
+    // Discard the parser's error. It may quote a line, which includes the key if the line breaks were lost.
     let parsed: Vec<_> = with_wipe_on_free(|| CertificateDer::pem_slice_iter(text).collect::<Result<_, _>>())
         .map_err(|_| pem_error("malformed PEM section"))?;
     if parsed.is_empty() { Err(pem_error("no 'BEGIN CERTIFICATE' section")) } else { Ok(parsed) }
@@ -101,8 +98,8 @@ mod tests {
         assert!(!error.contains("c2Vj") && !error.contains("99, 50, 86"), "{error}");
     }
 
-    /// Returns whether the parser's freed base64 buffer still contains `text`. Relies on the
-    /// allocator reusing that block for the next allocation of the same size.
+    /// Returns whether the parser's freed base64 buffer still contains `text`. Relies on the allocator reusing that
+    /// block for the next allocation of the same size.
     fn remains_in_heap(text: &str) -> bool {
         let (block, mut contents) = (Vec::<u8>::with_capacity(1024), [0; 1024]);
         let memory = File::open("/proc/self/mem").unwrap();

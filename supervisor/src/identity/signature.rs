@@ -1,5 +1,4 @@
-//! Signature verification for certificates and CRLs. CAs may share a name, so only the key
-//! identifies the signer.
+//! Signature verification for certificates and CRLs. CAs may share a name, so only the key identifies the signer.
 
 use rustls::pki_types::SubjectPublicKeyInfoDer;
 use webpki::{ALL_VERIFICATION_ALGS, RawPublicKeyEntity};

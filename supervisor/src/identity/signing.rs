@@ -1,5 +1,4 @@
-//! Certificate signing helpers: an in-memory P-256 key, and rcgen issuers built from an existing
-//! certificate.
+//! Certificate signing helpers: an in-memory P-256 key, and rcgen issuers built from an existing certificate.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -69,8 +68,7 @@ impl SigningKey for EcKey {
     }
 }
 
-/// Builds an issuer from a CA certificate and its key, and returns it with the certificate's expiry
-/// time.
+/// Builds an issuer from a CA certificate and its key, and returns it with the certificate's expiry time.
 pub(super) fn load_issuer(
     certificate: &CertificateDer<'_>,
     key: EcKey,
@@ -93,8 +91,8 @@ pub(super) fn set_validity(params: &mut CertificateParams, not_before: SystemTim
     params.not_after = date_time_ymd(1970, 1, 1) + since_epoch(not_after);
 }
 
-/// Converts the subject to rcgen's representation. Issuer names are compared bytewise, so a lossy
-/// conversion fails the CA's self-test.
+/// Converts the subject to rcgen's representation. Issuer names are compared bytewise, so a lossy conversion fails the
+/// CA's self-test.
 fn subject(certificate: &X509Certificate<'_>) -> Result<DistinguishedName, IssuerError> {
     let mut name = DistinguishedName::new();
     for attribute in certificate.subject().iter_attributes() {

@@ -27,8 +27,8 @@ pub(super) fn to_rfc4514(name: &X509Name<'_>) -> Option<String> {
     Some(parts.join(",")).filter(|text| text.len() <= MAX_SUBJECT_LEN)
 }
 
-/// Formats one attribute, using hex DER if the value is not text or the type has no short name.
-/// Returns `None` if DER encoding fails.
+/// Formats one attribute, using hex DER if the value is not text or the type has no short name. Returns `None` if DER
+/// encoding fails.
 fn attribute(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
     let value = attribute.attr_value();
     let der = || value.to_der_vec().ok().map(|der| format!("#{}", hex::encode(der)));

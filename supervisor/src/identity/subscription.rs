@@ -61,8 +61,7 @@ pub trait IdentitySource: Send + Sync + 'static {
         None
     }
 
-    /// Returns the time since the source last confirmed its roots, or since it started if it never
-    /// has.
+    /// Returns the time since the source last confirmed its roots, or since it started if it never has.
     fn roots_age(&self) -> Duration {
         Duration::ZERO
     }
@@ -82,8 +81,7 @@ pub trait IdentitySource: Send + Sync + 'static {
 pub enum TokenKeys {
     /// A SPIFFE bundle file, which may not exist.
     File(PathBuf),
-    /// A JWK set that the source sends on every update, even if unchanged. Empty until keys are
-    /// available.
+    /// A JWK set that the source sends on every update, even if unchanged. Empty until keys are available.
     Pushed(watch::Receiver<Arc<[u8]>>),
 }
 
@@ -129,8 +127,7 @@ impl Subscribers {
     pub(super) fn add(&self, request: IdentityRequest, state: SvidState) -> Subscription {
         let (sender, subscription) = watch::channel(state);
         let mut subscribers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Prune closed subscriptions before the list reallocates, so that its size tracks the
-        // number of endpoints.
+        // Prune closed subscriptions before the list reallocates, so that its size tracks the number of endpoints.
         if subscribers.len() == subscribers.capacity() {
             subscribers.retain(|(_, sender)| !sender.is_closed());
         }
@@ -138,8 +135,7 @@ impl Subscribers {
         subscription
     }
 
-    /// Sends each subscriber the state that `next_state` returns, skipping those for which it
-    /// returns `None`.
+    /// Sends each subscriber the state that `next_state` returns, skipping those for which it returns `None`.
     pub(super) fn update_all(&self, mut next_state: impl FnMut(&IdentityRequest, &SvidState) -> Option<SvidState>) {
         let mut subscribers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         subscribers.retain(|(_, sender)| !sender.is_closed());

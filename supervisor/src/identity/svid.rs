@@ -39,8 +39,8 @@ impl Svid {
     ///
     /// # Errors
     ///
-    /// Fails if the leaf is not an SVID for `expected`, the chain does not verify against `roots`,
-    /// or the key does not match.
+    /// Fails if the leaf is not an SVID for `expected`, the chain does not verify against `roots`, or the key does not
+    /// match.
     pub fn load(
         origin: &str,
         chain: Vec<CertificateDer<'static>>,

@@ -1,5 +1,4 @@
-//! Trust anchors: the roots of the local and federated trust domains, and the external CAs named by
-//! the policy.
+//! Trust anchors: the roots of the local and federated trust domains, and the external CAs named by the policy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -27,8 +26,7 @@ impl TrustDomain {
     ///
     /// Fails if `name` cannot be the trust domain of a SPIFFE ID.
     pub fn new(name: &str) -> Result<Self, IdentityError> {
-        // Reuse the SPIFFE ID parser. Compare the result, because `a/b` would parse as domain `a`
-        // with path `b/x`.
+        // Reuse the SPIFFE ID parser. Compare the result, because `a/b` would parse as domain `a` with path `b/x`.
         match SpiffeId::new(format!("spiffe://{name}/x")) {
             Ok(id) if id.trust_domain() == name => Ok(Self(name.to_owned())),
             Ok(_) => Err(IdentityError::TrustDomain(InvalidIdError {
@@ -56,8 +54,8 @@ impl std::fmt::Display for TrustDomain {
 #[derive(Debug, Clone, Default)]
 pub struct RootSet {
     anchors: Vec<TrustAnchor<'static>>,
-    /// Each anchor's validity period in Unix seconds. `TrustAnchor` has none, so an expired CA
-    /// would otherwise be trusted forever.
+    /// Each anchor's validity period in Unix seconds. `TrustAnchor` has none, so an expired CA would otherwise be
+    /// trusted forever.
     validity: Vec<(u64, u64)>,
     certificates: Vec<CertificateDer<'static>>,
     /// Pinned self-signed server certificates that are not CAs. Each is trusted only as itself.
@@ -199,8 +197,7 @@ impl TrustBundles {
     ///
     /// # Errors
     ///
-    /// Fails if two entries share a CA, which would make the name of a peer's CA depend on their
-    /// order.
+    /// Fails if two entries share a CA, which would make the name of a peer's CA depend on their order.
     pub fn with_external(&self, external: BTreeMap<String, Arc<RootSet>>) -> Result<Self, IdentityError> {
         reject_shared_cas(&external)?;
         Ok(Self { external, ..self.clone() })

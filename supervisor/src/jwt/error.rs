@@ -1,5 +1,4 @@
-//! Token verification errors, as a closed set for the audit record. The client learns only that its
-//! token is invalid.
+//! Token verification errors, as a closed set for the audit record. The client learns only that its token is invalid.
 
 use jsonwebtoken::errors::{Error, ErrorKind};
 

@@ -34,8 +34,7 @@ const SVID_ALGORITHMS: [Algorithm; 8] = [
 ];
 /// Allowed clock skew within a trust domain.
 const SVID_LEEWAY: Duration = Duration::from_secs(30);
-/// How long JWT-SVID keys stay usable without an update from the identity source. Matches the
-/// default for JWKS URLs.
+/// How long JWT-SVID keys stay usable without an update from the identity source. Matches the default for JWKS URLs.
 const SVID_MAX_AGE: Duration = Duration::from_hours(24);
 
 /// An issuer's current keys.
@@ -244,8 +243,7 @@ impl VerifiedToken {
     }
 }
 
-/// Converts a claim to a list of strings. `scope` is split on spaces (RFC 8693, section 4.2), and
-/// objects are ignored.
+/// Converts a claim to a list of strings. `scope` is split on spaces (RFC 8693, section 4.2), and objects are ignored.
 fn claim_values(name: &str, value: &Value) -> Vec<Arc<str>> {
     let scalar = |value: &Value| match value {
         Value::String(text) => Some(Arc::from(text.as_str())),

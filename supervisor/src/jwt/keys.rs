@@ -76,8 +76,7 @@ impl KeySet {
         if keys.is_empty() { Err(JwksError::Empty { origin: origin.to_owned() }) } else { Ok(Self(keys)) }
     }
 
-    /// Returns the key with the given ID that supports `algorithm`. Without an ID, exactly one key
-    /// must support it.
+    /// Returns the key with the given ID that supports `algorithm`. Without an ID, exactly one key must support it.
     pub(super) fn find(&self, id: Option<&str>, algorithm: Algorithm) -> Option<&DecodingKey> {
         let mut candidates = self.0.iter().filter(|key| key.algorithms.contains(&algorithm));
         match id {
@@ -106,8 +105,7 @@ fn parse_key(value: serde_json::Value, key_use: KeyUse) -> Option<VerificationKe
     Some(VerificationKey { id: jwk.common.key_id, algorithms, key })
 }
 
-/// Returns the algorithms that a key can verify: its `alg`, or else its whole family. Symmetric
-/// keys are not supported.
+/// Returns the algorithms that a key can verify: its `alg`, or else its whole family. Symmetric keys are not supported.
 fn supported_algorithms(jwk: &Jwk) -> Option<&'static [Algorithm]> {
     let family: &[Algorithm] = match &jwk.algorithm {
         AlgorithmParameters::RSA(key) if key.n.len() >= MIN_RSA_MODULUS_LEN => &[

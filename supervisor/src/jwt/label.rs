@@ -5,8 +5,8 @@ const MAX_LABEL_LEN: usize = 256;
 
 /// Escapes and truncates an issuer-controlled string.
 ///
-/// Backslashes and all characters other than printable ASCII become `\u{...}`. This prevents
-/// lookalike strings and terminal control sequences.
+/// Backslashes and all characters other than printable ASCII become `\u{...}`. This prevents lookalike strings and
+/// terminal control sequences.
 pub(super) fn escape_label(text: &str) -> String {
     let mut escaped = String::new();
     for ch in text.chars() {

@@ -5,8 +5,7 @@
 //! 3. Check that `alg` is allowed for that issuer and that `kid` names one of its keys.
 //! 4. Verify the signature, `aud`, `exp` and `nbf`. Claims used by rules then become policy input.
 //!
-//! Keys come from a file or a URL and are refreshed on the control runtime. Data-plane threads only
-//! read them.
+//! Keys come from a file or a URL and are refreshed on the control runtime. Data-plane threads only read them.
 
 mod error;
 mod issuer;
@@ -55,8 +54,8 @@ impl TokenIssuers {
         Ok(Self { svid_issuer: Some(Arc::new(TokenIssuer::for_svids(trust_domain, keys)?)), ..self })
     }
 
-    /// Refreshes keys from URLs and from the identity source indefinitely. Key files are handled by
-    /// the daemon's file watcher.
+    /// Refreshes keys from URLs and from the identity source indefinitely. Key files are handled by the daemon's file
+    /// watcher.
     pub async fn refresh_keys(self: Arc<Self>, timing: RefreshTiming) {
         let issuers = self.iter().cloned();
         futures_util::future::join_all(issuers.map(|issuer| async move { issuer.refresh_keys(timing).await })).await;

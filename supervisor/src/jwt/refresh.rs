@@ -2,8 +2,7 @@
 //!
 //! - File: reloaded by the daemon's file watcher.
 //! - Identity source: pushed by that source.
-//! - URL: fetched every `refresh`, sooner after a failure, and on an unknown key ID at most once
-//!   per `min_interval`.
+//! - URL: fetched every `refresh`, sooner after a failure, and on an unknown key ID at most once per `min_interval`.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

@@ -25,9 +25,8 @@ pub(super) enum JwksSource {
     },
     /// Keys pushed by the identity source, which carry no `use` parameter.
     ///
-    /// The SPIRE agent sends keys for JWT-SVIDs and, since SPIRE 1.15, for WIT-SVIDs. Accepting
-    /// both is safe: both belong to our own trust domain, and a token must still have the claims of
-    /// a JWT-SVID.
+    /// The SPIRE agent sends keys for JWT-SVIDs and, since SPIRE 1.15, for WIT-SVIDs. Accepting both is safe: both
+    /// belong to our own trust domain, and a token must still have the claims of a JWT-SVID.
     Identity(watch::Receiver<Arc<[u8]>>),
 }
 
@@ -49,8 +48,7 @@ impl JwksSource {
         }
     }
 
-    /// Returns whether the keys are held remotely, so that they can change without an update
-    /// arriving.
+    /// Returns whether the keys are held remotely, so that they can change without an update arriving.
     pub(super) fn is_remote(&self) -> bool {
         !matches!(self, Self::File { .. })
     }

@@ -23,8 +23,7 @@ pub struct UnverifiedToken {
     pub subject: Option<String>,
 }
 
-/// The JOSE header. `jku`, `jwk`, `x5u` and `x5c` are ignored, because they would let the token
-/// choose its own key.
+/// The JOSE header. `jku`, `jwk`, `x5u` and `x5c` are ignored, because they would let the token choose its own key.
 #[derive(Deserialize)]
 struct Header {
     alg: String,

@@ -1,8 +1,8 @@
 //! Backpressure between `accept` and the task that serves a connection.
 //!
-//! Connections accepted faster than they are served would pile up in the run queue, uncounted by
-//! any limit and ahead of other endpoints' tasks. Only a few of an endpoint's connections may
-//! therefore be pending at once. The rest stay in the kernel's listen backlog.
+//! Connections accepted faster than they are served would pile up in the run queue, uncounted by any limit and ahead of
+//! other endpoints' tasks. Only a few of an endpoint's connections may therefore be pending at once. The rest stay in
+//! the kernel's listen backlog.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum accepted but not yet polled connections per endpoint, across all threads.
 ///
-/// Large enough that no thread waits for the acceptor, and small enough that other endpoints' tasks
-/// run promptly.
+/// Large enough that no thread waits for the acceptor, and small enough that other endpoints' tasks run promptly.
 const MAX_PENDING_ACCEPTS: usize = 4;
 
 /// Limits the rate and concurrency at which one endpoint accepts connections.
@@ -29,8 +28,7 @@ impl Default for AcceptLimiter {
 }
 
 impl AcceptLimiter {
-    /// Charges one connection against `rate` per second (0 for unlimited) and returns how long it
-    /// must wait.
+    /// Charges one connection against `rate` per second (0 for unlimited) and returns how long it must wait.
     ///
     /// Returns `None` if that would exceed `max_wait`.
     pub(crate) fn charge_rate(&self, rate: u64, max_wait: Duration) -> Option<Duration> {

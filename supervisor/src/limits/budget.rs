@@ -12,11 +12,10 @@
 //!
 //! Connection memory is tracked separately, with no per-endpoint guarantee.
 //!
-//! An endpoint's limits and rates apply to the node as a whole, so they are divided among the live
-//! instances.
+//! An endpoint's limits and rates apply to the node as a whole, so they are divided among the live instances.
 //!
-//! An endpoint uses its guaranteed share first. Shares shrink when an endpoint is added, but
-//! existing connections above the new share stay open.
+//! An endpoint uses its guaranteed share first. Shares shrink when an endpoint is added, but existing connections above
+//! the new share stay open.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -126,8 +125,7 @@ impl EndpointShare {
         Self { budget: Arc::clone(budget), guaranteed_used: AtomicUsize::new(0), spare_used: AtomicUsize::new(0) }
     }
 
-    /// Reserves one connection, or returns `None` if both the guaranteed share and the shared pool
-    /// are exhausted.
+    /// Reserves one connection, or returns `None` if both the guaranteed share and the shared pool are exhausted.
     pub(crate) fn try_acquire(&self) -> Option<BudgetPool> {
         let guaranteed = self.budget.guaranteed();
         if try_increment(&self.guaranteed_used, guaranteed) {

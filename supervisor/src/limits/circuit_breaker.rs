@@ -5,13 +5,11 @@
 //!                                  +--> unhealthy: dials fail with the probe's reason, for 1 s
 //! ```
 //!
-//! A destination is unhealthy only if no connection can be established. It is healthy once it
-//! accepts one, even if the handshake then fails, since the next may succeed. A dial that fails
-//! while others succeed does not trip the breaker.
+//! A destination is unhealthy only if no connection can be established. It is healthy once it accepts one, even if the
+//! handshake then fails, since the next may succeed. A dial that fails while others succeed does not trip the breaker.
 //!
-//! Many dials to a dead host therefore cause one connection attempt at a time, and a slow host does
-//! not delay dials to others. The state is shared by all threads. Its locks are per endpoint and
-//! held only briefly.
+//! Many dials to a dead host therefore cause one connection attempt at a time, and a slow host does not delay dials to
+//! others. The state is shared by all threads. Its locks are per endpoint and held only briefly.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -23,13 +21,11 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::reason::Reason;
 
-/// How long a failure applies to other dials: long enough to break a retry storm, short enough for
-/// a restarting server.
+/// How long a failure applies to other dials: long enough to break a retry storm, short enough for a restarting server.
 const UNHEALTHY_TTL: Duration = Duration::from_secs(1);
 /// How long a success lets other dials skip the probe.
 const HEALTHY_TTL: Duration = Duration::from_secs(30);
-/// Maximum number of unused destinations kept. Those in use are bounded by the endpoint's
-/// connection limit.
+/// Maximum number of unused destinations kept. Those in use are bounded by the endpoint's connection limit.
 const MAX_IDLE_ENTRIES: usize = 256;
 
 /// Details of a failed dial.
@@ -114,8 +110,7 @@ impl CircuitBreakers {
 }
 
 impl DestinationMap {
-    /// Removes unused entries whose state has expired and, if many remain, the least recently
-    /// updated half.
+    /// Removes unused entries whose state has expired and, if many remain, the least recently updated half.
     ///
     /// The next pruning happens once the map has doubled in size.
     fn prune(&mut self) {
@@ -144,8 +139,7 @@ impl Default for Destination {
 }
 
 impl Destination {
-    /// Returns the cached outcome for a dial that has been waiting since `since`, or `None` if it
-    /// must probe.
+    /// Returns the cached outcome for a dial that has been waiting since `since`, or `None` if it must probe.
     fn cached_outcome(&self, since: Instant) -> Option<Result<(), UpstreamDialError>> {
         match *lock(&self.state) {
             BreakerState::Healthy(at) if at.elapsed() < HEALTHY_TTL => Some(Ok(())),
@@ -183,8 +177,7 @@ impl Drop for DestinationPermit {
 }
 
 impl DialAttempt {
-    /// Reserves a connection to the destination, waiting while `max` are open. The caller must
-    /// apply a timeout.
+    /// Reserves a connection to the destination, waiting while `max` are open. The caller must apply a timeout.
     pub(crate) async fn acquire_permit(&self, max: usize) -> DestinationPermit {
         let increment = |open: usize| (open < max).then_some(open + 1);
         while self.destination.open.fetch_update(Ordering::Acquire, Ordering::Relaxed, increment).is_err() {
@@ -204,8 +197,7 @@ impl DialAttempt {
         self.probe_permit = None;
     }
 
-    /// Marks the destination unhealthy, failing all waiting dials, unless a dial has succeeded
-    /// since this one began.
+    /// Marks the destination unhealthy, failing all waiting dials, unless a dial has succeeded since this one began.
     pub(crate) fn record_failure(&mut self, failure: UpstreamDialError) {
         let mut state = lock(&self.destination.state);
         if !matches!(*state, BreakerState::Healthy(at) if at >= self.started_at) {

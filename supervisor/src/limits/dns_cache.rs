@@ -1,7 +1,7 @@
 //! A per-endpoint DNS cache and lookup rate limit.
 //!
-//! Each endpoint has its own so that it cannot exhaust another's. All threads share it under one
-//! lock, taken once per dial.
+//! Each endpoint has its own so that it cannot exhaust another's. All threads share it under one lock, taken once per
+//! dial.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -52,8 +52,7 @@ impl DnsCache {
         self.insert_at(name, resolved, ttl, Instant::now());
     }
 
-    /// Charges one lookup against `rate` per second and returns how long it must wait, or `None` if
-    /// that is too long.
+    /// Charges one lookup against `rate` per second and returns how long it must wait, or `None` if that is too long.
     pub(crate) fn charge_lookup(&self, rate: u64) -> Option<Duration> {
         self.lookup_rate.acquire_within(1, rate, MAX_LOOKUP_DELAY)
     }

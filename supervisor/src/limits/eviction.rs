@@ -1,11 +1,10 @@
 //! Eviction of idle connections when an endpoint is at capacity.
 //!
-//! A connection is idle before its first request and between requests. The source with the most
-//! candidates loses its oldest one.
+//! A connection is idle before its first request and between requests. The source with the most candidates loses its
+//! oldest one.
 //!
-//! An eviction scan parks the busy connections it finds, so each is examined only once, and they
-//! rejoin when they become idle. Only rejoining takes the lock; other requests just update a
-//! per-connection atomic.
+//! An eviction scan parks the busy connections it finds, so each is examined only once, and they rejoin when they
+//! become idle. Only rejoining takes the lock; other requests just update a per-connection atomic.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicU8;
@@ -17,8 +16,7 @@ use tokio::sync::oneshot;
 
 use super::fair_queue::Source;
 
-/// Minimum age before a connection is evicted for another from the same source, so that a burst
-/// does not evict itself.
+/// Minimum age before a connection is evicted for another from the same source, so that a burst does not evict itself.
 const MIN_AGE_FOR_SELF_EVICTION: Duration = Duration::from_secs(1);
 
 /// Connection states. `PARKED` is a busy connection that a scan has removed from the candidates.
@@ -111,8 +109,7 @@ impl EvictionSet {
 }
 
 impl State {
-    /// Parks busy connections at the front of each source's list, and removes sources that have
-    /// none left.
+    /// Parks busy connections at the front of each source's list, and removes sources that have none left.
     fn park_busy(&mut self) {
         self.by_source.retain(|_, candidates| {
             while let Some(first) = candidates.first_entry()

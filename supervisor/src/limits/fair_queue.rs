@@ -7,8 +7,8 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use tokio::sync::oneshot;
 
-/// The unit of fairness: an IPv4 address, an IPv6 /64 (within which a host can pick any address),
-/// or the endpoint's own guest.
+/// The unit of fairness: an IPv4 address, an IPv6 /64 (within which a host can pick any address), or the endpoint's own
+/// guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Source(Option<IpAddr>);
 
@@ -49,8 +49,7 @@ impl<T> FairQueue<T> {
             self.rotation.push_back(source);
             VecDeque::new()
         });
-        // Prune cancelled waiters so that a source that keeps reconnecting cannot grow the queue
-        // without bound.
+        // Prune cancelled waiters so that a source that keeps reconnecting cannot grow the queue without bound.
         while queue.front().is_some_and(oneshot::Sender::is_closed) {
             queue.pop_front();
         }

@@ -1,7 +1,6 @@
 //! Tracks whether an endpoint's guest has ever connected to this instance.
 //!
-//! A guest that only reaches the peer instance loses all outbound connectivity when that instance
-//! stops.
+//! A guest that only reaches the peer instance loses all outbound connectivity when that instance stops.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

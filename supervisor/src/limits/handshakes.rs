@@ -1,5 +1,4 @@
-//! Limits an endpoint's concurrent TLS handshakes. Excess handshakes are queued, round-robin across
-//! sources.
+//! Limits an endpoint's concurrent TLS handshakes. Excess handshakes are queued, round-robin across sources.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -1,11 +1,10 @@
 //! Limits the connections through a guest's relay, in both directions.
 //!
-//! The relay supports 900 concurrent connections, and hybrid vsock muxers only slightly more. A
-//! call to the app beyond the limit waits for another connection to close.
+//! The relay supports 900 concurrent connections, and hybrid vsock muxers only slightly more. A call to the app beyond
+//! the limit waits for another connection to close.
 //!
-//! Two instances share the relay and each keeps to half. An instance that was alone may already be
-//! above its half, and keeps its previous limit until usage drops. Otherwise its callers would wait
-//! while the other half is unused.
+//! Two instances share the relay and each keeps to half. An instance that was alone may already be above its half, and
+//! keeps its previous limit until usage drops. Otherwise its callers would wait while the other half is unused.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -19,16 +18,13 @@ use super::budget::ConnectionBudget;
 use super::fair_queue::{FairQueue, Source};
 use super::flow::Flow;
 
-/// Limit for both directions combined. The rest of the relay's 900 is reserved for health checks,
-/// presence and trust.
+/// Limit for both directions combined. The rest of the relay's 900 is reserved for health checks, presence and trust.
 const MAX_TOTAL: usize = 880;
-/// Limit on connections to the app, so that it can always make outbound calls. The relay reserves
-/// 64 for those.
+/// Limit on connections to the app, so that it can always make outbound calls. The relay reserves 64 for those.
 const MAX_TO_GUEST: usize = 820;
 /// Limit on one source's connections to the app, so that others can always connect.
 const MAX_PER_SOURCE: usize = 720;
-/// Usage at which the guest's HTTP connections close after their response, to free capacity for
-/// waiters.
+/// Usage at which the guest's HTTP connections close after their response, to free capacity for waiters.
 const CROWDED_THRESHOLD: usize = MAX_TOTAL / 4 * 3;
 /// How often a waiter checks whether the peer instance has exited and freed its half.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

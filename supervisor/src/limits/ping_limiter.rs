@@ -9,12 +9,11 @@ use nova_daemon::token_bucket::TokenBucket;
 
 /// Maximum outstanding pings per endpoint. Each uses a file descriptor.
 pub const MAX_OUTSTANDING_PINGS: usize = 64;
-/// Maximum number of per-rule token buckets. Rules from old bundles accumulate, so a full map is
-/// cleared, which refills every bucket.
+/// Maximum number of per-rule token buckets. Rules from old bundles accumulate, so a full map is cleared, which refills
+/// every bucket.
 const MAX_TRACKED_RULES: usize = 1024;
 
-/// One endpoint's ping limits, shared by all threads. The lock is taken once per ping and never
-/// held across an await.
+/// One endpoint's ping limits, shared by all threads. The lock is taken once per ping and never held across an await.
 #[derive(Debug, Default)]
 pub(crate) struct PingLimiter {
     outstanding: AtomicUsize,
@@ -22,8 +21,8 @@ pub(crate) struct PingLimiter {
 }
 
 impl PingLimiter {
-    /// Acquires a permit for a ping under `rule`, which allows `rate` per second. Returns `None` if
-    /// either limit is exceeded.
+    /// Acquires a permit for a ping under `rule`, which allows `rate` per second. Returns `None` if either limit is
+    /// exceeded.
     pub(crate) fn try_acquire(self: &Arc<Self>, rule: &str, rate: u64) -> Option<PingPermit> {
         let increment = |outstanding: usize| (outstanding < MAX_OUTSTANDING_PINGS).then_some(outstanding + 1);
         self.outstanding.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).ok()?;

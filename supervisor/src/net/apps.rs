@@ -1,8 +1,7 @@
-//! Connections to apps that run directly on the node and listen on a Unix socket in their pod's
-//! directory.
+//! Connections to apps that run directly on the node and listen on a Unix socket in their pod's directory.
 //!
-//! A supervisor with access to that directory connects itself. Otherwise it requests a connected
-//! socket from the broker.
+//! A supervisor with access to that directory connects itself. Otherwise it requests a connected socket from the
+//! broker.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};

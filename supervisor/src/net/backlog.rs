@@ -1,7 +1,7 @@
 //! Queues dials to apps whose listen backlog is full.
 //!
-//! Only the first waiter retries, because each attempt may be a request to the broker, which serves
-//! every app on the node.
+//! Only the first waiter retries, because each attempt may be a request to the broker, which serves every app on the
+//! node.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -12,8 +12,7 @@ use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
 use tokio::time::{Instant, sleep_until, timeout};
 
-/// Minimum and maximum delay between retries. A full backlog clears as soon as the app calls
-/// `accept`.
+/// Minimum and maximum delay between retries. A full backlog clears as soon as the app calls `accept`.
 const RETRY_DELAY_BOUNDS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(1));
 
 /// One wait queue for each app that is currently being dialed.
@@ -95,8 +94,7 @@ async fn wait_and_retry<T, F: Future<Output = Result<T, BrokerError>>>(
     }
 }
 
-/// Returns the retry delay. It grows with `full_for` so that an app that never accepts cannot keep
-/// the broker busy.
+/// Returns the retry delay. It grows with `full_for` so that an app that never accepts cannot keep the broker busy.
 fn retry_delay(full_for: Duration) -> Duration {
     (full_for / 2).clamp(RETRY_DELAY_BOUNDS.0, RETRY_DELAY_BOUNDS.1)
 }

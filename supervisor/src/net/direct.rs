@@ -1,5 +1,4 @@
-//! The supervisor's own connections to operator-configured services. These never carry workload
-//! traffic.
+//! The supervisor's own connections to operator-configured services. These never carry workload traffic.
 
 use std::io;
 use std::path::Path;
@@ -19,8 +18,7 @@ pub(crate) async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> 
 
 /// Connects to a configured host, provided that all of its addresses pass the SSRF guard.
 ///
-/// This excludes loopback and link-local addresses, such as metadata services. Only the checked
-/// addresses are dialed.
+/// This excludes loopback and link-local addresses, such as metadata services. Only the checked addresses are dialed.
 ///
 /// # Errors
 /// Returns [`io::ErrorKind::PermissionDenied`] if any address is forbidden.
@@ -38,8 +36,7 @@ pub(crate) async fn connect_tcp_guarded(host: &str, port: u16, guard: &AddressGu
 /// Connects to a configured Unix socket.
 ///
 /// # Errors
-/// Returns [`io::ErrorKind::PermissionDenied`] if `uid` is set and the server runs as neither that
-/// user nor root.
+/// Returns [`io::ErrorKind::PermissionDenied`] if `uid` is set and the server runs as neither that user nor root.
 pub(crate) async fn connect_unix(path: &Path, uid: Option<u32>) -> io::Result<UnixStream> {
     match uid {
         None => UnixStream::connect(path).await,

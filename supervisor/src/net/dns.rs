@@ -21,20 +21,20 @@ use crate::config::ResolverConfig;
 ///
 /// RFC 8305, section 3 recommends 50 ms, but a busy server may take longer on a cache miss.
 const RESOLUTION_DELAY: Duration = Duration::from_millis(500);
-/// Maximum TTL when the query for one family failed or timed out, since that family may be the only
-/// one that works on this node.
+/// Maximum TTL when the query for one family failed or timed out, since that family may be the only one that works on
+/// this node.
 const MAX_PARTIAL_TTL: Duration = Duration::from_secs(1);
 /// The next server is also queried after the lookup timeout divided by this value.
 ///
-/// Slow servers are not remembered. Otherwise one guest's slow name would divert all other guests'
-/// queries to a server that may not know their names.
+/// Slow servers are not remembered. Otherwise one guest's slow name would divert all other guests' queries to a server
+/// that may not know their names.
 const STAGGER_DIVISOR: u32 = 10;
 
 /// A DNS resolver for one data-plane thread. It has no cache: endpoints cache their own results.
 pub struct Resolver {
     hosts: HashMap<String, Vec<IpAddr>>,
-    /// One client per server, in configured order. A shared hickory client would query two servers
-    /// at once and take the first response, even a failure.
+    /// One client per server, in configured order. A shared hickory client would query two servers at once and take the
+    /// first response, even a failure.
     servers: Vec<TokioResolver>,
     timeout: Duration,
 }
@@ -88,8 +88,8 @@ impl LookupError {
         }
     }
 
-    /// Returns whether the error concerns the server rather than the name, so that another server
-    /// or a retry may succeed.
+    /// Returns whether the error concerns the server rather than the name, so that another server or a retry may
+    /// succeed.
     fn is_server_error(self) -> bool {
         !matches!(self, Self::NoName | Self::NoAddress)
     }
@@ -108,8 +108,7 @@ impl Resolver {
         !self.servers.is_empty()
     }
 
-    /// Returns the statically configured addresses for `name`, which take the place of a DNS
-    /// lookup.
+    /// Returns the statically configured addresses for `name`, which take the place of a DNS lookup.
     pub(crate) fn static_addresses(&self, name: &str) -> Option<&[IpAddr]> {
         self.hosts.get(name).map(Vec::as_slice)
     }
@@ -161,8 +160,7 @@ impl Resolver {
 }
 
 async fn query_server(dns: &TokioResolver, name: &str, record_type: RecordType) -> LookupResult {
-    // The trailing dot makes the name absolute, so a search domain cannot turn an allowed name into
-    // another.
+    // The trailing dot makes the name absolute, so a search domain cannot turn an allowed name into another.
     let absolute = Name::from_ascii(format!("{name}.")).map_err(|_| LookupError::NoName)?;
     let lookup = dns.lookup(absolute, record_type).await.map_err(|error| {
         log_cause!(&error, name, %record_type, "DNS lookup failed");
@@ -202,8 +200,7 @@ type LookupResult = Result<ResolvedAddrs, LookupError>;
 
 /// Runs the A and AAAA queries concurrently.
 ///
-/// Once one has succeeded, the other has [`RESOLUTION_DELAY`] to finish. A later result is
-/// discarded.
+/// Once one has succeeded, the other has [`RESOLUTION_DELAY`] to finish. A later result is discarded.
 async fn join_families(
     v4: impl Future<Output = LookupResult>,
     v6: impl Future<Output = LookupResult>,

@@ -1,7 +1,6 @@
 //! Connects to an endpoint's app and maps connection failures to audit reasons.
 //!
-//! An app runs either in a guest, reached through [`nova_daemon::guest`], or directly on the node
-//! behind a Unix socket.
+//! An app runs either in a guest, reached through [`nova_daemon::guest`], or directly on the node behind a Unix socket.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -19,8 +18,8 @@ use crate::endpoint::EndpointSpec;
 use crate::net::apps::AppSockets;
 use crate::reason::Reason;
 
-/// How long to wait for a node-local app whose accept backlog is full. Matches the time allowed for
-/// reaching a guest's relay.
+/// How long to wait for a node-local app whose accept backlog is full. Matches the time allowed for reaching a guest's
+/// relay.
 const BACKLOG_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Opens connections to the apps on this node.
@@ -95,8 +94,7 @@ impl AppConnector {
         self.connect(endpoint, target, BACKLOG_TIMEOUT).await
     }
 
-    /// Like [`Self::open`], for health checks: fails immediately if the app's accept backlog is
-    /// full.
+    /// Like [`Self::open`], for health checks: fails immediately if the app's accept backlog is full.
     pub async fn probe(&self, endpoint: &EndpointSpec, target: &PortTarget) -> Result<GuestStream, OpenError> {
         self.connect(endpoint, target, Duration::ZERO).await
     }
@@ -121,8 +119,8 @@ impl AppConnector {
         Ok(guest::open(&address, endpoint.guest.boot_token, kind, target).await?)
     }
 
-    /// Returns whether the endpoint's guest has exited. Always `false` for a node-local app, which
-    /// may restart at any time.
+    /// Returns whether the endpoint's guest has exited. Always `false` for a node-local app, which may restart at any
+    /// time.
     pub async fn is_gone(&self, endpoint: &EndpointSpec) -> bool {
         match self.locate(endpoint) {
             AppLocation::Guest(address) => guest::is_gone(&address).await,

@@ -1,8 +1,8 @@
-//! A minimal HTTP client for operator-run services: bundle servers, token issuers' JWKS endpoints
-//! and credential stores.
+//! A minimal HTTP client for operator-run services: bundle servers, token issuers' JWKS endpoints and credential
+//! stores.
 //!
-//! Requests are bounded in time and size, and redirects are not followed. The body is returned
-//! unvalidated and is zeroized on drop, since it may be a secret.
+//! Requests are bounded in time and size, and redirects are not followed. The body is returned unvalidated and is
+//! zeroized on drop, since it may be a secret.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -32,13 +32,11 @@ use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_exter
 #[derive(Debug, Clone)]
 pub(crate) struct RemoteService {
     pub url: ServiceUrl,
-    /// PEM file with the CA to verify the server against, or `None` for the system roots. Reloaded
-    /// for each connection.
+    /// PEM file with the CA to verify the server against, or `None` for the system roots. Reloaded for each connection.
     pub ca: Option<PathBuf>,
     /// SSRF guard for the resolved addresses. `None` allows any address.
     pub guard: Option<AddressGuard>,
-    /// Required UID of a Unix socket's server. Root is always accepted, and `None` accepts any
-    /// user.
+    /// Required UID of a Unix socket's server. Root is always accepted, and `None` accepts any user.
     pub uid: Option<u32>,
 }
 
@@ -46,8 +44,7 @@ pub(crate) struct RemoteService {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FetchLimits {
     pub connect_timeout: Duration,
-    /// Timeout for receiving the complete response, measured from when the connection is
-    /// established.
+    /// Timeout for receiving the complete response, measured from when the connection is established.
     pub response_timeout: Duration,
     /// Maximum response body size.
     pub max_body_bytes: u64,
@@ -59,8 +56,8 @@ pub(crate) struct FetchResponse {
     pub headers: HeaderMap,
     /// The complete body, or empty if `is_truncated` is set.
     pub body: Zeroizing<Vec<u8>>,
-    /// Whether the body was too large, timed out or ended early. Never set for status 200, where
-    /// this is a [`FetchError`].
+    /// Whether the body was too large, timed out or ended early. Never set for status 200, where this is a
+    /// [`FetchError`].
     pub is_truncated: bool,
 }
 
@@ -70,8 +67,7 @@ pub(crate) enum FetchError {
     /// The CA file could not be loaded.
     #[error("{0}")]
     Ca(String),
-    /// The connection failed, the response was not valid HTTP, or the SSRF guard rejected the
-    /// address.
+    /// The connection failed, the response was not valid HTTP, or the SSRF guard rejected the address.
     #[error("{0}")]
     Unreachable(String),
     #[error("timed out waiting for a complete response")]
@@ -131,8 +127,8 @@ impl RemoteService {
         Ok(Request::from_parts(head, Full::new(body)))
     }
 
-    /// Opens a new connection for each request. A long poll would occupy one anyway, and
-    /// reconnecting picks up a replaced server.
+    /// Opens a new connection for each request. A long poll would occupy one anyway, and reconnecting picks up a
+    /// replaced server.
     async fn connect(&self) -> Result<http1::SendRequest<Full<Bytes>>, FetchError> {
         match &self.url.transport {
             ServiceTransport::Unix(path) => {
@@ -195,8 +191,7 @@ async fn read_body(
     Ok(body)
 }
 
-/// Appends `data`, growing the buffer manually because `Vec` reallocation would leave unzeroized
-/// copies of a secret.
+/// Appends `data`, growing the buffer manually because `Vec` reallocation would leave unzeroized copies of a secret.
 fn append_zeroizing(body: &mut Zeroizing<Vec<u8>>, data: &[u8]) {
     if body.capacity() - body.len() < data.len() {
         let mut grown = Zeroizing::new(Vec::with_capacity((body.len() + data.len()) * 2));

@@ -5,18 +5,18 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// Listen backlog, sized to absorb a burst between two polls of a busy thread. On overflow the
-/// kernel drops connections, which delays those clients by a second or more.
+/// Listen backlog, sized to absorb a burst between two polls of a busy thread. On overflow the kernel drops
+/// connections, which delays those clients by a second or more.
 pub const BACKLOG: i32 = 4096;
 
-/// The sysctl that makes the kernel migrate a closing listener's pending connections to other
-/// listeners on the same address instead of resetting them.
+/// The sysctl that makes the kernel migrate a closing listener's pending connections to other listeners on the same
+/// address instead of resetting them.
 pub(crate) const TCP_MIGRATE_REQ_PATH: &str = "/proc/sys/net/ipv4/tcp_migrate_req";
 
 /// Binds a socket without listening on it.
 ///
-/// `IP_FREEBIND` allows binding before the address's route exists. `SO_REUSEPORT` lets every thread
-/// of both instances bind the same address.
+/// `IP_FREEBIND` allows binding before the address's route exists. `SO_REUSEPORT` lets every thread of both instances
+/// bind the same address.
 ///
 /// # Errors
 /// Fails if the port is held by a socket that does not share it, or if binding it is not permitted.

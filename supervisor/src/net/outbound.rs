@@ -16,8 +16,8 @@ use thiserror::Error;
 use tokio::net::{TcpSocket, TcpStream};
 
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Idle time before keepalive probes start. `TCP_USER_TIMEOUT` overrides the probe count, so a dead
-/// peer is detected after [`TCP_USER_TIMEOUT`].
+/// Idle time before keepalive probes start. `TCP_USER_TIMEOUT` overrides the probe count, so a dead peer is detected
+/// after [`TCP_USER_TIMEOUT`].
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
 /// Delay between attempts while the process is out of file descriptors or memory.
@@ -47,12 +47,11 @@ pub(crate) enum ConnectError {
 
 /// Connects to `to` with `from` as the source address.
 ///
-/// `IP_BIND_ADDRESS_NO_PORT` defers port selection to `connect(2)`, so that ephemeral ports are
-/// limited per destination rather than per source address. It is an IPv4-level option but also
-/// applies to IPv6.
+/// `IP_BIND_ADDRESS_NO_PORT` defers port selection to `connect(2)`, so that ephemeral ports are limited per destination
+/// rather than per source address. It is an IPv4-level option but also applies to IPv6.
 ///
-/// The connection attempt is limited by [`CONNECT_TIMEOUT`]. File descriptor or memory exhaustion
-/// is retried indefinitely, so the caller must apply its own timeout.
+/// The connection attempt is limited by [`CONNECT_TIMEOUT`]. File descriptor or memory exhaustion is retried
+/// indefinitely, so the caller must apply its own timeout.
 pub(crate) async fn connect(from: IpAddr, to: SocketAddr) -> Result<TcpStream, ConnectError> {
     let socket = loop {
         match bind_source(from, to) {
@@ -83,9 +82,9 @@ fn bind_source(from: IpAddr, to: SocketAddr) -> io::Result<TcpSocket> {
 
 /// Returns whether `address` belongs to this host.
 ///
-/// This checks the route type. The route's source address would be unreliable, because it can be a
-/// different local address. The netlink query needs no privileges and never blocks: the kernel
-/// queues the response before `send` returns.
+/// This checks the route type. The route's source address would be unreliable, because it can be a different local
+/// address. The netlink query needs no privileges and never blocks: the kernel queues the response before `send`
+/// returns.
 pub(crate) fn is_local(address: IpAddr) -> io::Result<bool> {
     let netlink = rtnetlink::sys::Socket::new(NETLINK_ROUTE)?;
     netlink.send(&encode_route_request(address), 0)?;

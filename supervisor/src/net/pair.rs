@@ -1,17 +1,15 @@
 //! Liveness signaling between two supervisor instances that listen on the same addresses.
 //!
-//! An instance that can serve an address holds a Unix socket, named after that address, in the run
-//! directory. An instance that cannot serve it closes its own socket first, then connects to its
-//! peer's. That connection ends when the peer closes the socket or is killed. An instance therefore
-//! never defers to a peer that has itself stopped listening: if both fail at once, both keep
-//! listening.
+//! An instance that can serve an address holds a Unix socket, named after that address, in the run directory. An
+//! instance that cannot serve it closes its own socket first, then connects to its peer's. That connection ends when
+//! the peer closes the socket or is killed. An instance therefore never defers to a peer that has itself stopped
+//! listening: if both fail at once, both keep listening.
 //!
-//! The same mechanism advertises which instance serves an on-node app's outbound calls, which
-//! arrive on a shared socket, and which instance holds an app's credentials. In these two cases the
-//! peer only probes the socket.
+//! The same mechanism advertises which instance serves an on-node app's outbound calls, which arrive on a shared
+//! socket, and which instance holds an app's credentials. In these two cases the peer only probes the socket.
 //!
-//! Without a node agent to report the number of instances, two instances that read the same
-//! endpoints file stay connected for as long as both run.
+//! Without a node agent to report the number of instances, two instances that read the same endpoints file stay
+//! connected for as long as both run.
 
 use std::convert::Infallible;
 use std::fmt::Display;
@@ -43,8 +41,8 @@ pub struct InstancePair {
 }
 
 impl InstancePair {
-    /// Advertises that this instance serves inbound connections to `ip` while the stream is polled.
-    /// The stream never yields.
+    /// Advertises that this instance serves inbound connections to `ip` while the stream is polled. The stream never
+    /// yields.
     pub(crate) fn advertise_serving(&self, ip: IpAddr) -> BoxStream<'static, bool> {
         stream::once(hold_socket(self.socket_path("serves", &ip, self.slot)).map(|never| match never {})).boxed()
     }
@@ -67,8 +65,7 @@ impl InstancePair {
         }
     }
 
-    /// Advertises that this instance serves outbound calls from the app at `ip` until the future is
-    /// dropped.
+    /// Advertises that this instance serves outbound calls from the app at `ip` until the future is dropped.
     pub(crate) async fn advertise_egress(self, ip: IpAddr) -> Infallible {
         hold_socket(self.socket_path("calls", &ip, self.slot)).await
     }
@@ -78,8 +75,7 @@ impl InstancePair {
         is_listening(self.socket_path("calls", &ip, self.slot ^ 1)).await
     }
 
-    /// Advertises that this instance holds the credentials for the app at `ip` until the future is
-    /// dropped.
+    /// Advertises that this instance holds the credentials for the app at `ip` until the future is dropped.
     pub(crate) async fn advertise_credentials(self, ip: IpAddr) -> Infallible {
         hold_socket(self.socket_path("credentials", &ip, self.slot)).await
     }
@@ -148,8 +144,7 @@ async fn hold_socket(socket: SocketPath) -> Infallible {
         // Fails while the previous process is still exiting.
         if let Ok(bound) = BoundListener::new(&socket) {
             while let Ok(stream) = bound.listener.accept().await {
-                // There is only one peer, so a new connection means that the previous one is
-                // closed.
+                // There is only one peer, so a new connection means that the previous one is closed.
                 drop(peer.replace(stream));
             }
         }

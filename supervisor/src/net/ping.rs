@@ -1,7 +1,7 @@
 //! ICMP echo on behalf of a workload, with the workload's IP as the source address.
 //!
-//! Linux ping sockets need no privileges and can only send echo requests. The kernel fills in the
-//! checksum and the identifier.
+//! Linux ping sockets need no privileges and can only send echo requests. The kernel fills in the checksum and the
+//! identifier.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -44,16 +44,15 @@ pub(crate) async fn send(from: Ipv4Addr, to: Ipv4Addr, sequence: u16) -> Result<
 }
 
 impl Ping {
-    /// Waits up to 5 seconds for the echo reply, ignoring messages whose source, sequence number or
-    /// payload does not match.
+    /// Waits up to 5 seconds for the echo reply, ignoring messages whose source, sequence number or payload does not
+    /// match.
     pub(crate) async fn wait_for_reply(self) -> io::Result<()> {
         let reply = recv_reply(&self.socket, self.to, self.sequence);
         tokio::time::timeout(REPLY_TIMEOUT, reply).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
-/// Opens a ping socket. It is connected so that the kernel reports host and network unreachable
-/// errors.
+/// Opens a ping socket. It is connected so that the kernel reports host and network unreachable errors.
 fn open(from: Ipv4Addr, to: Ipv4Addr) -> Result<UdpSocket, PingError> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::ICMPV4)).map_err(|error| {
         let not_allowed = error.kind() == io::ErrorKind::PermissionDenied;
@@ -73,8 +72,7 @@ fn encode_request(sequence: u16) -> Vec<u8> {
 async fn recv_reply(socket: &UdpSocket, to: Ipv4Addr, sequence: u16) -> io::Result<()> {
     let mut buffer = [0; HEADER_LEN + PAYLOAD.len() + 1];
     loop {
-        // The kernel matches replies by identifier only, even on a connected socket, so check the
-        // source.
+        // The kernel matches replies by identifier only, even on a connected socket, so check the source.
         let (length, from) = socket.recv_from(&mut buffer).await?;
         if from.ip() == IpAddr::V4(to) && is_matching_reply(&buffer[..length], sequence) {
             return Ok(());

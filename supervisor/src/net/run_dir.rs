@@ -1,7 +1,7 @@
 //! The directory in which the instances of a node keep their locks and coordination sockets.
 //!
-//! Only the supervisor's user can enter it, so no other user can take a name first or connect to a socket. Abstract socket
-//! names would have no such permissions.
+//! Only the supervisor's user can enter it, so no other user can take a name first or connect to a socket. Abstract
+//! socket names would have no such permissions.
 
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind};
@@ -31,8 +31,7 @@ pub struct RunDirError {
 pub struct RunDir(Arc<File>);
 
 impl RunDir {
-    /// Opens `path`, creating it for the user `run_as` if needed. Only root can create it for
-    /// another user.
+    /// Opens `path`, creating it for the user `run_as` if needed. Only root can create it for another user.
     ///
     /// # Errors
     /// Fails if the directory cannot be created or is accessible to another user.

@@ -1,7 +1,6 @@
 //! Ensures that only one instance uses each slot.
 //!
-//! A second instance in the same slot would take over the sockets that guests connect to, and
-//! remove them on exit.
+//! A second instance in the same slot would take over the sockets that guests connect to, and remove them on exit.
 
 use std::fs::File;
 use std::io;
@@ -25,8 +24,7 @@ pub enum SlotError {
     Lock(#[from] io::Error),
 }
 
-/// An exclusive lock on serving the guests that connect to one port. The kernel releases it when
-/// the process exits.
+/// An exclusive lock on serving the guests that connect to one port. The kernel releases it when the process exits.
 #[derive(Debug)]
 pub(crate) struct SlotLock(#[allow(dead_code, reason = "held for its lock")] File);
 
@@ -41,8 +39,7 @@ impl SlotLock {
     }
 }
 
-/// Returns a 16-byte hash of `text` in hex, for use in socket paths, which are limited to 107
-/// bytes.
+/// Returns a 16-byte hash of `text` in hex, for use in socket paths, which are limited to 107 bytes.
 pub(super) fn short_hash(text: &[u8]) -> String {
     hex::encode(&digest::digest(&digest::SHA256, text).as_ref()[..16])
 }

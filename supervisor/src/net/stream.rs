@@ -25,15 +25,13 @@ use crate::tls::Callee;
 pub enum Stream {
     /// Plain TCP.
     Tcp(TcpStream),
-    /// TCP to an external destination, with its reservation against the endpoint's limit for that
-    /// destination.
+    /// TCP to an external destination, with its reservation against the endpoint's limit for that destination.
     Dialled(TcpStream, DestinationPermit),
     /// TLS terminated by the supervisor.
     TlsServer(Box<server::TlsStream<TcpStream>>),
     /// An app's outbound TLS, terminated by the supervisor in place of the destination.
     Intercepted(Box<server::TlsStream<PrefixedStream>>),
-    /// TLS originated by the supervisor, over TCP or a parent proxy's tunnel. Includes the callee
-    /// if it is a workload.
+    /// TLS originated by the supervisor, over TCP or a parent proxy's tunnel. Includes the callee if it is a workload.
     TlsClient(Box<client::TlsStream<Stream>>, Option<Arc<Callee>>),
     /// A connection to a guest, with its reservation against the relay's connection limit.
     Guest(Box<GuestStream>, LinkPermit),
@@ -41,8 +39,7 @@ pub enum Stream {
 
 /// Proof that data was not decrypted from a TLS session terminated here.
 ///
-/// Only a [`Stream`] can produce one. Without it, data must be treated as decrypted and may only be
-/// forwarded over TLS.
+/// Only a [`Stream`] can produce one. Without it, data must be treated as decrypted and may only be forwarded over TLS.
 #[derive(Debug, Clone, Copy)]
 pub struct PlaintextProof(());
 
@@ -92,8 +89,8 @@ impl Stream {
         }
     }
 
-    /// Returns the number of bytes in the kernel's send queue, which a reset would discard. Returns
-    /// 0 if the peer has disconnected.
+    /// Returns the number of bytes in the kernel's send queue, which a reset would discard. Returns 0 if the peer has
+    /// disconnected.
     pub(crate) fn unsent_bytes(&self) -> u32 {
         let tcp = self.peer_addr().and_then(|_| self.tcp());
         tcp.map_or(0, |tcp| sys::unacked_bytes(tcp.as_fd()))
@@ -113,8 +110,8 @@ impl Stream {
             reset_on_close(tcp);
         }
         if let Some(GuestStream::Framed(framed)) = self.guest_mut() {
-            // Do not block on a guest that is not reading. It will see a truncated stream, which it
-            // also treats as a reset.
+            // Do not block on a guest that is not reading. It will see a truncated stream, which it also treats as a
+            // reset.
             let _ = tokio::time::timeout(Duration::from_millis(100), framed.abort()).await;
         }
     }
@@ -127,8 +124,8 @@ fn reset_on_close(tcp: &TcpStream) {
 
 /// Reads from a TLS stream and flushes any records that rustls has queued on its own.
 ///
-/// These would otherwise wait for the next write, but a client that requests renegotiation sends
-/// nothing until it receives the alert.
+/// These would otherwise wait for the next write, but a client that requests renegotiation sends nothing until it
+/// receives the alert.
 fn poll_read_tls<S: AsyncRead + AsyncWrite + Unpin>(
     tls: &mut server::TlsStream<S>,
     cx: &mut Context<'_>,
@@ -208,8 +205,8 @@ pub struct PrefixedStream {
     stall_timer: LazyTimer,
 }
 
-/// How long a write may make no progress before the peer is considered dead. Matches the
-/// `TCP_USER_TIMEOUT` on TCP sockets.
+/// How long a write may make no progress before the peer is considered dead. Matches the `TCP_USER_TIMEOUT` on TCP
+/// sockets.
 const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl PrefixedStream {
@@ -218,8 +215,7 @@ impl PrefixedStream {
         Self { prefix, inner, stall_timer: LazyTimer::default() }
     }
 
-    /// Passes a write result through, or fails it if writes have been pending for
-    /// [`WRITE_STALL_TIMEOUT`].
+    /// Passes a write result through, or fails it if writes have been pending for [`WRITE_STALL_TIMEOUT`].
     fn check_stall<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if written.is_ready() {
             self.stall_timer.stop();

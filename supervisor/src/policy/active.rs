@@ -28,14 +28,12 @@ impl Default for PolicyCell {
 }
 
 impl PolicyCell {
-    /// Returns the active policy. Load it once per decision, so that the verdict, audit record and
-    /// dial agree.
+    /// Returns the active policy. Load it once per decision, so that the verdict, audit record and dial agree.
     pub fn load(&self) -> Option<Arc<Policy>> {
         self.active.load_full()
     }
 
-    /// Like [`PolicyCell::load`], but avoids the shared reference count. Use this on the request
-    /// path.
+    /// Like [`PolicyCell::load`], but avoids the shared reference count. Use this on the request path.
     #[must_use]
     pub fn peek(&self) -> Guard<Option<Arc<Policy>>> {
         self.active.load()
@@ -47,17 +45,16 @@ impl PolicyCell {
         self.changed.send_modify(|count| *count += 1);
     }
 
-    /// Returns whether this instance can make decisions. If not, it denies every call, and traffic
-    /// should go to the peer instance.
+    /// Returns whether this instance can make decisions. If not, it denies every call, and traffic should go to the
+    /// peer instance.
     pub(crate) fn can_decide(&self) -> bool {
         self.peek().is_some() && !self.audit_unavailable.load(Ordering::Relaxed)
     }
 
-    /// Returns whether this instance can serve the app's outbound calls at least as well as its
-    /// peer, if it has one.
+    /// Returns whether this instance can serve the app's outbound calls at least as well as its peer, if it has one.
     ///
-    /// A policy that lacks the workload would deny every call. Without an SVID, external hosts are
-    /// still reachable, so calls move to the peer only if inbound traffic already has.
+    /// A policy that lacks the workload would deny every call. Without an SVID, external hosts are still reachable, so
+    /// calls move to the peer only if inbound traffic already has.
     pub fn serves(&self, endpoint: &Endpoint) -> bool {
         let spec = endpoint.spec();
         let is_known = || self.load().is_some_and(|policy| policy.has_workload(spec.workload.id.as_str()));
@@ -68,8 +65,8 @@ impl PolicyCell {
             && !*endpoint.peer_has_credentials.borrow()
     }
 
-    /// Like [`PolicyCell::serves`], but also requires that the endpoint is neither waiting nor
-    /// draining, so that a new call can run to completion.
+    /// Like [`PolicyCell::serves`], but also requires that the endpoint is neither waiting nor draining, so that a new
+    /// call can run to completion.
     pub(crate) fn serves_new_calls(&self, endpoint: &Endpoint) -> bool {
         matches!(endpoint.stage(), EndpointStage::EgressOnly | EndpointStage::Serving) && self.serves(endpoint)
     }

@@ -1,7 +1,6 @@
 //! Sans-io parsers for SOCKS5 client messages (RFC 1928, sections 3 to 5).
 //!
-//! Each parser reports exactly how many bytes it needs, so the reader never consumes past the end
-//! of a message.
+//! Each parser reports exactly how many bytes it needs, so the reader never consumes past the end of a message.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -25,8 +24,7 @@ pub enum ParseStatus<T> {
     Rejected(u8),
 }
 
-/// Parses the greeting and returns whether it offers "no authentication", the only supported
-/// method.
+/// Parses the greeting and returns whether it offers "no authentication", the only supported method.
 pub fn parse_greeting(bytes: &[u8]) -> ParseStatus<bool> {
     let [version, count, methods @ ..] = bytes else { return ParseStatus::Incomplete(2) };
     if methods.len() < usize::from(*count) {
@@ -51,8 +49,7 @@ pub fn parse_request(bytes: &[u8]) -> ParseStatus<(String, u16)> {
     let Some(&[high, low]) = bytes.get(offset + len..offset + len + 2) else {
         return ParseStatus::Incomplete(offset + len + 2);
     };
-    // Checked after the whole message has been read, because closing with unread data resets the
-    // connection.
+    // Checked after the whole message has been read, because closing with unread data resets the connection.
     if *command != CONNECT {
         return ParseStatus::Rejected(COMMAND_NOT_SUPPORTED);
     }

@@ -1,7 +1,6 @@
 //! Data-plane worker threads: one per core, each with its own runtime and listeners.
 //!
-//! A connection stays on the thread that accepted it, and shares nothing on its path with other
-//! threads.
+//! A connection stays on the thread that accepted it, and shares nothing on its path with other threads.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener as StdTcpListener};
@@ -21,15 +20,14 @@ use crate::endpoint::port::{OpenPort, PortStage};
 use crate::endpoint::{AcceptPermit, AcceptorGuard, Admission, Endpoint, EndpointStage};
 use crate::net::listen::BACKLOG as LISTEN_BACKLOG;
 
-/// Capacity of a worker's job queue. Each endpoint queues only a few jobs, so a full queue means
-/// that the worker is stuck. Connections that do not fit are closed.
+/// Capacity of a worker's job queue. Each endpoint queues only a few jobs, so a full queue means that the worker is
+/// stuck. Connections that do not fit are closed.
 const JOB_QUEUE_CAPACITY: usize = 4096;
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between calls to [`Service::tick`].
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A connection handler. Each worker thread creates its own instance, which never leaves the
-/// thread.
+/// A connection handler. Each worker thread creates its own instance, which never leaves the thread.
 pub trait Service: 'static {
     /// Serves an inbound connection to a workload's port.
     fn serve_inbound(
@@ -39,8 +37,8 @@ pub trait Service: 'static {
         stream: TcpStream,
         peer_addr: SocketAddr,
     ) -> impl Future<Output = ()> + 'static;
-    /// Serves an outbound connection from a guest, or from an app on the node if `socket` is set.
-    /// Waits for `delay` first.
+    /// Serves an outbound connection from a guest, or from an app on the node if `socket` is set. Waits for `delay`
+    /// first.
     fn serve_outbound(
         self: Rc<Self>,
         admission: Admission,
@@ -135,8 +133,8 @@ impl Workers {
         &self.pressure
     }
 
-    /// Accepts on `sockets`, one per thread, until the endpoint or port drains or the port is
-    /// handed over to the other instance.
+    /// Accepts on `sockets`, one per thread, until the endpoint or port drains or the port is handed over to the other
+    /// instance.
     pub fn listen(
         &self,
         endpoint: &Arc<Endpoint>,
@@ -159,8 +157,8 @@ impl Workers {
         }
     }
 
-    /// Dispatches a guest connection to the next thread, round-robin. Returns false, and closes the
-    /// connection, if that thread's queue is full.
+    /// Dispatches a guest connection to the next thread, round-robin. Returns false, and closes the connection, if that
+    /// thread's queue is full.
     pub(crate) fn dispatch_guest(&self, connection: GuestConnection) -> bool {
         let thread = self.next.fetch_add(1, Ordering::Relaxed) % self.threads.len();
         self.threads[thread].try_send(Job::Guest(connection)).is_ok()
@@ -177,8 +175,8 @@ impl Workers {
         true
     }
 
-    /// Stops the threads. Their remaining tasks are dropped, so that audit records are written
-    /// before the process exits.
+    /// Stops the threads. Their remaining tasks are dropped, so that audit records are written before the process
+    /// exits.
     pub async fn stop(&self) {
         for thread in &*self.threads {
             let (done, wait) = std::sync::mpsc::sync_channel(1);
@@ -261,8 +259,7 @@ async fn accept_loop<S: Service>(service: Rc<S>, port: PortListener, listener: T
         let draining = stage.wait_for(|stage| *stage >= EndpointStage::Draining);
         let pending = tokio::select! {
             biased;
-            // Checked before accepting, so that a continuous stream of clients cannot keep the port
-            // open.
+            // Checked before accepting, so that a continuous stream of clients cannot keep the port open.
             _ = draining => break,
             () = open.wait_for(PortStage::HandedOver) => break,
             pending = accept_next(&listener, &endpoint, &mut backoff, &mut held) => pending,
@@ -271,9 +268,8 @@ async fn accept_loop<S: Service>(service: Rc<S>, port: PortListener, listener: T
             serve(pending, accepted);
         }
     }
-    // Closing the listener would reset the connections in its backlog, so serve them first. Call
-    // `accept(2)` directly, because Tokio may not have seen the readiness event for the latest
-    // ones.
+    // Closing the listener would reset the connections in its backlog, so serve them first. Call `accept(2)` directly,
+    // because Tokio may not have seen the readiness event for the latest ones.
     let listener = listener.into_std();
     let queued = || try_accept(listener.as_ref().ok()?);
     for _ in 0..=LISTEN_BACKLOG {
@@ -282,8 +278,7 @@ async fn accept_loop<S: Service>(service: Rc<S>, port: PortListener, listener: T
     }
     // Let the spawned tasks start, so that their connections are counted.
     tokio::task::yield_now().await;
-    // Close the listener first: once the drain completes, `SO_REUSEPORT` must not be able to select
-    // it.
+    // Close the listener first: once the drain completes, `SO_REUSEPORT` must not be able to select it.
     drop(listener);
     drop(accepting);
 }
@@ -297,8 +292,8 @@ fn try_accept(listener: &StdTcpListener) -> Option<(TcpStream, SocketAddr)> {
 
 /// Accepts the next connection into `held`, and returns once it may be served.
 ///
-/// Connections that arrive faster than the endpoint's rate limit, or faster than they are served,
-/// stay in the listen backlog. There they are delayed rather than lost, and use no file descriptor.
+/// Connections that arrive faster than the endpoint's rate limit, or faster than they are served, stay in the listen
+/// backlog. There they are delayed rather than lost, and use no file descriptor.
 async fn accept_next(
     listener: &TcpListener,
     endpoint: &Endpoint,

@@ -1,5 +1,4 @@
-//! The authenticated workload at the far end of an outbound connection, re-verified when the trust
-//! bundle changes.
+//! The authenticated workload at the far end of an outbound connection, re-verified when the trust bundle changes.
 
 use std::sync::Arc;
 
@@ -35,8 +34,7 @@ impl Callee {
     }
 }
 
-/// Resolves when the callee is no longer trusted. Never resolves without a callee, as for guests
-/// and external hosts.
+/// Resolves when the callee is no longer trusted. Never resolves without a callee, as for guests and external hosts.
 pub async fn until_distrusted(callee: Option<&Callee>) {
     let Some(callee) = callee else { return std::future::pending().await };
     let mut trust = callee.trust.watch();

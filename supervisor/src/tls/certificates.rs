@@ -27,8 +27,7 @@ impl CertificateCell {
         Ok(Arc::new(Self { config: config.clone(), current }))
     }
 
-    /// Re-reads the certificate and key. A certificate that is expired or not yet valid never
-    /// replaces a valid one.
+    /// Re-reads the certificate and key. A certificate that is expired or not yet valid never replaces a valid one.
     fn read(&self, now: SystemTime) -> Result<ServerCertificate, IdentityError> {
         let new = ServerCertificate::read(&self.config.chain, &self.config.key)?;
         if !new.is_valid_at(now) && self.current.load().is_valid_at(now) {

@@ -1,8 +1,7 @@
 //! A per-thread, lock-free cache of recently verified certificate chains.
 //!
-//! [`identify`] is pure, so caching its result avoids verifying a chain again right after the
-//! handshake or when the peer reconnects. Only successes are cached, so untrusted peers cannot
-//! evict entries.
+//! [`identify`] is pure, so caching its result avoids verifying a chain again right after the handshake or when the
+//! peer reconnects. Only successes are cached, so untrusted peers cannot evict entries.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -16,8 +15,7 @@ use crate::identity::{CertUsage, IdentifyError, PeerIdentity, TrustBundles, iden
 
 /// Entries per thread. A linear search of this many hashes takes well under 1 µs.
 const CAPACITY: usize = 64;
-/// Bounds how long an intermediate's or root's expiry can go unnoticed. The leaf's expiry is
-/// checked on every hit.
+/// Bounds how long an intermediate's or root's expiry can go unnoticed. The leaf's expiry is checked on every hit.
 const TTL_SECS: u64 = 30;
 
 struct CacheEntry {

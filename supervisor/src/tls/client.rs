@@ -18,12 +18,10 @@ use super::{
 };
 use crate::identity::{CertUsage, HostRoots, RootSet, verify_host};
 
-/// Builds the client configuration for one callee, which must present exactly `expected` under our
-/// own trust bundle.
+/// Builds the client configuration for one callee, which must present exactly `expected` under our own trust bundle.
 ///
-/// The server name is sent as SNI but not verified, since the SPIFFE ID is the identity. The
-/// configuration is cheap to build and holds no state besides the cells, so it may be cached per
-/// SVID cell, callee and ALPN.
+/// The server name is sent as SNI but not verified, since the SPIFFE ID is the identity. The configuration is cheap to
+/// build and holds no state besides the cells, so it may be cached per SVID cell, callee and ALPN.
 ///
 /// # Errors
 /// Fails only if the crypto provider lacks TLS 1.3.
@@ -53,8 +51,8 @@ pub enum ExternalRoots {
     Custom(Arc<RootSet>),
 }
 
-/// Builds the client configuration for external hosts: standard chain and DNS name verification,
-/// SNI, and no client certificate.
+/// Builds the client configuration for external hosts: standard chain and DNS name verification, SNI, and no client
+/// certificate.
 ///
 /// Cache it per roots and ALPN. The roughly 150 Web PKI roots are shared between configurations.
 ///
@@ -102,8 +100,7 @@ impl ServerCertVerifier for WorkloadVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // rustls would continue without a client certificate, but a caller with no SVID must not
-        // connect at all.
+        // rustls would continue without a client certificate, but a caller with no SVID must not connect at all.
         if self.svid.current().is_none() {
             return Err(other_certificate_error(WorkloadVerifyError::NoSvid));
         }
@@ -123,8 +120,8 @@ impl ServerCertVerifier for WorkloadVerifier {
 
 /// Verifies an external host by DNS name, with bounded path building.
 ///
-/// The default rustls verifier searches exhaustively, so an on-path attacker could send a chain
-/// that takes seconds to reject.
+/// The default rustls verifier searches exhaustively, so an on-path attacker could send a chain that takes seconds to
+/// reject.
 #[derive(Debug)]
 struct HostVerifier(ExternalRoots);
 
@@ -157,8 +154,7 @@ fn verify_pinned(leaf: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime
     if !i64::try_from(now.as_secs()).is_ok_and(|now| validity.contains(&now)) {
         return Err(CertificateError::Expired.into());
     }
-    // By default `openssl req -x509` writes no subjectAltName, and clients fall back to the common
-    // name.
+    // By default `openssl req -x509` writes no subjectAltName, and clients fall back to the common name.
     let mut common_names = cert.subject().iter_common_name().filter_map(|cn| cn.as_str().ok());
     let has_no_san = matches!(cert.subject_alternative_name(), Ok(None));
     if !(has_no_san && common_names.any(|cn| cn.eq_ignore_ascii_case(&name.to_str()))) {

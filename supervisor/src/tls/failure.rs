@@ -109,8 +109,7 @@ impl From<&Error> for HandshakeError {
             Error::NoCertificatesPresented => Self::NoClientCert,
             Error::InvalidCertificate(error) => from_certificate_error(error),
             Error::AlertReceived(alert) => from_alert(*alert),
-            // The message rustls uses when the resolver returns no certificate. A test pins the
-            // wording.
+            // The message rustls uses when the resolver returns no certificate. A test pins the wording.
             Error::General(text) if text == "no server certificate chain resolved" => Self::NoSvid,
             _ => Self::Protocol,
         }
@@ -150,8 +149,8 @@ pub(super) enum WorkloadVerifyError {
     UnexpectedIdentity { found: String, expected: SpiffeId },
 }
 
-/// Converts to a rustls error, which determines the alert sent: a specific one for common errors,
-/// otherwise `certificate_unknown`.
+/// Converts to a rustls error, which determines the alert sent: a specific one for common errors, otherwise
+/// `certificate_unknown`.
 pub(super) fn to_rustls(error: IdentifyError) -> Error {
     match error {
         IdentifyError::UnknownIssuer(_) => CertificateError::UnknownIssuer.into(),

@@ -1,5 +1,4 @@
-//! Leaf certificates for intercepting an app's outbound TLS, issued on demand and cached per
-//! endpoint and host name.
+//! Leaf certificates for intercepting an app's outbound TLS, issued on demand and cached per endpoint and host name.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -35,8 +34,8 @@ struct CachedLeaf {
 impl LeafCache {
     /// Returns a server configuration that presents a certificate for `host`, issued by `ca`.
     ///
-    /// It supports TLS 1.2 and 1.3 without resumption. `alpn` is not part of the cache key and must
-    /// be the same in every call.
+    /// It supports TLS 1.2 and 1.3 without resumption. `alpn` is not part of the cache key and must be the same in
+    /// every call.
     ///
     /// # Errors
     /// Fails if the CA does not cover `host`, or if issuing the certificate fails.

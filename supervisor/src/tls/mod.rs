@@ -9,9 +9,8 @@
 //! intercepted  a leaf for the destination host, signed by the pod's CA
 //! ```
 //!
-//! Session tickets and caches are disabled, because a resumed session would let an identity outlive
-//! its certificate. SVIDs and roots live in cells ([`SvidCell`], [`TrustCell`]), so rotating them
-//! needs no new configuration.
+//! Session tickets and caches are disabled, because a resumed session would let an identity outlive its certificate.
+//! SVIDs and roots live in cells ([`SvidCell`], [`TrustCell`]), so rotating them needs no new configuration.
 
 mod callee;
 mod certificates;

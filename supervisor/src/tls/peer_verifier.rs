@@ -1,5 +1,4 @@
-//! Client certificate verification for `mtls` ports, and access to the peer's identity after the
-//! handshake.
+//! Client certificate verification for `mtls` ports, and access to the peer's identity after the handshake.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,8 +13,7 @@ use super::failure::to_rustls;
 use super::{HandshakeError, PeerIdentity, TrustCell, signature_methods};
 use crate::identity::CertUsage;
 
-/// Accepts exactly the clients that [`identify`](crate::identity::identify) accepts under the
-/// current trust bundles.
+/// Accepts exactly the clients that [`identify`](crate::identity::identify) accepts under the current trust bundles.
 #[derive(Debug)]
 pub struct PeerVerifier {
     trust: Arc<TrustCell>,
@@ -41,8 +39,7 @@ impl PeerVerifier {
         self.grace
     }
 
-    /// Checks that the current trust bundles still give `peer` the same identity, ignoring
-    /// certificate expiry.
+    /// Checks that the current trust bundles still give `peer` the same identity, ignoring certificate expiry.
     pub fn reverify(&self, peer: &PeerIdentity) -> Result<(), HandshakeError> {
         self.trust.reverify(peer, CertUsage::Client)
     }
@@ -61,12 +58,10 @@ impl PeerVerifier {
     }
 }
 
-/// Returns the client's identity after the handshake, using the same verification as the handshake
-/// did.
+/// Returns the client's identity after the handshake, using the same verification as the handshake did.
 ///
 /// # Errors
-/// Fails if the handshake is incomplete, or if the roots have changed and no longer verify the
-/// client.
+/// Fails if the handshake is incomplete, or if the roots have changed and no longer verify the client.
 pub fn peer_identity(connection: &ServerConnection, verifier: &PeerVerifier) -> Result<PeerIdentity, HandshakeError> {
     if connection.is_handshaking() {
         return Err(HandshakeError::Protocol);
@@ -77,8 +72,8 @@ pub fn peer_identity(connection: &ServerConnection, verifier: &PeerVerifier) -> 
 }
 
 impl ClientCertVerifier for PeerVerifier {
-    /// Sends no hints, because they would disclose the trusted CAs to unauthenticated clients and
-    /// could not track root changes.
+    /// Sends no hints, because they would disclose the trusted CAs to unauthenticated clients and could not track root
+    /// changes.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

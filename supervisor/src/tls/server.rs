@@ -23,13 +23,12 @@ pub enum ClientAuth {
 pub enum TlsVersions {
     /// TLS 1.3 only.
     Tls13,
-    /// TLS 1.2 and 1.3. For 1.2, rustls supports only ECDHE with AEAD suites, and no renegotiation.
-    /// Tickets are disabled.
+    /// TLS 1.2 and 1.3. For 1.2, rustls supports only ECDHE with AEAD suites, and no renegotiation. Tickets are
+    /// disabled.
     Tls12And13,
 }
 
-/// Builds the configuration for an endpoint's `mtls` ports: TLS 1.3, a mandatory client certificate
-/// and no resumption.
+/// Builds the configuration for an endpoint's `mtls` ports: TLS 1.3, a mandatory client certificate and no resumption.
 ///
 /// `alpn` is empty for opaque TCP ports. The configuration stays valid for the endpoint's lifetime.
 ///
@@ -69,11 +68,10 @@ pub fn port_config(
     Ok(Arc::new(config))
 }
 
-/// Sets `TCP_QUICKACK` to acknowledge the client's final handshake flight. Call this right after
-/// the handshake.
+/// Sets `TCP_QUICKACK` to acknowledge the client's final handshake flight. Call this right after the handshake.
 ///
-/// Without tickets the server sends nothing after that flight, so a client without `TCP_NODELAY`
-/// would wait 40 ms for the delayed ACK before sending its first request.
+/// Without tickets the server sends nothing after that flight, so a client without `TCP_NODELAY` would wait 40 ms for
+/// the delayed ACK before sending its first request.
 pub fn quickack(socket: &impl AsFd) -> io::Result<()> {
     socket2::SockRef::from(socket).set_tcp_quickack(true)
 }

@@ -37,8 +37,7 @@ impl SvidCell {
         self.0.load_full().filter(|svid| !svid.is_expired(SystemTime::now()))
     }
 
-    /// Returns the seconds until the SVID expires (0 if it already has), or `None` if there is
-    /// none.
+    /// Returns the seconds until the SVID expires (0 if it already has), or `None` if there is none.
     pub(crate) fn ttl_secs(&self, now: SystemTime) -> Option<u64> {
         let svid = self.0.load();
         svid.as_ref().map(|svid| svid.not_after.duration_since(now).unwrap_or_default().as_secs())

@@ -29,8 +29,7 @@ impl TrustCell {
         self.current.load_full()
     }
 
-    /// Replaces the bundles and wakes every open connection to be re-verified. Does nothing if they
-    /// are unchanged.
+    /// Replaces the bundles and wakes every open connection to be re-verified. Does nothing if they are unchanged.
     pub fn store(&self, bundles: Arc<TrustBundles>) {
         if !bundles.same_as(&self.current.load()) {
             self.current.store(bundles);
@@ -41,8 +40,7 @@ impl TrustCell {
 
     /// Checks that the current bundles still give `peer` the same identity.
     ///
-    /// Validity periods are ignored. Otherwise an expiry error would mask the fact that the chain
-    /// is no longer trusted.
+    /// Validity periods are ignored. Otherwise an expiry error would mask the fact that the chain is no longer trusted.
     pub(super) fn reverify(&self, peer: &PeerIdentity, usage: CertUsage) -> Result<(), HandshakeError> {
         let (leaf, intermediates) = peer.chain.split_first().ok_or(HandshakeError::NoClientCert)?;
         let (bundles, now) = (self.load_full(), UnixTime::now());
@@ -51,8 +49,8 @@ impl TrustCell {
             result => result,
         };
         let current = current.map_err(|error| match HandshakeError::from(&error) {
-            // The peer's chain was valid at handshake time, so this error concerns a certificate
-            // that was never part of it.
+            // The peer's chain was valid at handshake time, so this error concerns a certificate that was never part of
+            // it.
             HandshakeError::PeerExpired => HandshakeError::UnknownIssuer,
             other => other,
         })?;

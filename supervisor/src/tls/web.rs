@@ -28,8 +28,7 @@ impl WebRoots {
         if usable > 0 {
             return Self { store, warning: None };
         }
-        // Do not fall back to the built-in roots if the operator has configured a location
-        // explicitly.
+        // Do not fall back to the built-in roots if the operator has configured a location explicitly.
         if ["SSL_CERT_FILE", "SSL_CERT_DIR"].iter().any(|name| std::env::var_os(name).is_some()) {
             let warning = "no CA certificates found via SSL_CERT_FILE or SSL_CERT_DIR: external hosts are trusted only \
                  if their rule has a `ca`";

@@ -1,5 +1,4 @@
-//! Tests of the admin socket: access control, request validation, replay, explain and the CLI
-//! commands that use it.
+//! Tests of the admin socket: access control, request validation, replay, explain and the CLI commands that use it.
 
 use std::fs;
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
@@ -218,8 +217,7 @@ fn rejects_other_user_despite_file_mode() {
     let mut command = Command::new(&copy);
     command.uid(65_534).gid(65_534).args(["policy", "--socket"]).arg(&fixture.socket);
     let mut result = command.output();
-    // A child just forked by another test may still hold the copy's write descriptor, causing
-    // `ETXTBSY`.
+    // A child just forked by another test may still hold the copy's write descriptor, causing `ETXTBSY`.
     wait_until("the copy is no longer open for writing", || {
         let is_busy = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::ExecutableFileBusy);
         if is_busy {

@@ -61,8 +61,7 @@ fn pod_dir(node: &Node) -> PathBuf {
     node.dir.path().join("sockets").join(POD)
 }
 
-/// An app that listens on a Unix socket until dropped. Like a real app, it leaves the socket file
-/// behind.
+/// An app that listens on a Unix socket until dropped. Like a real app, it leaves the socket file behind.
 struct SocketApp {
     path: PathBuf,
     app: Arc<AppLog>,
@@ -300,8 +299,7 @@ fn rejects_unusable_socket_in_isolation() {
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
 }
 
-/// Mounts a tmpfs as the CSI driver does: writable at `$1` for the app and read-only at `$2` for
-/// the supervisor.
+/// Mounts a tmpfs as the CSI driver does: writable at `$1` for the app and read-only at `$2` for the supervisor.
 const MOUNT_SCRIPT: &str = r#"mount -t tmpfs -o mode=755,nosuid,nodev,noexec,nosymfollow none "$1" &&
     mount --bind "$1" "$2" && mount -o remount,bind,ro "$2""#;
 

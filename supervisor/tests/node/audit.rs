@@ -225,8 +225,8 @@ fn count_by_second<'a>(records: impl IntoIterator<Item = &'a Value>) -> std::col
     seconds
 }
 
-/// A guest floods the supervisor with a wrong token. Its records are rate limited, summaries
-/// account for the rest exactly, and its neighbor loses no records.
+/// A guest floods the supervisor with a wrong token. Its records are rate limited, summaries account for the rest
+/// exactly, and its neighbor loses no records.
 #[test]
 fn summarizes_denials_over_endpoint_budget() {
     const FLOOD: u64 = 1000;
@@ -257,8 +257,8 @@ fn summarizes_denials_over_endpoint_budget() {
         "{:?}",
         count_by_second(&flood_records("connection"))
     );
-    // Summaries are a second apart, but a busy thread may timestamp one late, so compare against
-    // the total elapsed time.
+    // Summaries are a second apart, but a busy thread may timestamp one late, so compare against the total elapsed
+    // time.
     let summaries = flood_records("summary").len() as u64;
     assert!(summaries <= start.elapsed().as_secs() + 1, "{:?}", count_by_second(&flood_records("summary")));
     let summary = flood_records("summary").remove(0);
@@ -267,8 +267,7 @@ fn summarizes_denials_over_endpoint_budget() {
     node.wait_for_records(20, |record| has_fields(record, &[("workload", "b"), ("kind", "request")]));
 }
 
-/// Opens `count` concurrent guest connections, sends `payload` on each and waits for all of them to
-/// close.
+/// Opens `count` concurrent guest connections, sends `payload` on each and waits for all of them to close.
 fn connect_concurrently(node: &Node, count: usize, kind: u8, target: &str, payload: &[u8]) {
     let links: Vec<_> = (0..count)
         .map(|_| {
@@ -278,8 +277,7 @@ fn connect_concurrently(node: &Node, count: usize, kind: u8, target: &str, paylo
         })
         .collect();
     for mut link in links {
-        // Half-close only silent connections: a request whose client has disconnected may go
-        // unanswered.
+        // Half-close only silent connections: a request whose client has disconnected may go unanswered.
         if payload.is_empty() {
             let _ = link.stream.shutdown(std::net::Shutdown::Write);
         }
@@ -336,8 +334,8 @@ fn summarizes_denied_connection_flood() {
     assert!(individual >= PER_KIND, "only {individual} connections have an individual record");
 }
 
-/// Presence connections are not throttled and return their rate limit token, so only the audit
-/// budget bounds their records.
+/// Presence connections are not throttled and return their rate limit token, so only the audit budget bounds their
+/// records.
 #[test]
 fn summarizes_presence_flood() {
     const CONNECTIONS: usize = 120;
@@ -352,8 +350,7 @@ fn summarizes_presence_flood() {
     assert!(count_by_second(&records).values().all(|count| *count <= 20), "{:?}", count_by_second(&records));
 }
 
-/// Denied requests on one connection are throttled to the audit rate, so none needs to be
-/// summarized.
+/// Denied requests on one connection are throttled to the audit rate, so none needs to be summarized.
 #[test]
 fn throttles_only_the_denied_client() {
     /// Twelve seconds' worth, which outlasts the neighbor's requests even on a busy machine.
@@ -401,9 +398,8 @@ fn flood_with_denials(node: &Node, stop: &AtomicBool) {
     }
 }
 
-/// The app acts as soon as it has the request head, as many apps do, and the body is then
-/// malformed. The request must get its own record, neither marked as denied nor summarized with the
-/// concurrent denials.
+/// The app acts as soon as it has the request head, as many apps do, and the body is then malformed. The request must
+/// get its own record, neither marked as denied nor summarized with the concurrent denials.
 #[test]
 fn records_forwarded_request_with_bad_body() {
     let node = Node::start_with(small_budget_plan());

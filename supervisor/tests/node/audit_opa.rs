@@ -1,5 +1,4 @@
-//! The OPA-format decision log: one event per decision, no secrets, and the same field names as the
-//! real OPA.
+//! The OPA-format decision log: one event per decision, no secrets, and the same field names as the real OPA.
 
 #[allow(dead_code, reason = "shared with the tests of the policy crate")]
 #[path = "../../../policy/compiler/tests/opa/process/mod.rs"]
@@ -101,8 +100,7 @@ fn logs_one_redacted_event_per_decision() {
     assert_eq!(mode & 0o777, 0o600);
 }
 
-/// The decision log is only a copy of the audit log, so failing to write it must not affect
-/// traffic.
+/// The decision log is only a copy of the audit log, so failing to write it must not affect traffic.
 #[test]
 fn only_warns_when_log_is_unwritable() {
     let node = Node::start_with(NodeOptions { audit: "opa_file = \"/dev/full\"", ..NodeOptions::default() });

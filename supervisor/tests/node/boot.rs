@@ -13,9 +13,8 @@ use nova_testkit::{
 /// Long enough for the supervisor to probe twice.
 const REFUSE_DURATION: Duration = Duration::from_secs(1);
 
-/// Replaces guest A with a slow boot. Its socket first refuses connections, then accepts and drops
-/// them, and finally acts as a vsock muxer that splits its reply in two, in front of a server-first
-/// app.
+/// Replaces guest A with a slow boot. Its socket first refuses connections, then accepts and drops them, and finally
+/// acts as a vsock muxer that splits its reply in two, in front of a server-first app.
 fn boot_slowly(dir: &Path, _: &DevCa) {
     let socket = dir.join("guests").join(POD_A).join("v.sock");
     std::fs::remove_file(&socket).unwrap();

@@ -1,5 +1,5 @@
-//! Egress from apps that run directly on the node, through Unix sockets that a real CSI broker
-//! creates in the pod's directory.
+//! Egress from apps that run directly on the node, through Unix sockets that a real CSI broker creates in the pod's
+//! directory.
 
 use std::io::Write;
 use std::os::unix::net::UnixStream;
@@ -88,8 +88,7 @@ impl BrokerFixture {
         wait_until("the egress sockets are served", || {
             let sockets =
                 ["mesh.sock", PLAIN_SOCKET, WORKLOAD_SOCKET, GRPC_SOCKET].map(|name| fixture.dir.join(name).exists());
-            // Once the endpoint is serving, a second instance can tell that this one handles its
-            // egress.
+            // Once the endpoint is serving, a second instance can tell that this one handles its egress.
             sockets == [true; 4] && fixture.node.stage("u").as_deref() == Some("serving")
         });
         fixture
@@ -154,8 +153,8 @@ fn serves_egress_on_pod_sockets() {
     );
     assert_eq!(fixture.get(PLAIN_SOCKET, "/v1/eight", "docker").status, 200, "a placeholder host should be accepted");
     assert_eq!(fixture.get(PLAIN_SOCKET, "http://unix/v1/nine", "unix").status, 200);
-    // The same holds for HTTP/2. The target is a workload because a plaintext external host would
-    // be dialed with HTTP/2 too.
+    // The same holds for HTTP/2. The target is a workload because a plaintext external host would be dialed with HTTP/2
+    // too.
     let names = ["/run/app/mesh.sock", "%2Frun%2Fapp%2Fmesh.sock", "localhost", "unix"];
     for authority in names.map(Some).into_iter().chain([None]) {
         let mut h2 = H2Conn::client(fixture.connect(WORKLOAD_SOCKET));

@@ -93,8 +93,8 @@ fn closes_idle_tunnel() {
     tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test\r\n\r\n");
     read_head(&mut tunnel).unwrap();
     let (mut peer, _) = server.accept().unwrap();
-    // The bandwidth limit also applies to a server that speaks first: a 50,000-byte burst, then
-    // 250,000 bytes over five seconds.
+    // The bandwidth limit also applies to a server that speaks first: a 50,000-byte burst, then 250,000 bytes over five
+    // seconds.
     let start = std::time::Instant::now();
     peer.write_all(&[7; 300_000]).unwrap();
     let mut body = vec![0; 300_000];
@@ -304,8 +304,7 @@ fn audits_length_mismatch_as_malformed() {
     assert_close(&node, "/v1/orders/later", "error", "malformed");
 }
 
-/// Enough attempts to hit the race with connection teardown. Each must be audited, whether or not
-/// it was served.
+/// Enough attempts to hit the race with connection teardown. Each must be audited, whether or not it was served.
 const ATTEMPTS: usize = 25;
 
 fn assert_each_attempt_audited(node: &Node, direction: &str) {

@@ -1,5 +1,4 @@
-//! Compatibility with the requests and responses of stock clients and servers, and the limits of
-//! that leniency.
+//! Compatibility with the requests and responses of stock clients and servers, and the limits of that leniency.
 
 use std::io::{Read, Write};
 

@@ -1,5 +1,4 @@
-//! No part of a credential may appear in logs, audit records or responses, even with all logging
-//! enabled.
+//! No part of a credential may appear in logs, audit records or responses, even with all logging enabled.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -42,8 +41,7 @@ fn environment_contains_no_credential() {
 fn assert_no_credential_leaks(proc_name: &str) {
     let node = Node::start_with(NodeOptions { log: "trace", audit: "opa_file = \"opa.jsonl\"", ..plan() });
     let mut responses = Vec::new();
-    // Exercise every form with the upstream down and then up: allowed, denied by path, and with a
-    // stray placeholder.
+    // Exercise every form with the upstream down and then up: allowed, denied by path, and with a stray placeholder.
     for (name, ..) in CREDENTIALS {
         responses.push(send_request(&node, &get(&format!("{name}.test"), "/v1/x?key=1", "")));
         let upstream = upstream(&node, name);
@@ -126,8 +124,7 @@ fn start_upstream(node: &Node, name: &str, respond: impl Fn(&str) -> String + Se
     })
 }
 
-/// Builds a response that echoes the request's headers and target in its own headers, as debugging
-/// endpoints do.
+/// Builds a response that echoes the request's headers and target in its own headers, as debugging endpoints do.
 fn echo_in_headers(request: &str) -> String {
     let target = request.split(' ').nth(1).unwrap_or_default();
     let fields: String =

@@ -1,5 +1,5 @@
-//! Credentials are injected only at the location that the rule specifies, and only into requests
-//! sent to its host over verified TLS.
+//! Credentials are injected only at the location that the rule specifies, and only into requests sent to its host over
+//! verified TLS.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -114,8 +114,7 @@ fn rejects_placeholder_amplification() {
     assert!(records.iter().all(|record| has_fields(record, &[("verdict", "deny")])), "{records:#?}");
     assert_eq!(upstream.accepted(), 0, "the upstream should not be dialed");
     let after = peak_rss_kib();
-    // Allows for eight unexpanded bodies, each held twice while being read. Expanded, they would
-    // take 1.5 GiB.
+    // Allows for eight unexpanded bodies, each held twice while being read. Expanded, they would take 1.5 GiB.
     assert!(after < before + 64 * 1024, "peak RSS grew from {before} KiB to {after} KiB");
 }
 
@@ -127,8 +126,7 @@ fn denies_misplaced_placeholder_opaquely() {
     let denied = send_request(&node, &get("unknown.test", "/v1/x", ""));
     let expected = normalize_denial(&denied, "GET http://unknown.test:9443/v1/x");
     for (host, target, fields) in [
-        // Other destinations: without a credential, with a different one, in audit mode, and a
-        // workload.
+        // Other destinations: without a credential, with a different one, in audit mode, and a workload.
         ("echo.test", "/v1/x", placeholder),
         ("bearer.test", "/v1/x", "X-Api-Key: nova_credential_filled\r\n"),
         ("audit.test", "/v1/x", placeholder),
@@ -336,8 +334,7 @@ fn injects_into_websocket_handshake_only_if_granted() {
     assert!(denied.status == 403 && denied.text().contains("upgrade: [websocket]"), "{denied:?}");
 }
 
-/// Returns whether a response has started, consuming its first byte. Otherwise sends the next body
-/// chunk.
+/// Returns whether a response has started, consuming its first byte. Otherwise sends the next body chunk.
 fn poll_response(link: &mut GuestStream) -> bool {
     link.stream.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
     let mut first = [0];
@@ -354,8 +351,7 @@ fn buffer_wait_obeys_body_timeout() {
     // Long enough that the requests holding a buffer slot survive a stall of the test.
     let node = Node::start_with(plan().edit_endpoint("x", json!({"limits": {"body_timeout_ms": 8000}})));
     let upstream = upstream(&node, "filled");
-    // Two more requests than there are buffer slots. All keep sending slowly, so no slot is
-    // released.
+    // Two more requests than there are buffer slots. All keep sending slowly, so no slot is released.
     let mut links: Vec<GuestStream> = (0..18)
         .map(|_| {
             let mut link = node.connect_proxy(POD_X);

@@ -1,5 +1,4 @@
-//! AWS Signature Version 4 injection, verified by recomputing the signature from the bytes the
-//! upstream received.
+//! AWS Signature Version 4 injection, verified by recomputing the signature from the bytes the upstream received.
 
 use aws_lc_rs::{digest, hmac};
 use nova_testkit::{Node, has_fields, header};

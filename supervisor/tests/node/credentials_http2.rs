@@ -1,5 +1,4 @@
-//! Credential injection over HTTP/2, both to upstreams that negotiate h2 and from apps that use it
-//! inside a tunnel.
+//! Credential injection over HTTP/2, both to upstreams that negotiate h2 and from apps that use it inside a tunnel.
 
 use std::sync::{Arc, Mutex};
 
@@ -13,8 +12,8 @@ use crate::credentials_support::{
 
 type Fields = Vec<(String, String)>;
 
-/// A request as received by the upstream, with its never-indexed header names and whether the
-/// secret entered the HPACK dynamic table.
+/// A request as received by the upstream, with its never-indexed header names and whether the secret entered the HPACK
+/// dynamic table.
 #[derive(Clone, Debug, Default)]
 struct ReceivedRequest {
     fields: Fields,

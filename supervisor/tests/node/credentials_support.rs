@@ -1,5 +1,4 @@
-//! Fixtures for the credential tests: a node with one credential of each form and an upstream for
-//! each.
+//! Fixtures for the credential tests: a node with one credential of each form and an upstream for each.
 
 use std::fs;
 use std::io::Write;

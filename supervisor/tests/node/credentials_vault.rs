@@ -25,8 +25,7 @@ fn vault_plan(vault: &Vault, extra_config: &str) -> NodeOptions {
     plan.edit_endpoint("b", json!({"credentials": ["bearer"]}))
 }
 
-/// Returns the token injected into a request from `pod` to bearer.test, or `None` if the request is
-/// denied.
+/// Returns the token injected into a request from `pod` to bearer.test, or `None` if the request is denied.
 fn injected_token(node: &Node, server: &Upstream, pod: &str) -> Option<String> {
     let status = round_trip(&mut node.connect_proxy(pod), &get("bearer.test", "/v1/x", "")).status;
     let authorization = || header(&server.received().pop()?, "authorization");
@@ -150,8 +149,7 @@ fn renews_and_reloads_token_file() {
     let node = Node::start_with(vault_plan(&vault, ""));
     let server = upstream(&node, "bearer");
     wait_until("x's secret is injected", || injected_token(&node, &server, POD_X).as_deref() == Some(X_SECRET));
-    // Create the short-lived token only after the node has started, so that a slow start cannot
-    // outlast it.
+    // Create the short-lived token only after the node has started, so that a slow start cannot outlast it.
     let short_lived = vault.create_token("8s");
     vault.write_token(&short_lived);
     wait_until("the token is renewed beyond its initial TTL", || {

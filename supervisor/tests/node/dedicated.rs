@@ -17,15 +17,14 @@ const CHUNK_SIZE: usize = 1 << 20;
 struct Fixture {
     node: Node,
     agent: FakeSpireAgent,
-    /// Private scalars of the keys of service-a and b. The scalar identifies a key regardless of
-    /// its encoding.
+    /// Private scalars of the keys of service-a and b. The scalar identifies a key regardless of its encoding.
     key_a: Vec<u8>,
     key_b: Vec<u8>,
     _socket: tempfile::TempDir,
 }
 
-/// Starts the supervisor dedicated to `dedicated`, or the shared one for `None`, on a node where
-/// `service-a` has dedicated isolation.
+/// Starts the supervisor dedicated to `dedicated`, or the shared one for `None`, on a node where `service-a` has
+/// dedicated isolation.
 fn start_supervisor(dedicated: Option<&'static str>) -> Fixture {
     let (agent, socket, identity) = svids::start_agent();
     let [key_a, key_b] = [("service-a", "pod-a"), ("b", "pod-b")].map(|(workload, pod)| {
@@ -39,8 +38,7 @@ fn start_supervisor(dedicated: Option<&'static str>) -> Fixture {
     Fixture { node, agent, key_a, key_b, _socket: socket }
 }
 
-/// Returns whether the supervisor's memory contains `scalar` in big-endian or little-endian byte
-/// order.
+/// Returns whether the supervisor's memory contains `scalar` in big-endian or little-endian byte order.
 fn memory_contains(node: &Node, scalar: &[u8]) -> bool {
     let reversed: Vec<u8> = scalar.iter().rev().copied().collect();
     let finders = [Finder::new(scalar), Finder::new(&reversed)];

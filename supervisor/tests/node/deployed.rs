@@ -1,12 +1,10 @@
-//! Runs the files in `deploy` as on a freshly booted machine, in private mount and network
-//! namespaces.
+//! Runs the files in `deploy` as on a freshly booted machine, in private mount and network namespaces.
 
 use std::process::Command;
 
 use nova_testkit::workspace_root;
 
-/// Shell prelude that simulates a boot, with an empty `/run` and a `nova` user. `$1` is the
-/// supervisor binary.
+/// Shell prelude that simulates a boot, with an empty `/run` and a `nova` user. `$1` is the supervisor binary.
 const BOOT: &str = r#"
 # Open the binary first, because target/ may be under /run.
 exec 9< "$1"
@@ -29,8 +27,7 @@ create_dirs() {
 }
 "#;
 
-/// Shell snippet that installs two instances as described in docs/upgrade.md, without starting
-/// them.
+/// Shell snippet that installs two instances as described in docs/upgrade.md, without starting them.
 const INSTANCES: &str = r#"
 touch /run/supervisor
 mount --no-canonicalize --bind /proc/self/fd/9 /run/supervisor

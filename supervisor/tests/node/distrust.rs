@@ -56,8 +56,7 @@ fn aborts_calls_when_callee_ca_is_removed() {
     let hosts = vec![("service-a.t.nova".to_owned(), "NET.70".to_owned())];
     let plan = svids::node_config();
     let node = Node::start_with(NodeOptions { hosts, rules: format!("{}{WEBSOCKET_RULE}", plan.rules), ..plan });
-    // The callee simulates another node that has not seen the new bundle yet, so it never closes
-    // connections itself.
+    // The callee simulates another node that has not seen the new bundle yet, so it never closes connections itself.
     let server_config = server_tls_config(&svids::issue_for(&node.ca, "service-a"), &[]);
     let [host, _tunnel_host] = [HTTPS_PORT, TUNNEL_PORT].map(|port| {
         let address = format!("{}:{port}", node.ip(70));

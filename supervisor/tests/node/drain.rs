@@ -1,5 +1,4 @@
-//! Endpoint drain and removal: in-flight work completes, new work is rejected, and the listeners
-//! close.
+//! Endpoint drain and removal: in-flight work completes, new work is rejected, and the listeners close.
 
 use std::io::{ErrorKind, Read, Write};
 use std::sync::mpsc::channel;
@@ -66,8 +65,7 @@ fn finishes_response_and_refuses_new_clients() {
     assert_eq!(node.stage("b").as_deref(), Some("serving"));
 }
 
-/// Returns a configuration in which service-a has a plaintext port and accepts `rate` new
-/// connections per second.
+/// Returns a configuration in which service-a has a plaintext port and accepts `rate` new connections per second.
 fn rate_limited_plan(rate: u32) -> NodeOptions {
     let plan = NodeOptions::default()
         .with_port("{name: plain, port: 8080, target_port: 18080, mode: tcp, protocol: http}")
@@ -92,8 +90,8 @@ fn connect_plain(node: &Node) -> std::net::TcpStream {
 fn serves_queued_clients_during_drain() {
     let node = Node::start_with(rate_limited_plan(2));
     let mut waiting: Vec<_> = (0..60).map(|_| connect_plain(&node)).collect();
-    // A third of the clients send an HTTP/1.1 request before the drain, a third an HTTP/2 request,
-    // and the others send theirs after it starts.
+    // A third of the clients send an HTTP/1.1 request before the drain, a third an HTTP/2 request, and the others send
+    // theirs after it starts.
     for client in &mut waiting[..20] {
         client.write_all(b"GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
     }
@@ -301,8 +299,7 @@ fn removal_aborts_egress_connections() {
         drop(std::io::copy(&mut tcp.try_clone().unwrap(), &mut tcp))
     });
     let get = "GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n";
-    // Open one connection of each kind: keep-alive HTTP, tunnel, dependency, HTTP/2, silent,
-    // presence and ping.
+    // Open one connection of each kind: keep-alive HTTP, tunnel, dependency, HTTP/2, silent, presence and ping.
     let mut keep_alive = node.connect_proxy(POD_X);
     keep_alive.send(get);
     assert_eq!(read_response(&mut keep_alive).unwrap().status, 200);
@@ -342,8 +339,7 @@ fn removal_aborts_egress_connections() {
         while h2.next_event().is_ok() {}
     }
     wait_until("the endpoint is removed", || node.endpoint("x").is_none());
-    // One request preceded the removal, and the last one may have been in flight when the
-    // connection closed.
+    // One request preceded the removal, and the last one may have been in flight when the connection closed.
     let served = plain.received().len();
     assert!(served <= attempts + 1, "{served} of {attempts}");
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"), "other endpoints should be unaffected");
@@ -394,8 +390,8 @@ fn zero_drain_timeout_closes_connections() {
     wait_until("the endpoint is drained", || node.endpoint("service-a").is_none_or(|row| row["phase"] == "DRAINED"));
 }
 
-/// Starts `api.test`, which echoes the second stream of each connection and keeps the first
-/// response open until the second stream ends.
+/// Starts `api.test`, which echoes the second stream of each connection and keeps the first response open until the
+/// second stream ends.
 fn start_streaming_upstream(node: &Node) -> TlsUpstream {
     let certificate = issue_cert(&node.web_ca, "spiffe://web/api", "api.test");
     TlsUpstream::start(
@@ -427,8 +423,8 @@ fn start_streaming_upstream(node: &Node) -> TlsUpstream {
     )
 }
 
-/// Opens HTTP/2 connections from x to `api.test`, one through a tunnel and one through the egress
-/// socket. Each has a response and an upload in progress.
+/// Opens HTTP/2 connections from x to `api.test`, one through a tunnel and one through the egress socket. Each has a
+/// response and an upload in progress.
 fn open_h2_streams(node: &Node) -> [H2Conn<GuestStream>; 2] {
     let mut tunnel = node.connect_proxy(POD_X);
     tunnel.send("CONNECT api.test:9443 HTTP/1.1\r\nHost: api.test:9443\r\n\r\n");
@@ -602,9 +598,8 @@ fn keeps_guest_socket_until_relay_notified() {
     let node = Node::start_with(NodeOptions { workers: 1, ..NodeOptions::default() });
     let socket = std::path::PathBuf::from(format!("{}_15001", nova_testkit::guest_socket(&node.dir, POD_X).display()));
     let mut presence = node.guest(POD_X).dial(5, nova_testkit::boot_token(POD_X), "");
-    // A connection is counted before its hello is read, and a presence link that starts during the
-    // drain does not delay it. A round trip on a later connection ensures that the only worker has
-    // read the hello.
+    // A connection is counted before its hello is read, and a presence link that starts during the drain does not delay
+    // it. A round trip on a later connection ensures that the only worker has read the hello.
     let mut later = node.connect_proxy(POD_X);
     later.send("GET http://denied.test/ HTTP/1.1\r\nHost: denied.test\r\n\r\n");
     assert_eq!(nova_testkit::read_response(&mut later).unwrap().status, 403);

@@ -1,5 +1,5 @@
-//! All egress paths of a guest (HTTP proxy, CONNECT, SOCKS5 and dependencies), with allowed, denied
-//! and evasive requests.
+//! All egress paths of a guest (HTTP proxy, CONNECT, SOCKS5 and dependencies), with allowed, denied and evasive
+//! requests.
 
 use std::io::{Read, Write};
 use std::net::Shutdown;

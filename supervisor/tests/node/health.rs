@@ -214,8 +214,7 @@ fn times_out_on_stalled_app() {
         assert!(start.elapsed() < nova_testkit::TIMEOUT, "{:?}", start.elapsed());
         outcome == Err(Reason::UpstreamTimeout)
     };
-    // The app stalls before its first byte, after its SETTINGS frame, and in the middle of a
-    // response.
+    // The app stalls before its first byte, after its SETTINGS frame, and in the middle of a response.
     fixture.guest.serve(|mut link, _| drop(link.read_remaining()));
     assert!(times_out());
     fixture.guest.serve(|link, _| {
@@ -240,8 +239,7 @@ fn times_out_on_stalled_app() {
     assert_ne!(fixture.check_within(deadline), Ok(()));
 }
 
-/// Installs an app that writes `response` after reading a request, then passes the connection to
-/// `then`.
+/// Installs an app that writes `response` after reading a request, then passes the connection to `then`.
 fn serve_response(fixture: &Fixture, response: impl Into<Vec<u8>>, then: fn(GuestStream)) {
     let response = response.into();
     fixture.guest.serve(move |mut link, app| {
@@ -346,8 +344,7 @@ fn sends_proxy_header_with_every_check() {
     }
 }
 
-/// Reads the muxer handshake line, including its newline. Returns an empty string if the client has
-/// already closed.
+/// Reads the muxer handshake line, including its newline. Returns an empty string if the client has already closed.
 fn read_handshake(stream: &mut UnixStream) -> String {
     stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).unwrap();
     let (mut line, mut byte) = (String::new(), [0]);

@@ -73,8 +73,7 @@ fn isolates_connection_flood() {
         let mut streams = Vec::new();
         for number in 0..1000 {
             let mut stream = node.guest(POD_X).connect();
-            // Most connections send a hello and then stall, enough to reach the limit. The others
-            // send nothing.
+            // Most connections send a hello and then stall, enough to reach the limit. The others send nothing.
             if number % 20 != 0 {
                 let _ = stream.write_all(&encode_hello(1, false, boot_token(POD_X), ""));
             }
@@ -126,8 +125,7 @@ fn audits_and_isolates_denial_flood() {
         drop(writer_thread.join().unwrap());
     }
     bystander.finish("10,000 denied requests");
-    // Four concurrent connections can exceed the audit rate limit, so count summary records as well
-    // as individual ones.
+    // Four concurrent connections can exceed the audit rate limit, so count summary records as well as individual ones.
     let audited_denials = || {
         let records = node.audit_records();
         let denied = records
@@ -190,8 +188,8 @@ fn rejects_endless_or_stalled_header() {
         while sent < 64 * 1024 * 1024 && link.write_all(chunk).is_ok() {
             sent += chunk.len();
         }
-        // After rejecting the request, the supervisor discards up to 8 MiB so that a reset does not
-        // destroy the response.
+        // After rejecting the request, the supervisor discards up to 8 MiB so that a reset does not destroy the
+        // response.
         assert!(sent < 16 * 1024 * 1024, "the supervisor accepted {sent} bytes of one header");
         let response = read_response(&mut link).map(|response| response.status);
         assert!(matches!(response, Ok(431 | 400) | Err(_)), "{response:?}");

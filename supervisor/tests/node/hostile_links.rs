@@ -1,5 +1,5 @@
-//! Connection-level attacks by a guest: floods, unread responses, a changed SNI, and a symlink to
-//! another guest's socket.
+//! Connection-level attacks by a guest: floods, unread responses, a changed SNI, and a symlink to another guest's
+//! socket.
 
 use std::io::{Read, Write};
 use std::net::SocketAddr;
@@ -115,8 +115,7 @@ fn client_hello(name: &str) -> Vec<u8> {
     bytes
 }
 
-/// Starts a TLS echo server that forces a HelloRetryRequest and appends its raw input to
-/// `received`.
+/// Starts a TLS echo server that forces a HelloRetryRequest and appends its raw input to `received`.
 fn start_retry_server(node: &Node, received: &Shared<Vec<u8>>) -> Upstream {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     provider.kx_groups = vec![rustls::crypto::aws_lc_rs::kx_group::SECP384R1];
@@ -166,8 +165,7 @@ fn checks_sni_of_second_client_hello() {
     assert_eq!(retry[11..15], [0xcf, 0x21, 0xad, 0x74], "expected a HelloRetryRequest");
     after_retry.send(&evil);
     after_retry.wait_closed();
-    // The second ClientHello is also checked when it is sent without waiting for the
-    // HelloRetryRequest.
+    // The second ClientHello is also checked when it is sent without waiting for the HelloRetryRequest.
     let mut pipelined = tunnel();
     pipelined.send([client_hello("tcp.test"), evil].concat());
     pipelined.wait_closed();

@@ -1,5 +1,4 @@
-//! Unusual HTTP/2 upstreams: truncated responses, unsolicited upgrades, stalled flow control and
-//! early responses.
+//! Unusual HTTP/2 upstreams: truncated responses, unsolicited upgrades, stalled flow control and early responses.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -10,8 +9,7 @@ use nova_testkit::h2::{
 use nova_testkit::tls_upstream::{TlsServer, TlsUpstream, server_tls_config};
 use nova_testkit::{GuestStream, Node, POD_X, has_fields, issue_cert, read_head, read_response};
 
-/// Starts an HTTP/2 server for `api.test` that calls `handler` with the stream ID and path of each
-/// request.
+/// Starts an HTTP/2 server for `api.test` that calls `handler` with the stream ID and path of each request.
 fn start_upstream(
     node: &Node,
     handler: impl Fn(&mut H2Conn<TlsServer>, u32, &str) + Send + Sync + 'static,
@@ -93,8 +91,8 @@ fn rejects_unsolicited_101() {
     });
 }
 
-/// Sends as much as flow control allows: an endless download with an initial 256 KiB window, or
-/// four bytes for a request with a body.
+/// Sends as much as flow control allows: an endless download with an initial 256 KiB window, or four bytes for a
+/// request with a body.
 fn serve_downloads(mut h2: H2Conn<TlsServer>) {
     const CHUNK: [u8; 16_384] = [b'x'; 16_384];
     let (mut connection_window, mut stream_windows, mut uploads) = (65_535, BTreeMap::new(), Vec::new());

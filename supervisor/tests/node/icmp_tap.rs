@@ -70,8 +70,8 @@ impl IcmpTap {
         requests
     }
 
-    /// Returns whether no request arrived since the last read. Loopback delivers synchronously, so
-    /// there is no need to wait.
+    /// Returns whether no request arrived since the last read. Loopback delivers synchronously, so there is no need to
+    /// wait.
     pub(crate) fn is_quiet(&self) -> bool {
         self.requests().is_empty()
     }
@@ -98,8 +98,7 @@ impl IcmpTap {
         match (&self.socket).read(&mut buffer) {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
             Err(error) => panic!("failed to read from the raw socket: {error}"),
-            // Packets start with a 20-byte IPv4 header without options, followed by the 8-byte echo
-            // header.
+            // Packets start with a 20-byte IPv4 header without options, followed by the 8-byte echo header.
             Ok(length) => {
                 buffer.truncate(length);
                 assert!(length >= 28 && buffer[0] == 0x45, "{buffer:?}");

@@ -1,5 +1,4 @@
-//! Workload identity: a guest is identified by its socket, never by its own claims. Also covers
-//! file-based SVIDs.
+//! Workload identity: a guest is identified by its socket, never by its own claims. Also covers file-based SVIDs.
 
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -32,8 +31,7 @@ fn ignores_identity_claimed_by_guest() {
     let mut method_reply = [0; 2];
     link.read_exact(&mut method_reply).unwrap();
     assert_eq!(method_reply, [5, 0xff]);
-    // Offered both methods, the proxy selects no authentication. Credentials sent anyway are an
-    // invalid request.
+    // Offered both methods, the proxy selects no authentication. Credentials sent anyway are an invalid request.
     let mut link = node.connect_proxy(POD_X);
     link.send([5, 2, 0, 2]);
     link.read_exact(&mut method_reply).unwrap();
@@ -43,8 +41,7 @@ fn ignores_identity_claimed_by_guest() {
     // The hello target can only name one of the endpoint's own dependencies.
     let mut link = node.guest(POD_X).dial(2, boot_token(POD_X), "plain.test:8080");
     assert!(link.is_closed());
-    // Hello kinds that only the supervisor sends, and a hello with b's name where no target is
-    // allowed.
+    // Hello kinds that only the supervisor sends, and a hello with b's name where no target is allowed.
     for bytes in [
         encode_hello(16, false, boot_token(POD_X), "8080"),
         encode_hello(1, false, boot_token(POD_X), "b"),
@@ -146,8 +143,7 @@ fn resumes_only_when_relay_reconnects() {
         || node.endpoint("service-a").is_some_and(|row| row["stage"] == "waiting" && row["reason"] == "presence_lost");
     wait_until("the endpoint is suspended", is_suspended);
     assert!(node.warnings().contains("presence_lost"), "{}", node.warnings());
-    // Neither a token from an earlier boot nor an app request without the relay resumes the
-    // endpoint.
+    // Neither a token from an earlier boot nor an app request without the relay resumes the endpoint.
     assert!(node.guest(POD_A).dial(5, boot_token(POD_X), "").is_closed());
     let mut link = node.connect_proxy(POD_A);
     let _ = link.write_all(b"GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");

@@ -279,15 +279,13 @@ fn discards_connection_after_bad_response() {
             if let Ok(request) = read_request(&mut link) {
                 app.record(&request);
                 link.send(malformed);
-                // The empty case closes the connection. The others keep it open, as if for another
-                // request.
+                // The empty case closes the connection. The others keep it open, as if for another request.
                 if !malformed.is_empty() {
                     let _ = link.read_remaining();
                 }
             }
         });
-        // Use a fresh certificate so that connections pooled in earlier rounds do not match this
-        // client.
+        // Use a fresh certificate so that connections pooled in earlier rounds do not match this client.
         let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
         let response = tls.round_trip(ORDER);
         assert_eq!(response.status, 502, "{malformed:?}: {response:?}");
@@ -513,8 +511,7 @@ fn early_response_prevents_reuse() {
     let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
     assert_eq!(exchange.scan_responses(response), Ok(response.len()));
     assert!(!exchange.is_reusable());
-    // Still not reusable once the body is complete: the app may have parsed the remainder as a new
-    // request.
+    // Still not reusable once the body is complete: the app may have parsed the remainder as a new request.
     assert_eq!(exchange.scan_requests(b"other"), Ok(5));
     assert!(!exchange.is_reusable());
 }

@@ -1,5 +1,4 @@
-//! Pod CA lifecycle: renewal, added hosts, supervisor restarts, intermediate reloads and
-//! misbehaving guests.
+//! Pod CA lifecycle: renewal, added hosts, supervisor restarts, intermediate reloads and misbehaving guests.
 
 use std::io::Read;
 use std::time::Duration;
@@ -65,8 +64,8 @@ fn handshake_limit_is_per_guest() {
         link.send(bytes);
         link
     };
-    // A client that stalls after the first byte holds no handshake permit. One that stalls after a
-    // full ClientHello holds a permit only briefly.
+    // A client that stalls after the first byte holds no handshake permit. One that stalls after a full ClientHello
+    // holds a permit only briefly.
     let silent: Vec<GuestStream> = (0..20).map(|_| open(&[0x16])).collect();
     let stalled: Vec<GuestStream> =
         (0..20).map(|_| open(&client_hello(&client_config(&x_ca), INTERCEPTED_HOST))).collect();
@@ -91,8 +90,7 @@ fn rotates_ca_before_expiry() {
     assert!(both.starts_with(&first) && both.len() > first.len(), "the bundle should contain both CAs");
     let next = both.strip_prefix(first.as_str()).unwrap().to_owned();
     assert!(is_served(&node, &first, INTERCEPTED_HOST), "a client with the old trust store should still work");
-    // New clients work throughout. Clients with the old trust store work until the old CA nears
-    // expiry.
+    // New clients work throughout. Clients with the old trust store work until the old CA nears expiry.
     wait_until("the next CA signs", || {
         assert!(is_served(&node, &both, INTERCEPTED_HOST));
         is_served(&node, &next, INTERCEPTED_HOST)

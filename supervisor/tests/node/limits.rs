@@ -164,8 +164,7 @@ fn shares_bandwidth_across_connections() {
         let transfers: Vec<_> = (0..2).map(|_| scope.spawn(|| time_echo(&node, 250_000))).collect();
         transfers.into_iter().map(|transfer| transfer.join().unwrap()).max().unwrap()
     });
-    // 500,000 bytes in each direction, with a 200,000-byte burst. Each direction has its own token
-    // bucket.
+    // 500,000 bytes in each direction, with a 200,000-byte burst. Each direction has its own token bucket.
     assert!(elapsed >= Duration::from_millis(1_490), "{elapsed:?}");
 }
 
@@ -212,8 +211,7 @@ fn measure_p99(node: &Node) -> Duration {
 /// Checks that requests to service b succeed while service a is at each of its limits.
 fn call_beside_saturated_neighbour(node: &Node) {
     let baseline = measure_p99(node);
-    // Saturate the bandwidth limit with two connections, and exceed the handshake and connection
-    // limits.
+    // Saturate the bandwidth limit with two connections, and exceed the handshake and connection limits.
     let stop = std::sync::atomic::AtomicBool::new(false);
     let is_running = || !stop.load(std::sync::atomic::Ordering::Relaxed);
     let loaded = std::thread::scope(|scope| {
@@ -274,8 +272,8 @@ fn enforces_max_header_bytes() {
     assert_eq!(tls.round_trip(head_of_size(2049)).status, 431);
     assert_eq!(node.guest(POD_A).app.requests().len(), 1);
     let mut other = TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&svid)).unwrap();
-    // No rule allows x to call b, so the connection is denied before its head is read. It must not
-    // be audited as malformed.
+    // No rule allows x to call b, so the connection is denied before its head is read. It must not be audited as
+    // malformed.
     let _ = other.write_all(head_of_size(2049).as_bytes());
     assert!(node.audit_records().iter().all(|record| record["workload"] != "b" || record["reason"] != "malformed"));
 }
@@ -448,8 +446,7 @@ fn closes_gracefully_at_max_lifetime() {
 
 #[test]
 fn reserves_connection_share_per_endpoint() {
-    // 256 descriptors allow 96 connections: 16 guaranteed to each of the three endpoints, and 48
-    // shared.
+    // 256 descriptors allow 96 connections: 16 guaranteed to each of the three endpoints, and 48 shared.
     let node = Node::start_with(NodeOptions { max_fds: Some(256), ..NodeOptions::default() });
     let counts = || node.admin(&json!({"op": "ready"})).unwrap()["connections"].clone();
     assert_eq!(counts()["budget"], 96);

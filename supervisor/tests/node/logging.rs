@@ -22,8 +22,7 @@ fn start_with_json(log: &'static str, options: NodeOptions) -> Node {
     Node::start_with(NodeOptions { log, env: vec![("NOVA_LOG_FORMAT", "json")], ..options })
 }
 
-/// Waits for an event with `message` in the span of the request or connection `id`. Panics if any
-/// line is not JSON.
+/// Waits for an event with `message` in the span of the request or connection `id`. Panics if any line is not JSON.
 fn wait_for_event(node: &Node, id: &str, message: &str) -> Value {
     let has_id = |span: &Value| span["decision_id"] == id || span["connection_id"] == id;
     let mut found = None;

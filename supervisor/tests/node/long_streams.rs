@@ -1,5 +1,4 @@
-//! Long streams through opaque tunnels, which take a different copy path in the supervisor than
-//! short ones.
+//! Long streams through opaque tunnels, which take a different copy path in the supervisor than short ones.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -10,8 +9,7 @@ use nova_testkit::{GuestStream, Node, NodeOptions, POD_X, RULES, TIMEOUT, Upstre
 use rustls::ClientConnection;
 use serde_json::Value;
 
-/// Stream length in bytes: larger than all socket and pipe buffers combined, and not aligned to any
-/// buffer size.
+/// Stream length in bytes: larger than all socket and pipe buffers combined, and not aligned to any buffer size.
 const STREAM_LEN: usize = 24 * 1024 * 1024 + 4321;
 
 /// Returns `len` bytes of a position-dependent test pattern, starting at `offset`.
@@ -29,8 +27,8 @@ fn send_pattern(stream: &mut impl Write) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Verifies the pattern until EOF and returns its length. Varies the read size and pauses
-/// periodically so that all intermediate buffers fill up.
+/// Verifies the pattern until EOF and returns its length. Varies the read size and pauses periodically so that all
+/// intermediate buffers fill up.
 fn read_pattern(link: &mut GuestStream) -> usize {
     let mut buffer = vec![0; 300_000];
     let mut offset = 0;

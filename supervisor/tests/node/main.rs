@@ -1,5 +1,4 @@
-//! End-to-end tests of the supervisor binary. Guests, clients and upstreams are either simulated or
-//! real programs.
+//! End-to-end tests of the supervisor binary. Guests, clients and upstreams are either simulated or real programs.
 
 #![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 

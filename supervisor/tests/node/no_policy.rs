@@ -1,5 +1,4 @@
-//! With no active policy, new traffic is denied and the node reports not ready, but open
-//! connections stay up.
+//! With no active policy, new traffic is denied and the node reports not ready, but open connections stay up.
 
 use std::io::{Read, Write};
 use std::sync::Mutex;
@@ -79,8 +78,8 @@ fn expired_policy_denies_only_new_traffic() {
     assert_echo(&mut active_tunnel);
     node.wait_for_records(3, |record| has_fields(record, &[("kind", "open")]));
 
-    // Publish the same rules in a short-lived bundle. After it expires, it stays active for the
-    // grace period, with a warning.
+    // Publish the same rules in a short-lived bundle. After it expires, it stays active for the grace period, with a
+    // warning.
     node.publish_with_ttl(RULES, 8);
     wait_until("the node warns", || readiness(&node)["warnings"].to_string().contains("has expired"));
     assert!(

@@ -1,5 +1,5 @@
-//! Parent proxies: routing, authentication and error mapping. Tests assert on the bytes that the
-//! proxy and the upstream received.
+//! Parent proxies: routing, authentication and error mapping. Tests assert on the bytes that the proxy and the upstream
+//! received.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -21,8 +21,7 @@ use serde_json::{Value, json};
 
 const PROXY_AUTH_HEADER: &str = "proxy-authorization: Basic dXNlcjpzM2NyZXQtcGFyZW50";
 
-/// A scripted proxy that records every request head. After sending [`CONNECT_OK`], it relays bytes
-/// to a fixed address.
+/// A scripted proxy that records every request head. After sending [`CONNECT_OK`], it relays bytes to a fixed address.
 struct ParentProxy {
     upstream: Upstream,
     heads: Shared<Vec<String>>,
@@ -250,8 +249,7 @@ fn routes_through_default_parent() {
     let mut greeting = [0; 6];
     tunnel.read_exact(&mut greeting).unwrap();
     assert_eq!((&greeting, dep.accepted(), parent.upstream.accepted()), (b"direct", 1, 1));
-    // Opaque tunnels use the parent too. Bytes that directly follow its response head are
-    // preserved.
+    // Opaque tunnels use the parent too. Bytes that directly follow its response head are preserved.
     parent.set_response(b"HTTP/1.1 200 OK\r\n\r\nhello from the server\n");
     let mut tunnel = node.connect_proxy(POD_X);
     tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
@@ -310,8 +308,8 @@ fn verifies_https_parent_against_its_ca() {
     assert_eq!(host.log.requests().remove(0).alpn, "h2", "expected upstream TLS nested in proxy TLS");
 }
 
-/// Relays bytes between a TLS stream and `to`, polling each direction alternately. This suffices
-/// for request-response traffic.
+/// Relays bytes between a TLS stream and `to`, polling each direction alternately. This suffices for request-response
+/// traffic.
 fn relay_tls(mut client_side: StreamOwned<ServerConnection, TcpStream>, to: &str) {
     let Ok(mut upstream_side) = TcpStream::connect(to) else { return };
     let poll_interval = Some(Duration::from_millis(20));
@@ -354,8 +352,7 @@ fn reloads_login_unless_world_readable() {
         assert_eq!(round_trip(&mut node.connect_proxy(POD_X), API_REQUEST).status, 200);
         parent.heads().last().is_some_and(|head| head.contains("Basic dXNlcjpvdGhlcg=="))
     });
-    // A file that other users can read is ignored with a warning, and the previous login stays in
-    // use.
+    // A file that other users can read is ignored with a warning, and the previous login stays in use.
     let path = node.dir.path().join("corp.login");
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
     fs::write(&path, "user:exposed").unwrap();

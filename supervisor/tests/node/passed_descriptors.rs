@@ -53,8 +53,8 @@ fn lingering_descriptors_block_no_thread() {
         let attacks = || {
             let mut attacks = Vec::new();
             for _ in 0..5 {
-                // The descriptor is received by a read, left unread behind a bad hello, or attached
-                // to an out-of-band byte.
+                // The descriptor is received by a read, left unread behind a bad hello, or attached to an out-of-band
+                // byte.
                 for (padding, flags) in [(0, MsgFlags::empty()), (512, MsgFlags::empty()), (0, MsgFlags::MSG_OOB)] {
                     let mut guest = node.guest(POD_X).connect();
                     guest.write_all(&vec![b'x'; padding]).unwrap();

@@ -1,5 +1,4 @@
-//! Peer certificate expiry, revocation, federation and non-SPIFFE identities, against the
-//! supervisor binary.
+//! Peer certificate expiry, revocation, federation and non-SPIFFE identities, against the supervisor binary.
 
 use std::fs;
 use std::io::Write;
@@ -22,8 +21,7 @@ const MTLS_TCP_PORT: u16 = 7443;
 const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Lifetime of a short-lived certificate, in seconds. Long enough to connect and send a request on
-/// a loaded machine.
+/// Lifetime of a short-lived certificate, in seconds. Long enough to connect and send a request on a loaded machine.
 const SHORT_TTL_SECS: u64 = 8;
 
 /// Issues an SVID for `x` that expires in `seconds`.
@@ -107,8 +105,7 @@ fn sends_goaway_on_peer_expiry() {
         match h2.next_event().unwrap() {
             Event::GoAway { code, .. } => {
                 assert_eq!(code, NO_ERROR);
-                // Resume the app only now, to show that an in-flight response completes after
-                // GOAWAY.
+                // Resume the app only now, to show that an in-flight response completes after GOAWAY.
                 if !std::mem::replace(&mut got_goaway, true) {
                     resume_app.send(()).unwrap();
                 }
@@ -351,8 +348,7 @@ fn reloads_federated_bundle() {
             Ok((tls, response.status))
         })
     };
-    // Only the node's federated bundle vouches for the domain, not the policy's external CA of the
-    // same name.
+    // Only the node's federated bundle vouches for the domain, not the policy's external CA of the same name.
     assert!(request_as(&node.partner_ca, HTTPS_PORT).is_err());
     node.wait_for_record(|record| {
         has_fields(record, &[("reason", "peer_untrusted"), ("detail", "own_domain_from_foreign_ca")])

@@ -1,5 +1,5 @@
-//! ICMP echo from guests. Each test re-executes itself under `unshare` and captures the packets
-//! that the supervisor sends.
+//! ICMP echo from guests. Each test re-executes itself under `unshare` and captures the packets that the supervisor
+//! sends.
 
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
@@ -272,8 +272,7 @@ fn revokes_in_flight_ping() {
     set_sysctl(ECHO_IGNORE_ALL, "1");
     let (node, wire) = (start_node(), IcmpTap::open());
     let mut link = open_ping_link(&node, POD_X);
-    // The reply timeout exceeds the send interval, so a ping is always in flight when the bundle
-    // changes.
+    // The reply timeout exceeds the send interval, so a ping is always in flight when the bundle changes.
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {

@@ -12,8 +12,7 @@ use nova_testkit::{
 };
 use serde_json::json;
 
-/// Starts an upstream that sends a response head and one chunk, then waits for the client to
-/// disconnect.
+/// Starts an upstream that sends a response head and one chunk, then waits for the client to disconnect.
 fn start_endless_upstream(address: &str) -> Upstream {
     Upstream::start(address, |mut stream| {
         if read_request(&mut stream).is_ok() {
@@ -279,8 +278,7 @@ fn keeps_connections_when_rule_is_widened() {
     assert_eq!(node.connections().iter().filter(|row| row["direction"] == "egress").count(), 4);
 }
 
-/// Rules for two destinations: port 8080 has only audit-mode rules, port 8081 also has an enforcing
-/// one.
+/// Rules for two destinations: port 8080 has only audit-mode rules, port 8081 also has an enforcing one.
 const AUDITED: &str = "
 rules:
   - id: audited

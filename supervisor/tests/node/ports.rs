@@ -1,5 +1,4 @@
-//! Port updates. Removing or changing a port closes its connections while the endpoint keeps
-//! serving.
+//! Port updates. Removing or changing a port closes its connections while the endpoint keeps serving.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -40,8 +39,7 @@ fn connect(node: &Node, port: u16) -> TcpStream {
 
 const GET: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n";
 
-/// Runs an app that withholds the body of `/slow` until the returned sender fires. On the raw port
-/// it only reads.
+/// Runs an app that withholds the body of `/slow` until the returned sender fires. On the raw port it only reads.
 fn serve_app(node: &Node) -> std::sync::mpsc::Sender<()> {
     let (release, release_rx) = channel::<()>();
     let release_rx = std::sync::Mutex::new(release_rx);
@@ -151,8 +149,8 @@ fn reports_rejected_endpoint_changes() {
     wait_until("the warning is cleared", || !node.warnings().contains("endpoints file rejected"));
 }
 
-/// Clients of other protocols send a few bytes and wait for a response. The header timeout exceeds
-/// the test timeout, so the rejection cannot come from it.
+/// Clients of other protocols send a few bytes and wait for a response. The header timeout exceeds the test timeout, so
+/// the rejection cannot come from it.
 #[test]
 fn rejects_non_http_protocols_immediately() {
     let node = Node::start_with(plan(8000).edit_endpoint("*", json!({"limits": {"header_timeout_ms": 600_000}})));
@@ -236,8 +234,7 @@ fn switches_to_new_target_port() {
     let target_port = || node.connect_mtls(Some(&x), HTTPS_PORT).unwrap().round_trip(GET).text();
     assert_eq!(target_port(), "18080");
     node.edit_endpoint("service-a", json!({"ports": {"https": {"target_port": 18081}}}));
-    // Constant requests would keep a pooled connection to the old app from reaching its idle
-    // timeout.
+    // Constant requests would keep a pooled connection to the old app from reaching its idle timeout.
     wait_until("the new app responds", || target_port() == "18081");
     for _ in 0..10 {
         assert_eq!(target_port(), "18081");

@@ -1,5 +1,5 @@
-//! Resource exhaustion. Without file descriptors or log space, the supervisor neither spins nor
-//! exits: it reports not ready, then recovers.
+//! Resource exhaustion. Without file descriptors or log space, the supervisor neither spins nor exits: it reports not
+//! ready, then recovers.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -19,11 +19,10 @@ fn set_nofile_limit(node: &Node, soft_limit: Option<u64>) -> Option<u64> {
     prlimit(pid, Resource::Nofile, limit).unwrap().current
 }
 
-/// Returns the supervisor's lowest free descriptor number. With this as its limit, it cannot open
-/// another.
+/// Returns the supervisor's lowest free descriptor number. With this as its limit, it cannot open another.
 ///
-/// Samples for several seconds so that short-lived descriptors, such as those of health checks, are
-/// not counted. On a busy machine their close can be delayed that long.
+/// Samples for several seconds so that short-lived descriptors, such as those of health checks, are not counted. On a
+/// busy machine their close can be delayed that long.
 fn lowest_free_fd(node: &Node) -> u64 {
     let is_free = |fd: &u64| !std::fs::exists(format!("/proc/{}/fd/{fd}", node.pid)).expect("this test requires root");
     let sample = |_| {
@@ -42,8 +41,7 @@ pub(crate) fn cpu_time(node: &Node) -> Duration {
     Duration::from_millis(ticks * 1000 / hertz)
 }
 
-/// An admin socket client that connects before the limit is lowered, so its requests neither use
-/// nor free a descriptor.
+/// An admin socket client that connects before the limit is lowered, so its requests neither use nor free a descriptor.
 struct AdminClient(BufReader<UnixStream>);
 
 impl AdminClient {
@@ -169,8 +167,8 @@ fn reloads_endpoints_after_fd_exhaustion() {
 #[test]
 #[ignore = "stress: needs root and a free CPU core"]
 fn limits_h2_streams_to_endpoint_fd_share() {
-    // With 256 descriptors and three endpoints, each has 16 reserved connections, 48 shared ones
-    // and 10 spare descriptors.
+    // With 256 descriptors and three endpoints, each has 16 reserved connections, 48 shared ones and 10 spare
+    // descriptors.
     let node = Node::start_with(NodeOptions { max_fds: Some(256), ..NodeOptions::default() });
     let counts = || node.admin(&json!({"op": "ready"})).unwrap()["connections"].clone();
     node.guest(POD_A).serve(|mut link, app| {

@@ -1,5 +1,5 @@
-//! Restart after SIGKILL. The state on disk suffices to serve again, and interrupted connections
-//! get a closing audit record.
+//! Restart after SIGKILL. The state on disk suffices to serve again, and interrupted connections get a closing audit
+//! record.
 
 use std::fs;
 use std::io::Write;

@@ -1,5 +1,4 @@
-//! Bundle activation under load: the verdict, rule, revision and response of a request all come
-//! from a single bundle.
+//! Bundle activation under load: the verdict, rule, revision and response of a request all come from a single bundle.
 
 use std::collections::{HashMap, HashSet};
 use std::io::Write;
@@ -18,8 +17,8 @@ const MIN_RESPONSES_PER_REVISION: usize = 10;
 /// Marker in paths that are requested repeatedly.
 const REPEAT_MARKER: &str = "again";
 
-/// Returns the rules for an even or odd revision. Rule IDs contain the parity, and each parity
-/// grants a path that the other denies.
+/// Returns the rules for an even or odd revision. Rule IDs contain the parity, and each parity grants a path that the
+/// other denies.
 fn rules(parity: u64) -> String {
     let name = parity_name(parity);
     format!(
@@ -55,8 +54,7 @@ struct LoadState {
     responses: AtomicUsize,
 }
 
-/// Sends requests until stopped. Reconnects on failure, since a revoked grant may close the
-/// connection.
+/// Sends requests until stopped. Reconnects on failure, since a revoked grant may close the connection.
 fn run_client<C>(
     client_id: String,
     load: Arc<LoadState>,

@@ -18,8 +18,7 @@ audit = { file = "audit.jsonl" }
 admin = { socket = "admin.sock" }
 "#;
 
-/// Asserts that `check` and `run` both reject a production configuration with these `sections`, and
-/// print `remedy`.
+/// Asserts that `check` and `run` both reject a production configuration with these `sections`, and print `remedy`.
 fn assert_rejected(dir: &Path, sections: &str, remedy: &str) {
     fs::write(dir.join("supervisor.toml"), format!("{PRODUCTION}{sections}")).unwrap();
     for command in ["check", "run"] {

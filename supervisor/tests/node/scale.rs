@@ -51,8 +51,7 @@ fn link_guest_sockets(node: &Node) {
     }
 }
 
-/// Sends a snapshot, waits until `pods` pods reach `phase`, and returns the supervisor's CPU time
-/// per changed endpoint.
+/// Sends a snapshot, waits until `pods` pods reach `phase`, and returns the supervisor's CPU time per changed endpoint.
 async fn cpu_per_endpoint(
     node: &Node,
     session: &mut Session,

@@ -1,5 +1,4 @@
-//! Secret leak checks. Searches everything that the supervisor writes at trace level for private
-//! keys and credentials.
+//! Secret leak checks. Searches everything that the supervisor writes at trace level for private keys and credentials.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,8 +23,7 @@ pub(crate) fn contains_secret(text: &[u8], secret: &[u8]) -> bool {
     encodings(secret).iter().any(|encoding| memmem::find(text, encoding).is_some())
 }
 
-/// Returns `secret` raw, escaped, percent-encoded, in hex, as a list of decimal bytes, and in
-/// base64 at each alignment.
+/// Returns `secret` raw, escaped, percent-encoded, in hex, as a list of decimal bytes, and in base64 at each alignment.
 fn encodings(secret: &[u8]) -> BTreeSet<Vec<u8>> {
     let escaped = |byte: &u8| match byte {
         b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' | b'-' | b'.' | b'_' | b'~' => char::from(*byte).to_string(),
@@ -53,8 +51,7 @@ fn encodings(secret: &[u8]) -> BTreeSet<Vec<u8>> {
     all
 }
 
-/// Returns half of each workload's private scalar, chosen so that it does not span a PEM line
-/// break.
+/// Returns half of each workload's private scalar, chosen so that it does not span a PEM line break.
 ///
 /// As a positive control, asserts that the search finds it in the key file.
 fn key_fragments(dir: &Path) -> [Vec<u8>; 3] {
@@ -83,8 +80,7 @@ fn proc_file(node: &Node, name: &str) -> NamedContents {
     (name.to_owned(), text)
 }
 
-/// Reads all of the node's files, including logs and stored bundles, except the directories that
-/// supply its secrets.
+/// Reads all of the node's files, including logs and stored bundles, except the directories that supply its secrets.
 fn read_output_files(dir: &Path) -> Vec<NamedContents> {
     let read = |path: PathBuf| (path.display().to_string(), fs::read(&path).unwrap());
     let texts: Vec<_> = list_files(dir).into_iter().map(read).collect();

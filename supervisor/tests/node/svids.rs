@@ -21,8 +21,8 @@ pub(crate) fn spiffe_id(workload: &str) -> String {
     format!("spiffe://nova.test/t/t/w/{workload}")
 }
 
-/// Starts a fake SPIRE agent with an SVID for each workload. Also returns its socket directory and
-/// the matching `[identity]` settings.
+/// Starts a fake SPIRE agent with an SVID for each workload. Also returns its socket directory and the matching
+/// `[identity]` settings.
 pub(crate) fn start_agent() -> (FakeSpireAgent, tempfile::TempDir, String) {
     let dir = tempfile::tempdir().unwrap();
     let agent = FakeSpireAgent::start(&dir.path().join("agent.sock"), "nova.test");

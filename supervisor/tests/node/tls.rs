@@ -1,5 +1,4 @@
-//! Ports in `tls` mode, and the versions, cipher suites and ALPN protocols that each kind of port
-//! negotiates.
+//! Ports in `tls` mode, and the versions, cipher suites and ALPN protocols that each kind of port negotiates.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -40,8 +39,7 @@ fn plan() -> NodeOptions {
         rules: format!("{}{RULES}", plan.rules),
         sections: CERTIFICATE_CONFIG.to_owned(),
         prepare: |dir, ca| {
-            // Mimics a Kubernetes secret mount: the files are symlinks through `..data`, which is
-            // swapped on update.
+            // Mimics a Kubernetes secret mount: the files are symlinks through `..data`, which is swapped on update.
             fs::create_dir(dir.join("edge")).unwrap();
             write_pair(&dir.join("edge/v1"), &issue_edge_certificate(ca), 0o400);
             symlink("v1", dir.join("edge/..data")).unwrap();
@@ -257,8 +255,7 @@ fn never_resumes_sessions() {
         (SVID_PORT, &rustls::version::TLS12),
         (SVID_PORT, &rustls::version::TLS13),
     ] {
-        // Share one configuration, and with it the client's session cache, between both
-        // connections.
+        // Share one configuration, and with it the client's session cache, between both connections.
         let config = nova_testkit::client_config_with_versions(None, &[version]);
         for _ in 0..2 {
             let tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).unwrap();

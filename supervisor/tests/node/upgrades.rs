@@ -43,8 +43,7 @@ fn handshake() -> String {
     handshake_for("/ws/room", "websocket")
 }
 
-/// An app that accepts WebSocket upgrades and echoes bytes until EOF. Other requests get a normal
-/// response.
+/// An app that accepts WebSocket upgrades and echoes bytes until EOF. Other requests get a normal response.
 fn echo(mut link: GuestStream, app: &AppLog) {
     let Ok(head) = read_request(&mut link) else { return };
     app.record(&head);
@@ -457,8 +456,8 @@ fn completes_slow_read_after_ignored_upgrade() {
 #[test]
 fn evicts_idle_connections_past_websockets() {
     nova_testkit::raise_fd_limit();
-    // A queued connection tries one eviction every 100 ms for ten seconds, too few attempts to get
-    // through all 120 WebSockets.
+    // A queued connection tries one eviction every 100 ms for ten seconds, too few attempts to get through all 120
+    // WebSockets.
     let node =
         start_with(NodeOptions::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 125}})));
     node.guest(POD_A).serve(echo);

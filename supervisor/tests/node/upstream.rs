@@ -1,5 +1,5 @@
-//! HTTP to external TLS upstreams: version negotiation and connection pooling, checked by the
-//! requests that each upstream connection receives.
+//! HTTP to external TLS upstreams: version negotiation and connection pooling, checked by the requests that each
+//! upstream connection receives.
 
 use std::io::{Read, Write};
 use std::time::Duration;

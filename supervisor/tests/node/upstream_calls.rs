@@ -1,5 +1,4 @@
-//! Upstream connection handling for gRPC, WebSockets, injected credentials and calls between
-//! workloads.
+//! Upstream connection handling for gRPC, WebSockets, injected credentials and calls between workloads.
 
 use std::io::{Read, Write};
 use std::path::Path;
@@ -167,8 +166,8 @@ fn proxies_grpc_between_workloads() {
     assert_eq!(records.iter().filter(|record| record["direction"] == "egress").count(), 4);
 }
 
-/// Starts an upstream whose first `rejecting_connections` connections reject every request
-/// unprocessed, with `REFUSED_STREAM` or GOAWAY.
+/// Starts an upstream whose first `rejecting_connections` connections reject every request unprocessed, with
+/// `REFUSED_STREAM` or GOAWAY.
 fn start_rejecting_host(node: &Node, rejecting_connections: usize, with_goaway: bool) -> TlsUpstream {
     TlsUpstream::start(
         &format!("{}:9443", node.ip(80)),
@@ -250,8 +249,8 @@ fn translates_h2_to_http1() {
 
 #[test]
 fn limits_upstream_connections_to_fd_share() {
-    // With 256 descriptors and three endpoints, each has 16 reserved connections, 48 shared ones
-    // and 10 spare descriptors.
+    // With 256 descriptors and three endpoints, each has 16 reserved connections, 48 shared ones and 10 spare
+    // descriptors.
     let node = Node::start_with(NodeOptions { max_fds: Some(256), ..NodeOptions::default() });
     let silent = |connection: &UpstreamConn, mut tls: TlsServer| {
         connection.record(read_head(&mut tls).unwrap_or_default());
@@ -323,8 +322,7 @@ fn serve_h2_or_websocket(connection: &UpstreamConn, mut tls: TlsServer) {
 }
 
 #[test]
-// Secrets must be never-indexed HPACK literals, and a connection must carry only one value of a
-// secret.
+// Secrets must be never-indexed HPACK literals, and a connection must carry only one value of a secret.
 fn isolates_secrets_from_hpack_and_pool() {
     let node = Node::start_with(crate::credentials_support::plan());
     let certificate = issue_cert(&node.web_ca, "spiffe://web/bearer", "bearer.test");
@@ -466,8 +464,7 @@ fn isolates_pools_per_trusted_ca() {
              addresses: [NET.80/32]}}\n    http: {{methods: [GET], paths: ['{path}']}}\n"
         )
     };
-    // Rules for the same destination must name the same CA, but a wildcard rule that covers it may
-    // differ.
+    // Rules for the same destination must name the same CA, but a wildcard rule that covers it may differ.
     let exact_rule = external_rule("exact", "api.host.test", "web-ca", "/v1/**");
     let wildcard_rule = external_rule("wildcard", "*.host.test", "partner-ca", "/v2/**");
     let node = Node::start_with(NodeOptions {

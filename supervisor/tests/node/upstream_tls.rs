@@ -127,8 +127,8 @@ fn rejects_invalid_host_certificates() {
     assert_all_rejected(&node, &format!("{}:9443", node.ip(80)), API_REQUEST, servers);
 }
 
-/// Polls `api.test` on one connection, which keeps the pooled upstream connection from idling out,
-/// until a request fails.
+/// Polls `api.test` on one connection, which keeps the pooled upstream connection from idling out, until a request
+/// fails.
 ///
 /// Returns that response and the start time of the last successful request.
 fn request_until_failure(node: &Node) -> (nova_testkit::HttpResponse, SystemTime) {
@@ -354,8 +354,7 @@ fn rejects_malformed_h2_responses() {
         assert!(has_fields(&record, &[("verdict", "error")]), "{fields:?}: {record}");
         assert!(["upstream_malformed", "upstream_closed"].contains(&record["reason"].as_str().unwrap()), "{record}");
     }
-    // Each failure is followed by a connection that offers only HTTP/1.1, which this upstream does
-    // not support.
+    // Each failure is followed by a connection that offers only HTTP/1.1, which this upstream does not support.
     assert_eq!((host.log.requests().len(), host.upstream.accepted()), (responses.len(), 2 * responses.len()));
 }
 

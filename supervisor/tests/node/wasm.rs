@@ -22,8 +22,7 @@ fn offer_wasm_bundle(node: &Node, serial: u64, rules: &str) -> Value {
     policy_status(node)
 }
 
-/// Requests `path`, which must be unique, from service-a as x. Checks the response and its audit
-/// record.
+/// Requests `path`, which must be unique, from service-a as x. Checks the response and its audit record.
 fn assert_decision(node: &Node, path: &str, status: u16, engine: &str) {
     let mut client = node.connect_mtls(Some(&svids::issue_for(&node.ca, "x")), HTTPS_PORT).unwrap();
     assert_eq!(client.round_trip(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n")).status, status, "{path}");

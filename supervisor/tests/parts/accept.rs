@@ -1,5 +1,4 @@
-//! Two instances share an address through `SO_REUSEPORT` and take turns draining under constant
-//! load.
+//! Two instances share an address through `SO_REUSEPORT` and take turns draining under constant load.
 
 use std::io::Read;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream as StdTcpStream};
@@ -21,8 +20,8 @@ use tokio::sync::watch;
 const IP: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const PORT: u16 = 9000;
 const DRAINS: usize = 200;
-/// The kernel resets a handshake that completes just as its listener closes, about once in several
-/// hundred drains. Without `tcp_migrate_req`, every fifth drain loses a queued connection.
+/// The kernel resets a handshake that completes just as its listener closes, about once in several hundred drains.
+/// Without `tcp_migrate_req`, every fifth drain loses a queued connection.
 const MAX_LOST: usize = 16;
 const CLIENTS: usize = 4;
 

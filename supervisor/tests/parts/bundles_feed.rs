@@ -24,8 +24,8 @@ fn node_with_serial_5() -> (BundleFixture, BundleFeed) {
     (node, feed)
 }
 
-/// Asserts that `bytes` is rejected with `reason`, that the failure is counted and reported, and
-/// that serial 5 stays active.
+/// Asserts that `bytes` is rejected with `reason`, that the failure is counted and reported, and that serial 5 stays
+/// active.
 fn assert_rejected(node: &BundleFixture, feed: &BundleFeed, bytes: &[u8], reason: &'static str) {
     node.publish(bytes);
     assert_eq!(feed.poll(now()), FeedOutcome::Rejected(reason));
@@ -414,8 +414,7 @@ fn rejects_group_writable_store() {
     assert!(matches!(opened, Err(StoreError::Unsafe { .. })));
 }
 
-/// An attacker with write access to the bundle file replays an old bundle that is validly signed
-/// and unexpired.
+/// An attacker with write access to the bundle file replays an old bundle that is validly signed and unexpired.
 #[test]
 fn resists_rollback_attack() {
     let (mut node, feed) = node_with_serial_5();

@@ -17,8 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 type Handler = Box<dyn FnMut(&str, UnixStream) + Send>;
 
-/// A bundle server with a replaceable handler and a request log, together with the feed that polls
-/// it.
+/// A bundle server with a replaceable handler and a request log, together with the feed that polls it.
 struct BundleServer {
     node: BundleFixture,
     feed: Arc<BundleFeed>,

@@ -28,8 +28,8 @@ struct BundleServer {
 }
 
 impl BundleServer {
-    /// Starts the server, with TLS if `certificate` is given. A non-zero `pause` is inserted after
-    /// every 64 bytes of the response.
+    /// Starts the server, with TLS if `certificate` is given. A non-zero `pause` is inserted after every 64 bytes of
+    /// the response.
     fn start(certificate: Option<&IssuedCertificate>, pause: Duration) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -79,8 +79,8 @@ fn wrap_stream(stream: TcpStream, config: Option<&Arc<ServerConfig>>) -> Box<dyn
     }
 }
 
-/// Reads a request head and returns whether it requests the bundle. Returns `false` if the client
-/// aborts the TLS handshake.
+/// Reads a request head and returns whether it requests the bundle. Returns `false` if the client aborts the TLS
+/// handshake.
 fn read_bundle_request(io: &mut dyn ByteStream) -> bool {
     let (mut head, mut byte) = (Vec::new(), [0; 1]);
     while !head.ends_with(b"\r\n\r\n") {

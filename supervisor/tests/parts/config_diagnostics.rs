@@ -1,5 +1,5 @@
-//! Validation of `supervisor.toml`: all errors are reported together, each with its location and a
-//! remedy, and without false positives.
+//! Validation of `supervisor.toml`: all errors are reported together, each with its location and a remedy, and without
+//! false positives.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -38,8 +38,7 @@ fn diagnostics(text: &str) -> Vec<String> {
     errors.problems.iter().map(ToString::to_string).collect()
 }
 
-/// Asserts that `text` yields exactly the expected diagnostics, each given as a message prefix and
-/// part of its remedy.
+/// Asserts that `text` yields exactly the expected diagnostics, each given as a message prefix and part of its remedy.
 fn assert_diagnostics(text: &str, expected: &[(&str, &str)]) {
     let reported = diagnostics(text);
     for (prefix, remedy) in expected {

@@ -1,5 +1,4 @@
-//! Control stream faults: truncation, duplicate updates, unknown fields and long node agent
-//! outages.
+//! Control stream faults: truncation, duplicate updates, unknown fields and long node agent outages.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! Property test that drives the control service with random events and checks the event log of a
-//! fake data plane.
+//! Property test that drives the control service with random events and checks the event log of a fake data plane.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,8 +17,7 @@ use crate::control_support::{TestNode, endpoint, fast_timing, port, until};
 const PODS: [&str; 3] = ["a", "b", "c"];
 const STATES: [proto::State; 3] = [proto::State::Pending, proto::State::Ready, proto::State::Draining];
 
-/// Pod index, generation, CID (which also selects the address), state index, second port, and
-/// hybrid vsock backend.
+/// Pod index, generation, CID (which also selects the address), state index, second port, and hybrid vsock backend.
 type EndpointParams = (usize, u64, u32, usize, bool, bool);
 
 #[derive(Debug, Clone)]

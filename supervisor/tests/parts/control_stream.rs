@@ -35,8 +35,7 @@ pub(crate) fn foreign_socket(path: &Path) -> (UnixListener, u32) {
     if !nix::unistd::getuid().is_root() {
         return (UnixListener::bind(path).unwrap(), current_uid() + 1);
     }
-    // Root is always trusted, so bind as a third user. On Linux, a single thread can change its
-    // UID.
+    // Root is always trusted, so bind as a third user. On Linux, a single thread can change its UID.
     let (path, untrusted_uid) = (path.to_owned(), rustix::thread::Uid::from_raw(65_534));
     let listener = std::thread::spawn(move || {
         rustix::thread::set_thread_res_uid(untrusted_uid, untrusted_uid, untrusted_uid).expect("root may");
@@ -159,8 +158,7 @@ async fn divides_limits_among_live_instances() {
     // The rate is now 1/s. At 2/s, the hundredth connection would wait less than a minute.
     let max_delay = (0..100).map(|_| a.charge_connection()).max();
     assert!(max_delay > Some(std::time::Duration::from_secs(60)), "{max_delay:?}");
-    // The other instance is gone. Only an update changes the share, not a brief disconnection from
-    // the agent.
+    // The other instance is gone. Only an update changes the share, not a brief disconnection from the agent.
     session.send_with_live_slots(1, snapshot(vec![row()])).await;
     until("the full limit is restored", || capacity() == 6).await;
 }
@@ -336,8 +334,7 @@ async fn keeps_svid_subscription_until_drained() {
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Draining))).await;
     session.wait_for_phase("a", 1, Phase::DrainingNow).await;
     until("the listeners are closed", || node.events.contains("closed a:1 443")).await;
-    // On unsubscribe, the SPIRE source would withdraw a trust domain that a connected caller may
-    // still need.
+    // On unsubscribe, the SPIRE source would withdraw a trust domain that a connected caller may still need.
     assert!(!node.subscriptions.contains("a unsubscribed"));
     drop(connection);
     session.wait_for_phase("a", 1, Phase::Drained).await;
@@ -395,8 +392,7 @@ async fn acknowledges_remove_racing_with_drain() {
         node.control.apply(row(State::Ready)).await;
         node.control.apply(row(State::Draining)).await;
         wait_drained().await;
-        // The endpoint's task has just reported `Drained`, and the service may not have seen it
-        // exit yet.
+        // The endpoint's task has just reported `Drained`, and the service may not have seen it exit yet.
         node.control.apply(Update::Remove(key.clone())).await;
         tokio::time::timeout(SESSION_TIMEOUT, wait_drained()).await.expect("the remove should be acknowledged");
     }

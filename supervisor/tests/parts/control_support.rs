@@ -1,5 +1,4 @@
-//! Fakes for testing the control service: a recording data plane, routes, an identity source and a
-//! policy.
+//! Fakes for testing the control service: a recording data plane, routes, an identity source and a policy.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -145,8 +144,7 @@ impl RouteManager for FakeRoutes {
     }
 }
 
-/// An identity source that serves the dev source's initial SVIDs and logs each subscribe and
-/// unsubscribe.
+/// An identity source that serves the dev source's initial SVIDs and logs each subscribe and unsubscribe.
 pub(crate) struct RecordingSource {
     dev: Arc<DevSource>,
     subscriptions: EventLog,

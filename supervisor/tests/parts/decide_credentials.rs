@@ -16,8 +16,7 @@ use serde_json::{Value, json};
 
 use crate::decide::new_decider;
 
-/// Returns bundle data in which x may call pay.example with a credential that is declared for
-/// `hosts`.
+/// Returns bundle data in which x may call pay.example with a credential that is declared for `hosts`.
 fn rules(hosts: &Value) -> NodeData {
     let rule = json!({"id": "x-to-pay", "rank": 1, "methods": {"GET": true}, "prefix": ["/"], "credential": "pay-key"});
     let target = json!({"kind": "external", "host": "pay.example", "port": 443, "tls": "originate"});
@@ -31,8 +30,7 @@ fn rules(hosts: &Value) -> NodeData {
     serde_json::from_value(data).unwrap()
 }
 
-/// Decides a GET from x to pay.example, and returns the denial reason, if any, and the audit
-/// record.
+/// Decides a GET from x to pay.example, and returns the denial reason, if any, and the audit record.
 fn decide_with_hosts(hosts: &Value) -> (Option<Reason>, Value) {
     decide_with_rules(&rules(hosts), get_input())
 }

@@ -550,8 +550,7 @@ async fn tracks_local_and_federated_roots() {
     // The domain is removed when the last federated subscription is dropped.
     drop(svids);
     fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_none()).await;
-    // Rotate the root with an overlap. A malformed bundle causes a warning and is otherwise
-    // ignored.
+    // Rotate the root with an overlap. A malformed bundle causes a warning and is otherwise ignored.
     let next = DevCa::generate().unwrap();
     fixture.agent.set_bundles(&[(DOMAIN, [own.clone(), ca_der(&next)].concat())]);
     fixture.wait_for_bundles(|trusted| trusted.local_roots().to_pem().matches("BEGIN").count() == 2).await;

@@ -1,8 +1,7 @@
 //! Certification path building with extra certificates in the peer's chain.
 //!
-//! Extra certificates must not mask a revocation, hide a valid path or cause unbounded work. The
-//! work is not measured directly: an unbounded search would reach a different verdict or never
-//! finish.
+//! Extra certificates must not mask a revocation, hide a valid path or cause unbounded work. The work is not measured
+//! directly: an unbounded search would reach a different verdict or never finish.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -17,8 +16,8 @@ use crate::tls_names::{DAY, authenticate, in_one_hour, with_crls};
 use crate::tls_peers::handshake_external;
 use crate::tls_support::{PARTNER, WORKLOAD_X, bundles, trust};
 
-/// Returns labelled sets of decoy certificates that an attacker can build from the public
-/// certificate of `ca`, whose subject is `name`.
+/// Returns labelled sets of decoy certificates that an attacker can build from the public certificate of `ca`, whose
+/// subject is `name`.
 fn decoy_sets(ca: &Ca, name: &str) -> [(&'static str, Vec<CertificateDer<'static>>); 4] {
     let same_name = (0..16).map(|_| Ca::new(name).der());
     [
@@ -94,8 +93,8 @@ fn reverify_checks_trust_but_not_ca_expiry() {
     assert_eq!(verifier.reverify(&peer), Err(HandshakeError::UnknownIssuer));
 }
 
-/// Issues a leaf two intermediates below `root` and mixes decoys into its chain. Every CA is named
-/// `ca`, as with nested SPIRE servers.
+/// Issues a leaf two intermediates below `root` and mixes decoys into its chain. Every CA is named `ca`, as with nested
+/// SPIRE servers.
 fn issue_with_decoys(root: &Ca, id: &str) -> LeafCert {
     let with_key_id = |params: &mut CertificateParams| params.use_authority_key_identifier_extension = true;
     let upper = root.intermediate("ca", with_key_id);
@@ -172,8 +171,7 @@ async fn bounds_path_search() {
     let mut same_name = untrusted.issue(WORKLOAD_X);
     same_name.chain.extend((0..16).map(|_| Ca::new("untrusted").der()));
     assert_eq!(authenticate(&own, trusted(), same_name).await, Err(HandshakeError::UnknownIssuer));
-    // Four levels of CAs with three certificates each give 81 paths. The top issuer has the name of
-    // the trusted root.
+    // Four levels of CAs with three certificates each give 81 paths. The top issuer has the name of the trusted root.
     let layered_chain = || {
         let cas: Vec<_> = (0..4).map(|level| (format!("level {level}"), Ca::new(&format!("level {level}")))).collect();
         let top = Ca::new("own");

@@ -143,8 +143,7 @@ async fn ca_from_fd_issues_valid_svids() {
     assert_eq!(outcome.client, Ok(()));
     assert_eq!(outcome.server.unwrap().spiffe_id, Some(id("spiffe://dev.invalid/t/t/w/x")));
 
-    // An SVID issued outside the supervisor by the same CA, as used by the raw client in demo
-    // scenario 4.
+    // An SVID issued outside the supervisor by the same CA, as used by the raw client in demo scenario 4.
     let issued = lab_ca.issue(&id("spiffe://dev.invalid/t/t/w/x"), "x.t.nova", Duration::from_secs(60)).unwrap();
     let key = rcgen::KeyPair::from_pem(&issued.key_pem()).unwrap();
     let raw = crate::tls_support::raw_client(Some(LeafCert { chain: issued.chain.clone(), key }));
@@ -338,8 +337,7 @@ async fn activates_svid_at_not_before() {
     write_pair(dir.path(), &pair, &pair);
     let source = Arc::new(open(dir.path()));
     let task = tokio::spawn(Arc::clone(&source).run());
-    // The runtime is single-threaded, so yielding lets the source finish its first poll before the
-    // subscription exists.
+    // The runtime is single-threaded, so yielding lets the source finish its first poll before the subscription exists.
     tokio::task::yield_now().await;
     let mut svids = source.subscribe(request(WORKLOAD_X, "x"));
     let is_ready = svids.wait_for(|state| matches!(state, SvidState::Ready { update_error: None, .. }));
@@ -425,8 +423,8 @@ fn pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{text}\n-----END {label}-----\n")
 }
 
-/// Returns the read end of a pipe that another thread fills with `text`, like a descriptor
-/// inherited from a parent process.
+/// Returns the read end of a pipe that another thread fills with `text`, like a descriptor inherited from a parent
+/// process.
 fn pipe_with(text: &str) -> OwnedFd {
     let (reader, mut writer) = std::io::pipe().unwrap();
     let text = text.to_owned();

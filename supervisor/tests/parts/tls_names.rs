@@ -1,5 +1,5 @@
-//! Tests federated trust domains, peers without a SPIFFE ID, and certificate revocation, using
-//! in-memory TLS handshakes.
+//! Tests federated trust domains, peers without a SPIFFE ID, and certificate revocation, using in-memory TLS
+//! handshakes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -49,8 +49,7 @@ async fn requires_spiffe_id_unless_ca_allows_names() {
     let gateway = || issue_named(&partner, &["gw.partner.example"], "gw");
     let unnamed = bundles(&own, &[("partner-ca", &partner)]);
     assert_eq!(authenticate(&own, unnamed, gateway()).await, Err(HandshakeError::BadSan));
-    // Neither an external CA without named peers, nor an untrusted CA, nor the local CA may issue
-    // one.
+    // Neither an external CA without named peers, nor an untrusted CA, nor the local CA may issue one.
     let two_cas = bundles(&own, &[("other-ca", &other), ("partner-ca", &partner)]);
     let two_cas = two_cas.with_named_peer_cas(BTreeSet::from(["other-ca".to_owned()]));
     assert_eq!(authenticate(&own, two_cas, gateway()).await, Err(HandshakeError::UnknownIssuer));
@@ -139,8 +138,7 @@ async fn binds_federated_id_to_its_bundle() {
     assert_eq!(authenticate(&own, bundles(), fed.issue(PARTNER)).await, Err(HandshakeError::UnknownIssuer));
     let peer = authenticate(&own, bundles(), fed.issue(id)).await.unwrap();
     assert_eq!((peer.label().as_str(), peer.ca.as_deref()), (id, Some("fed")));
-    // DNS names of a federated peer are ignored, even if an external CA with the same name allows
-    // named peers.
+    // DNS names of a federated peer are ignored, even if an external CA with the same name allows named peers.
     let same_name = federated_bundles(&own, "fed.test", &fed, &[("fed", &partner)]);
     let same_name = same_name.with_named_peer_cas(BTreeSet::from(["fed".to_owned()]));
     let with_id_and_dns = fed.issue_with(id, |p| p.subject_alt_names.push(dns("gw.partner.example")));
@@ -188,8 +186,7 @@ async fn rejects_leaf_of_revoked_intermediate() {
 #[tokio::test]
 async fn fails_closed_on_forged_crl() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
-    // Same issuer name, different key: write access to the CRL directory must not be enough to undo
-    // a revocation.
+    // Same issuer name, different key: write access to the CRL directory must not be enough to undo a revocation.
     let forged = Ca::new("own").crl(&[], in_one_hour());
     let bundles = with_crls(&own, &partner, &[forged], DAY);
     assert_eq!(authenticate(&own, bundles, own.issue(WORKLOAD_X)).await, Err(HandshakeError::RevocationUnknown));
@@ -337,8 +334,7 @@ fn reverifies_issuer_outside_leaf_validity() {
     let cas = [("other-ca", &other), ("partner-ca", &partner)];
     let now = SystemTime::now();
     let hour = Duration::from_secs(3600);
-    // The leaf is outside its validity period, as after a clock change. The CAs are valid
-    // throughout.
+    // The leaf is outside its validity period, as after a clock change. The CAs are valid throughout.
     for (not_before, not_after) in [(now - hour / 2, now - hour / 4), (now + hour / 4, now + hour / 2)] {
         let leaf = partner.issue_with(PARTNER, |params| set_validity(params, not_before, not_after));
         let handshake_time = (not_before + hour / 8).duration_since(SystemTime::UNIX_EPOCH).unwrap();

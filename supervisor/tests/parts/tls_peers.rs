@@ -17,8 +17,7 @@ use crate::tls_support::{
     MtlsServer, PARTNER, SERVICE_A, WORKLOAD_X, bundles, connect, id, raw_client, trust, workload_client,
 };
 
-/// Returns the error with which a server that trusts `own` and `partner` rejects a client
-/// presenting `credential`.
+/// Returns the error with which a server that trusts `own` and `partner` rejects a client presenting `credential`.
 async fn rejection_for(own: &Ca, partner: &Ca, credential: Option<LeafCert>) -> HandshakeError {
     let trust = trust(own, &[("partner-ca", partner)]);
     let outcome = connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &raw_client(credential)).await;

@@ -1,5 +1,5 @@
-//! TLS test helpers: CAs that can issue invalid certificates, and in-memory handshakes using the
-//! supervisor's rustls configurations.
+//! TLS test helpers: CAs that can issue invalid certificates, and in-memory handshakes using the supervisor's rustls
+//! configurations.
 
 use std::io;
 use std::sync::Arc;
@@ -58,8 +58,8 @@ pub(crate) struct HandshakeOutcome {
     pub(crate) alpn: Option<Vec<u8>>,
 }
 
-/// Performs an mTLS handshake. If the server accepts, it sends one byte, because a TLS 1.3 client
-/// only sees a rejection when it reads.
+/// Performs an mTLS handshake. If the server accepts, it sends one byte, because a TLS 1.3 client only sees a rejection
+/// when it reads.
 pub(crate) async fn connect(server: &MtlsServer, client: &Arc<ClientConfig>) -> HandshakeOutcome {
     let (server_io, client_io) = tokio::io::duplex(64 * 1024);
     let config = server_config(Arc::clone(&server.svid), Arc::clone(&server.verifier), &[b"http/1.1"]).unwrap();

@@ -103,8 +103,7 @@ impl Fixture {
         let issuers = Arc::new(TokenIssuers::open(&[config], guard).unwrap());
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.unwrap();
-        // Use a long timeout: if the server stalls, a timed-out request arrives together with its
-        // retry.
+        // Use a long timeout: if the server stalls, a timed-out request arrives together with its retry.
         let timing = RefreshTiming {
             min_interval: MIN_FETCH_INTERVAL,
             initial_backoff: Duration::from_millis(50),
@@ -183,8 +182,7 @@ fn rate_limits_fetches_for_unknown_keys() {
     });
     let request_times = server.request_times.lock().unwrap().clone();
     let gaps: Vec<_> = request_times.windows(2).map(|pair| pair[1] - pair[0]).collect();
-    // The test records when a request arrives, but the interval starts when its response has been
-    // read.
+    // The test records when a request arrives, but the interval starts when its response has been read.
     assert!(gaps.iter().all(|gap| *gap >= MIN_FETCH_INTERVAL / 2), "{gaps:?} for {tokens} tokens");
     assert!(tokens > request_times.len(), "{tokens} tokens, {} requests", request_times.len());
 }

@@ -1,5 +1,5 @@
-//! Tests JWT and JWT-SVID verification. The tests hold the issuer's private key, so they can sign
-//! arbitrary invalid tokens.
+//! Tests JWT and JWT-SVID verification. The tests hold the issuer's private key, so they can sign arbitrary invalid
+//! tokens.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -258,8 +258,7 @@ fn spiffe_bundle(keys: &[(&IssuerKey, &str)]) -> String {
     json!({"spiffe_sequence": 1, "keys": keys.iter().map(to_jwk).collect::<Vec<_>>()}).to_string()
 }
 
-/// Returns issuers that trust a local SPIFFE bundle, along with its `jwt-svid` and `x509-svid`
-/// keys.
+/// Returns issuers that trust a local SPIFFE bundle, along with its `jwt-svid` and `x509-svid` keys.
 fn svid_issuers() -> (TokenIssuers, IssuerKey, IssuerKey) {
     let (jwt, x509) = (IssuerKey::ec("jwt"), IssuerKey::ec("x509"));
     let dir = tempfile::tempdir().unwrap();

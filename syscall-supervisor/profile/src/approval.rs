@@ -66,8 +66,7 @@ impl Approver<'_> {
 
     /// Returns whether both approvers have the same key ID or the same key.
     ///
-    /// A public key has several encodings, so this tries the other's key on the signature instead
-    /// of comparing bytes.
+    /// A public key has several encodings, so this tries the other's key on the signature instead of comparing bytes.
     pub(super) fn is_same_signer(&self, other: &Self) -> bool {
         self.key_id() == other.key_id() || self.signature.verifies_with_key_of(&other.signature, &self.payload)
     }

@@ -6,8 +6,8 @@ use nova_proto::syscalls::never::{AARCH64, X32, X86_64};
 use serde::{Deserialize, Serialize};
 use syscalls::{aarch64, x86_64};
 
-/// The name used by the kernel and by profiles on both architectures. The `syscalls` crate calls it
-/// `fstatat` on AArch64.
+/// The name used by the kernel and by profiles on both architectures. The `syscalls` crate calls it `fstatat` on
+/// AArch64.
 const NEWFSTATAT: &str = "newfstatat";
 
 /// A guest architecture, serialized as in the OCI runtime specification.

@@ -73,8 +73,7 @@ impl Change {
     }
 }
 
-/// Returns the differences between `live` and `next`. Without a live profile, everything in `next`
-/// is an addition.
+/// Returns the differences between `live` and `next`. Without a live profile, everything in `next` is an addition.
 pub fn compare(live: Option<&Profile>, next: &Profile) -> Vec<Change> {
     let (before, after) = (live.map(grants).unwrap_or_default(), grants(next));
     let added = after.iter().filter(|grant| !grant.is_covered_by(&before)).map(|grant| grant.to_change(true));
@@ -144,8 +143,8 @@ impl Grant<'_> {
     }
 }
 
-/// Returns whether the conditions only allow common sockets: Unix, TCP, UDP, ping, or the netlink
-/// route queries that libc makes.
+/// Returns whether the conditions only allow common sockets: Unix, TCP, UDP, ping, or the netlink route queries that
+/// libc makes.
 fn is_common_socket(conditions: &[Condition]) -> bool {
     let argument = |index| conditions.iter().find(|condition| condition.index == index);
     let Some(family) = argument(0).filter(|condition| condition.op == Operator::Equal) else { return false };

@@ -92,8 +92,7 @@ fn check_conditions(rule: &Rule, diagnostics: &mut Vec<InvalidFieldError>) {
             diagnostics.push(InvalidFieldError::new("seccomp.syscalls.args.index", message, "use 0 to 5"));
         }
         if !seen.insert(index) {
-            // Container runtimes OR such conditions, although a rule's conditions are otherwise
-            // ANDed.
+            // Container runtimes OR such conditions, although a rule's conditions are otherwise ANDed.
             let message = format!("argument {index} has two conditions in one rule");
             diagnostics.push(InvalidFieldError::new(
                 "seccomp.syscalls.args",

@@ -124,8 +124,8 @@ pub fn decide_while_recording(call: &PendingCall) -> SyscallDecision {
     }
 }
 
-/// Returns whether any profile could allow this syscall, which requires that it and every file it
-/// executes can be listed.
+/// Returns whether any profile could allow this syscall, which requires that it and every file it executes can be
+/// listed.
 pub fn could_allow(call: &PendingCall) -> bool {
     let name = precheck(call).ok().and_then(|arch| arch.known_name(call.number));
     let Some(name) = name.filter(|name| !is_always_denied(name)) else { return false };

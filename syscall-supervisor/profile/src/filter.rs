@@ -2,15 +2,15 @@
 //!
 //! The program checks, in order:
 //!
-//! 1. Foreign architectures and x32 notify, and the forwarder denies them. A kill by the kernel
-//!    would not reach the audit log.
-//! 2. Matches of `never::GUARDS` notify so that the node sees them. The forwarder denies them, or
-//!    the kernel does if there is no forwarder. `clone3` fails immediately.
+//! 1. Foreign architectures and x32 notify, and the forwarder denies them. A kill by the kernel would not reach the
+//!    audit log.
+//! 2. Matches of `never::GUARDS` notify so that the node sees them. The forwarder denies them, or the kernel does if
+//!    there is no forwarder. `clone3` fails immediately.
 //! 3. Syscalls that the profile allows proceed, except for exec.
 //! 4. Everything else notifies and waits for the node's verdict.
 //!
-//! Unconditionally allowed syscalls never reach an argument load, so the kernel can cache the
-//! result and skip the filter for them.
+//! Unconditionally allowed syscalls never reach an argument load, so the kernel can cache the result and skip the
+//! filter for them.
 
 use std::collections::BTreeMap;
 
@@ -78,9 +78,8 @@ pub fn plan_for_recording(arch: Arch) -> LaunchPlan {
 
 /// Returns the filter for a VMM and its helpers on the node.
 ///
-/// Syscalls listed in [`never`](nova_proto::syscalls::never) fail without notification, and all
-/// others are allowed. That includes denying `AF_VSOCK` sockets, so a compromised VMM cannot
-/// connect to other guests as their host.
+/// Syscalls listed in [`never`](nova_proto::syscalls::never) fail without notification, and all others are allowed.
+/// That includes denying `AF_VSOCK` sockets, so a compromised VMM cannot connect to other guests as their host.
 pub fn filter_for_vmm(arch: Arch) -> Vec<u8> {
     let mut program = prologue(arch, RET_KILL_PROCESS);
     let audit_arch = arch.audit_arch();
@@ -105,8 +104,7 @@ pub(super) fn max_filter_len(seccomp: &Seccomp) -> usize {
 fn build_filter(arch: Arch, allowed: &BTreeMap<u32, Alternatives<'_>>) -> Vec<u8> {
     let mut program = prologue(arch, RET_USER_NOTIF);
     for guard in &GUARDS {
-        // A syscall that only has to appear unimplemented is not an attack, and every new thread
-        // tries it.
+        // A syscall that only has to appear unimplemented is not an attack, and every new thread tries it.
         let deny = ret(if guard.errno == EPERM { RET_USER_NOTIF } else { RET_ERRNO | u32::from(guard.errno) });
         program.extend(
             guard.call.number(arch.audit_arch()).into_iter().flat_map(|number| emit_guard(number, guard, deny)),
@@ -124,8 +122,7 @@ fn build_filter(arch: Arch, allowed: &BTreeMap<u32, Alternatives<'_>>) -> Vec<u8
     program.into_iter().flat_map(Instruction::to_bytes).collect()
 }
 
-/// Emits the prologue: returns `foreign` for other architectures, and otherwise loads the syscall
-/// number.
+/// Emits the prologue: returns `foreign` for other architectures, and otherwise loads the syscall number.
 fn prologue(arch: Arch, foreign: u32) -> Vec<Instruction> {
     let mut program = vec![load(ARCH_OFFSET), jump(BPF_JEQ, arch.audit_arch(), 1, 0), ret(foreign), load(NR_OFFSET)];
     if let Some(first) = arch.foreign_abi_start() {
@@ -169,8 +166,8 @@ fn emit_conditions(conditions: &[Condition]) -> Vec<Instruction> {
     })
 }
 
-/// Emits a test that continues if the condition holds, and otherwise skips the next `remaining`
-/// instructions. The high 32 bits are compared first.
+/// Emits a test that continues if the condition holds, and otherwise skips the next `remaining` instructions. The high
+/// 32 bits are compared first.
 fn emit_condition(condition: &Condition, remaining: u8) -> Vec<Instruction> {
     let Condition { index, value, value_two, op } = *condition;
     let (low, high) = halves(value);

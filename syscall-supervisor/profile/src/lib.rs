@@ -8,9 +8,8 @@
 //!                                          guest kernel <--plan--------- VerifiedProfile
 //!                                              Decision <--decide--------------+
 //! ```
-//! The guest kernel allows the syscalls that a profile permits based on register values alone. All
-//! others block until the node decides. Syscalls listed in [`nova_proto::syscalls::never`] are
-//! always denied, regardless of the profile.
+//! The guest kernel allows the syscalls that a profile permits based on register values alone. All others block until
+//! the node decides. Syscalls listed in [`nova_proto::syscalls::never`] are always denied, regardless of the profile.
 
 #![warn(missing_docs)]
 
@@ -82,8 +81,7 @@ pub struct Profile {
 pub struct NovaExtension {
     /// Programs that may be executed, including script interpreters.
     pub programs: Vec<Program>,
-    /// Files and directories in which Landlock permits execution. Paths that do not exist are
-    /// skipped.
+    /// Files and directories in which Landlock permits execution. Paths that do not exist are skipped.
     pub execute: Vec<String>,
 }
 
@@ -101,8 +99,7 @@ impl Profile {
     /// Parses and validates a profile.
     ///
     /// # Errors
-    /// Fails if the file is too large, malformed or invalid. Validation errors are reported
-    /// together, with remedies.
+    /// Fails if the file is too large, malformed or invalid. Validation errors are reported together, with remedies.
     pub fn parse(text: &[u8]) -> Result<Self, ProfileError> {
         let profile: Self = parse_strict_json(text)?;
         check::check(&profile)?;
@@ -115,8 +112,8 @@ impl Profile {
         serde_json::to_string_pretty(self).unwrap_or_default() + "\n"
     }
 
-    /// Returns the hex SHA-256 digest of the canonical JSON, which identifies the profile in
-    /// approvals, logs and revocations.
+    /// Returns the hex SHA-256 digest of the canonical JSON, which identifies the profile in approvals, logs and
+    /// revocations.
     pub fn sha256(&self) -> String {
         let text = serde_json::to_vec(self).unwrap_or_default();
         let canonical = Json::parse(&text).map(|json| json.to_canonical()).unwrap_or_default();

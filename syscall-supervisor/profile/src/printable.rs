@@ -2,8 +2,7 @@
 
 /// Returns whether `c` is visible and has no side effects on display.
 ///
-/// Terminal controls, bidirectional overrides and invisible characters could mislead the approver
-/// of a profile.
+/// Terminal controls, bidirectional overrides and invisible characters could mislead the approver of a profile.
 pub fn is_printable_char(c: char) -> bool {
     // Unicode default ignorable code points, line separators and annotation delimiters.
     let is_invisible = matches!(

@@ -79,8 +79,7 @@ struct SyscallRecord {
 /// Records of other kinds, and those with one of the [`OUTAGE_REASONS`], are ignored.
 ///
 /// # Errors
-/// Fails if the log has no syscalls for the workload, or has them for more than one tenant or
-/// image.
+/// Fails if the log has no syscalls for the workload, or has them for more than one tenant or image.
 pub fn propose(log: &str, options: ProposalOptions) -> Result<Proposal, ProfileError> {
     let ProposalOptions { tenant, workload, image, from } = options;
     let records = log.lines().filter_map(|line| serde_json::from_str::<SyscallRecord>(line).ok());
@@ -107,8 +106,7 @@ pub fn propose(log: &str, options: ProposalOptions) -> Result<Proposal, ProfileE
             "the log has no syscalls of {workload} with image {image}: {remedy}"
         )));
     };
-    // An empty `execute` means unrestricted. That is preserved only for a profile that already
-    // lists programs.
+    // An empty `execute` means unrestricted. That is preserved only for a profile that already lists programs.
     let is_unlimited = from.as_ref().is_some_and(|from| from.nova.execute.is_empty() && !from.nova.programs.is_empty());
     let mut profile = match from {
         Some(from) if from.workload == workload && from.tenant.as_str() == first.tenant => {
@@ -164,8 +162,8 @@ fn check_single_tenant(records: &[SyscallRecord], workload: &WorkloadId) -> Resu
     Ok(())
 }
 
-/// Reports dropped records. An incomplete recording would otherwise look complete and yield a
-/// profile that denies the missing syscalls.
+/// Reports dropped records. An incomplete recording would otherwise look complete and yield a profile that denies the
+/// missing syscalls.
 fn dropped_records_warning(gaps: &[SyscallRecord]) -> Option<String> {
     let count = gaps.iter().map(|gap| gap.count).fold(0, u64::saturating_add);
     let remedy = "raise [audit] bytes_per_hour in the syscall supervisor's configuration and record again";
@@ -189,8 +187,8 @@ fn single_image(records: &[SyscallRecord], workload: &WorkloadId) -> Result<Imag
     }
 }
 
-/// Adds the baseline syscalls to a new or imported profile. A profile that already lists programs
-/// or paths is not widened.
+/// Adds the baseline syscalls to a new or imported profile. A profile that already lists programs or paths is not
+/// widened.
 fn with_baseline(mut profile: Profile) -> Profile {
     if profile.nova != NovaExtension::default() {
         return profile;
@@ -227,8 +225,7 @@ fn allow_record(profile: &mut Profile, record: &SyscallRecord) -> Result<(), Str
     Ok(())
 }
 
-/// Returns equivalent argument lists: TCP and UDP sockets can be requested by protocol number or
-/// with the default, 0.
+/// Returns equivalent argument lists: TCP and UDP sockets can be requested by protocol number or with the default, 0.
 fn equivalent_args(name: &str, registers: [u64; SYSCALL_ARG_COUNT]) -> Vec<[u64; SYSCALL_ARG_COUNT]> {
     let [family, kind, protocol, ..] = registers;
     let default = match (name, family, kind & 0xf, protocol) {
@@ -245,8 +242,7 @@ fn known_name(record: &SyscallRecord) -> Option<(Arch, &'static str)> {
     Some((arch, arch.known_name(record.number)?))
 }
 
-/// Rejects escaped paths. The log escapes characters that profiles forbid, so such a path does not
-/// name the real file.
+/// Rejects escaped paths. The log escapes characters that profiles forbid, so such a path does not name the real file.
 fn check_paths_unescaped(record: &SyscallRecord) -> Result<(), String> {
     let mut paths = record.interpreters.iter().map(|program| &program.path).chain([&record.program, &record.loader]);
     let escaped = paths.find(|path| path.contains('\\'));
@@ -284,15 +280,15 @@ fn allow_execute(execute: &mut Vec<String>, path: &str) {
 
 /// Returns the path to make executable for `program`.
 ///
-/// In a writable location this is the parent directory, because a file that the app creates does
-/// not exist yet when the Landlock ruleset is built.
+/// In a writable location this is the parent directory, because a file that the app creates does not exist yet when the
+/// Landlock ruleset is built.
 fn execute_path(program: &str) -> &str {
     let dir = program.rsplit_once('/').map(|(dir, _)| dir);
     dir.filter(|dir| is_writable(dir)).unwrap_or(program)
 }
 
-/// Replaces program paths with their directories, fullest first, until the list fits the guest's
-/// limit. The node still checks each program.
+/// Replaces program paths with their directories, fullest first, until the list fits the guest's limit. The node still
+/// checks each program.
 fn collapse_into_dirs(nova: &mut NovaExtension) {
     let mut directories: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for Program { path, .. } in nova.programs.iter().filter(|program| nova.execute.contains(&program.path)) {

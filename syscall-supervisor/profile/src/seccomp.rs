@@ -66,8 +66,7 @@ pub struct Condition {
     pub op: Operator,
 }
 
-/// An unsigned comparison of all 64 bits of an argument, unless [`Condition::ignores_high_bits`]
-/// applies.
+/// An unsigned comparison of all 64 bits of an argument, unless [`Condition::ignores_high_bits`] applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Operator {
     /// `arg != value`
@@ -97,8 +96,8 @@ fn is_zero(value: &u64) -> bool {
     *value == 0
 }
 
-/// Alternative condition sets for one syscall, any of which allows it. An empty set always holds,
-/// and is then the only entry.
+/// Alternative condition sets for one syscall, any of which allows it. An empty set always holds, and is then the only
+/// entry.
 pub(super) type Alternatives<'a> = Vec<&'a [Condition]>;
 
 impl Seccomp {
@@ -171,10 +170,10 @@ impl Condition {
 
     /// Returns whether only the low 32 bits are compared.
     ///
-    /// The kernel truncates `int` arguments, so `1 << 32 | 40` would pass a 64-bit "not 40" or
-    /// "above 40" and then act as 40. These comparisons therefore ignore the high bits. For a
-    /// 64-bit argument that is stricter, never looser, so no table of argument types is needed.
-    /// Setting high bits cannot satisfy any other comparison with a 32-bit value.
+    /// The kernel truncates `int` arguments, so `1 << 32 | 40` would pass a 64-bit "not 40" or "above 40" and then act
+    /// as 40. These comparisons therefore ignore the high bits. For a 64-bit argument that is stricter, never looser,
+    /// so no table of argument types is needed. Setting high bits cannot satisfy any other comparison with a 32-bit
+    /// value.
     pub fn ignores_high_bits(&self) -> bool {
         match self.op {
             Operator::NotEqual => true,

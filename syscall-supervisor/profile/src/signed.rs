@@ -1,5 +1,4 @@
-//! The signed profile file that nodes load: a profile, its approvers, and the release key's
-//! signature over both.
+//! The signed profile file that nodes load: a profile, its approvers, and the release key's signature over both.
 
 use std::collections::BTreeSet;
 
@@ -27,8 +26,8 @@ pub struct VerifiedProfile {
     pub sha256: String,
     /// The approvers, each as `owner:<key id>` or `security:<key id>`.
     pub approvals: Vec<String>,
-    /// Hashes of the earlier profiles whose approvals this one inherits, oldest first. Revoking any
-    /// of them also revokes this profile.
+    /// Hashes of the earlier profiles whose approvals this one inherits, oldest first. Revoking any of them also
+    /// revokes this profile.
     pub ancestors: Vec<String>,
 }
 
@@ -60,12 +59,10 @@ struct SignedPayload<'a> {
 
 /// Signs a profile that replaces `live`, and returns the file contents.
 ///
-/// Any permission that `live` lacks must be approved. A new image without new permissions needs no
-/// approval.
+/// Any permission that `live` lacks must be approved. A new image without new permissions needs no approval.
 ///
 /// # Errors
-/// Fails if the profile is invalid, an approval is missing or invalid, or the profile is not the
-/// successor of `live`.
+/// Fails if the profile is invalid, an approval is missing or invalid, or the profile is not the successor of `live`.
 pub fn sign(
     profile: &Profile,
     live: Option<&VerifiedProfile>,
@@ -103,8 +100,7 @@ pub fn sign(
     Ok(serde_json::to_string_pretty(&file).unwrap_or_default() + "\n")
 }
 
-/// Parses and verifies a file produced by [`sign`]. Its contents must not be used until this
-/// succeeds.
+/// Parses and verifies a file produced by [`sign`]. Its contents must not be used until this succeeds.
 ///
 /// # Errors
 /// Fails unless `text` is a valid profile signed by one of `keys`.
@@ -139,8 +135,8 @@ fn check_successor(profile: &Profile, live: Option<&VerifiedProfile>) -> Result<
         let message = format!("the live profile is for workload {} of tenant {}", live.workload, live.tenant);
         return Err(ProfileError::Mismatch(format!("{message}: pass the live profile of {}", profile.workload)));
     }
-    // Requiring consecutive serials keeps a successor of an old profile below the serial that nodes
-    // have seen, so removed permissions cannot return.
+    // Requiring consecutive serials keeps a successor of an old profile below the serial that nodes have seen, so
+    // removed permissions cannot return.
     let next = live.serial.saturating_add(1);
     if profile.serial != next {
         let message = format!("serial {} does not follow the live profile's serial {}", profile.serial, live.serial);

@@ -1,5 +1,5 @@
-//! Static syscall and program classifications. The always-denied syscalls are in
-//! [`nova_proto::syscalls::never`], because guests enforce them too.
+//! Static syscall and program classifications. The always-denied syscalls are in [`nova_proto::syscalls::never`],
+//! because guests enforce them too.
 
 use nova_proto::syscalls::never::{ALWAYS_DENIED, ArgumentCondition, GUARDS};
 
@@ -9,8 +9,8 @@ pub fn is_always_denied(call: &str) -> bool {
     is_guarded || ALWAYS_DENIED.iter().any(|denied| denied.name == call)
 }
 
-/// Ubiquitous syscalls that grant no new access. They are allowed in the kernel during recording,
-/// and in every profile proposed from one.
+/// Ubiquitous syscalls that grant no new access. They are allowed in the kernel during recording, and in every profile
+/// proposed from one.
 pub(super) const BASELINE_SYSCALLS: [&str; 105] = [
     "access",
     "arch_prctl",
@@ -146,22 +146,22 @@ pub(super) const RISKY_SYSCALLS: [(&str, &str); 23] = [
     ("vhangup", "revokes other processes' access to a terminal"),
 ];
 
-/// Syscalls whose effect depends on their arguments, with the index and mask of each significant
-/// one. Proposals allow only the recorded values.
+/// Syscalls whose effect depends on their arguments, with the index and mask of each significant one. Proposals allow
+/// only the recorded values.
 const SIGNIFICANT_ARGS: [(&str, &[(u8, u64)]); 2] = [
     // Family; type without SOCK_CLOEXEC and SOCK_NONBLOCK; protocol.
     ("socket", &[(0, u64::MAX), (1, 0xf), (2, u64::MAX)]),
     ("personality", &[(0, u64::MAX)]),
 ];
 
-/// Returns the index and mask of each significant argument of a syscall. If there are any, audit
-/// records should include the arguments.
+/// Returns the index and mask of each significant argument of a syscall. If there are any, audit records should include
+/// the arguments.
 pub fn significant_args(call: &str) -> &'static [(u8, u64)] {
     SIGNIFICANT_ARGS.iter().find(|(name, _)| *name == call).map(|(_, registers)| *registers).unwrap_or_default()
 }
 
-/// Shells, interpreters and tools that can run arbitrary commands. Matched against the leading
-/// letters of the file name.
+/// Shells, interpreters and tools that can run arbitrary commands. Matched against the leading letters of the file
+/// name.
 pub(super) const SHELLS: [&str; 86] = [
     "ash", "awk", "bash", "bun", "busybox", "crontab", "csh", "dash", "deno", "doas", "dotnet", "ed", "emacs", "env",
     "ex", "expect", "find", "fish", "flock", "gawk", "gdb", "git", "gmake", "go", "ionice", "irb", "java", "jshell",

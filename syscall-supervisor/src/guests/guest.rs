@@ -1,9 +1,8 @@
 //! Serves one guest's connections and syscall requests. A slow guest can only delay itself.
 //!
-//! A connection that sends a valid hello and boot token replaces the previous one. Each request is
-//! then rate limited, decided, audited and responded to before the next is read. On a dev node, a
-//! syscall outside the profile may instead be held for operator approval while later requests
-//! proceed.
+//! A connection that sends a valid hello and boot token replaces the previous one. Each request is then rate limited,
+//! decided, audited and responded to before the next is read. On a dev node, a syscall outside the profile may instead
+//! be held for operator approval while later requests proceed.
 
 use std::io;
 use std::sync::Arc;
@@ -26,8 +25,8 @@ use crate::endpoints::Endpoint;
 use crate::event::SyscallOutcome;
 use crate::journal::{EventKey, Journal};
 
-/// Per-guest request rate, above which requests are delayed. A software build executes programs at
-/// about a tenth of this.
+/// Per-guest request rate, above which requests are delayed. A software build executes programs at about a tenth of
+/// this.
 const REQUESTS_PER_SECOND: u64 = 5_000;
 /// Each additional block of this many bytes in a message costs one more request.
 const BYTES_PER_REQUEST: usize = 4 * 1024;
@@ -39,8 +38,7 @@ const CONNECTION_COST: u64 = 50;
 const MAX_PENDING_HELLOS: usize = 8;
 /// Maximum syscalls held for approval per guest. Further ones are denied immediately.
 const MAX_HELD_SYSCALLS: usize = 16;
-/// Timeout for writing a response. The guest's own timeouts are shorter, so by then it has given
-/// up.
+/// Timeout for writing a response. The guest's own timeouts are shorter, so by then it has given up.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Per-guest state, which lasts as long as the endpoint is unchanged.
@@ -135,8 +133,7 @@ impl GuestHandler {
         }
     }
 
-    /// Runs until the guest has stopped sending and received all responses, or has stopped reading
-    /// them.
+    /// Runs until the guest has stopped sending and received all responses, or has stopped reading them.
     async fn serve_requests(self: Arc<Self>, stream: GuestStream) -> io::Result<()> {
         let (reader, writer) = split(stream);
         // A capacity of one applies backpressure to a guest that does not read its responses.

@@ -1,7 +1,6 @@
 //! Accepts connections from the guests listed in the endpoints file, and from no others.
 //!
-//! A guest is identified by the socket or CID that it connects through, both of which the host
-//! controls.
+//! A guest is identified by the socket or CID that it connects through, both of which the host controls.
 
 mod guest;
 
@@ -34,8 +33,8 @@ use crate::denials::DenialTotals;
 use crate::endpoints::{self, Endpoint, EndpointsFile};
 use crate::journal::Journal;
 
-/// Maximum connections per guest queued for the hello. Further ones stay in the listen backlog, or
-/// are closed on `AF_VSOCK`, where all guests share the backlog.
+/// Maximum connections per guest queued for the hello. Further ones stay in the listen backlog, or are closed on
+/// `AF_VSOCK`, where all guests share the backlog.
 const ACCEPT_QUEUE_LEN: usize = 8;
 /// Delay before accepting again after a connection from a process other than the VMM.
 const WRONG_PEER_DELAY: Duration = Duration::from_millis(100);
@@ -83,8 +82,7 @@ struct GuestListener {
 
 impl Drop for GuestListener {
     fn drop(&mut self) {
-        // Remove the socket now rather than when the task ends, by which time the next generation
-        // may own the path.
+        // Remove the socket now rather than when the task ends, by which time the next generation may own the path.
         if let Some(socket) = &self.socket {
             let _ = std::fs::remove_file(socket);
         }
@@ -166,16 +164,14 @@ impl GuestRegistry {
             let has_cid = |entry: &&GuestListener| entry.guest.endpoint.guest.backend == Backend::Vsock { cid };
             let accept_tx = self.listeners().values().find(has_cid).map(|entry| entry.accept_tx.clone());
             match accept_tx {
-                // Close the connection if the queue is full, so that one guest cannot block the
-                // shared loop.
+                // Close the connection if the queue is full, so that one guest cannot block the shared loop.
                 Some(accept_tx) => drop(accept_tx.try_send(stream)),
                 None => self.unknown_guests.record(cid),
             }
         }
     }
 
-    /// Reconciles the listeners with `endpoints`, returning an error for each one that could not be
-    /// opened.
+    /// Reconciles the listeners with `endpoints`, returning an error for each one that could not be opened.
     fn reconcile(&self, endpoints: Vec<Endpoint>) -> Vec<ListenError> {
         let desired: HashMap<PodUid, Endpoint> =
             endpoints.into_iter().map(|endpoint| (endpoint.pod_uid.clone(), endpoint)).collect();
@@ -209,8 +205,7 @@ impl GuestRegistry {
         Ok(GuestListener { guest, accept_tx, socket, tasks, past_denials: Arc::clone(&self.past_denials) })
     }
 
-    /// Binds the socket of a hybrid vsock guest. Returns `None` for `AF_VSOCK` guests, which share
-    /// one listener.
+    /// Binds the socket of a hybrid vsock guest. Returns `None` for `AF_VSOCK` guests, which share one listener.
     fn bind_listener(&self, endpoint: &Endpoint) -> Result<Option<HybridListener>, ListenError> {
         let guests = &self.config.guests;
         let (workload, pod) = (endpoint.app.workload.clone(), endpoint.pod_uid.as_str());

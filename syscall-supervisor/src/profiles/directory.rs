@@ -70,16 +70,15 @@ impl ProfileDirectory {
         Ok(errors)
     }
 
-    /// Returns an error if rolled-back or revoked profiles cannot be detected, in which case no
-    /// profile may be active.
+    /// Returns an error if rolled-back or revoked profiles cannot be detected, in which case no profile may be active.
     pub(super) fn problem(&self) -> Option<String> {
         let unknown = "no policy bundle has been read since startup, so the revoked profiles are unknown; see \
              [profiles] bundle";
         self.serials.problem.clone().or_else(|| self.revoked.is_unknown().then(|| unknown.to_owned()))
     }
 
-    /// Selects the active profiles, reusing unchanged entries of `previous`. Also returns a warning
-    /// for each newest profile that is not active.
+    /// Selects the active profiles, reusing unchanged entries of `previous`. Also returns a warning for each newest
+    /// profile that is not active.
     pub(super) fn select_active(&mut self, previous: &ActiveProfiles) -> (ActiveProfiles, Vec<String>) {
         if self.problem().is_some() {
             return (ActiveProfiles::default(), Vec::new());
@@ -97,8 +96,7 @@ impl ProfileDirectory {
         }
         let mut ignored = Vec::new();
         highest.retain(|subject, approved| {
-            // A revoked profile still counts as the highest serial, so that its predecessor is not
-            // reactivated.
+            // A revoked profile still counts as the highest serial, so that its predecessor is not reactivated.
             let observed = self.serials.observe(subject, approved.profile.serial, &approved.sha256);
             let rollback = observed.err().map(|highest_serial| rollback_warning(approved, highest_serial));
             let warning = if self.revoked.contains(approved) { Some(revoked_warning(approved)) } else { rollback };
@@ -115,8 +113,7 @@ impl ProfileDirectory {
         (highest, ignored)
     }
 
-    /// Returns the path of a subject's newest profile, active or not, and the serial that its
-    /// successor must use.
+    /// Returns the path of a subject's newest profile, active or not, and the serial that its successor must use.
     pub(super) fn newest(&self, key: &str) -> (Option<PathBuf>, u64) {
         let profiles = self.files.values().map(|file| &file.approved);
         let matching = profiles.filter(|approved| {

@@ -1,11 +1,10 @@
 //! Loads signed syscall profiles from a watched directory.
 //!
-//! Each `*.json` file is verified. For every (tenant, workload, image), the profile with the
-//! highest serial becomes active, unless a higher serial has been seen before or the policy bundle
-//! revokes it.
+//! Each `*.json` file is verified. For every (tenant, workload, image), the profile with the highest serial becomes
+//! active, unless a higher serial has been seen before or the policy bundle revokes it.
 //!
-//! If a file becomes invalid, its last valid contents stay in effect. If it is removed, the profile
-//! is deactivated and no older one replaces it.
+//! If a file becomes invalid, its last valid contents stay in effect. If it is removed, the profile is deactivated and
+//! no older one replaces it.
 
 mod directory;
 mod error;
@@ -66,8 +65,7 @@ pub struct ProfileStore {
 }
 
 impl ProfileStore {
-    /// Creates an empty store for `node`. Nothing is read until [`ProfileStore::refresh`] is
-    /// called.
+    /// Creates an empty store for `node`. Nothing is read until [`ProfileStore::refresh`] is called.
     pub fn new(config: &ProfileConfig, node: &str) -> Self {
         let revoked = RevocationList::new(config.bundle.clone(), node);
         Self {
@@ -85,8 +83,7 @@ impl ProfileStore {
         self.active.load().get(&subject).cloned()
     }
 
-    /// Returns the path of the app's newest profile, active or not, and the serial that its
-    /// successor must use.
+    /// Returns the path of the app's newest profile, active or not, and the serial that its successor must use.
     pub(crate) fn newest(&self, app: &AppIdentity) -> (Option<PathBuf>, u64) {
         let image = app.image.as_ref().map(ImageDigest::as_str).unwrap_or_default();
         self.dir().newest(&subject(app.tenant.as_str(), app.workload.as_str(), image))
@@ -97,8 +94,7 @@ impl ProfileStore {
         self.get(app).is_some()
     }
 
-    /// Like [`ProfileStore::refresh`], but also persists the serials. Only the daemon may call
-    /// this.
+    /// Like [`ProfileStore::refresh`], but also persists the serials. Only the daemon may call this.
     pub(crate) fn refresh_and_persist(&self) -> Vec<ProfileStoreError> {
         let mut diagnostics = self.refresh();
         diagnostics.extend(self.dir().save().err());

@@ -55,8 +55,7 @@ impl RevocationList {
     }
 }
 
-/// Returns the newest bundle in the network supervisor's `[policy] store`, which has one file per
-/// serial.
+/// Returns the newest bundle in the network supervisor's `[policy] store`, which has one file per serial.
 fn newest_bundle(store: &Path) -> Result<PathBuf, RevocationError> {
     let entries = std::fs::read_dir(store).map_err(|error| RevocationError::List(store.to_owned(), error))?;
     let paths = entries.flatten().map(|entry| entry.path());

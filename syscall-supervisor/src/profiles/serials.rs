@@ -1,5 +1,5 @@
-//! Rollback protection: tracks the highest serial of each profile subject and of the policy bundle,
-//! so that restoring an old file cannot reactivate an old or revoked profile.
+//! Rollback protection: tracks the highest serial of each profile subject and of the policy bundle, so that restoring
+//! an old file cannot reactivate an old or revoked profile.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -31,8 +31,8 @@ pub(super) struct SerialStore {
 impl SerialStore {
     /// Loads the serials from `file`.
     ///
-    /// Only a missing file starts empty. Any other read error is kept as a problem, since ignoring
-    /// it would allow rollbacks.
+    /// Only a missing file starts empty. Any other read error is kept as a problem, since ignoring it would allow
+    /// rollbacks.
     pub(super) fn load(file: Option<PathBuf>) -> Self {
         let read = |file: &Path| {
             let bytes = files::read(file, MAX_FILE_BYTES).map_err(|error| error.to_string())?;

@@ -62,8 +62,8 @@ fn serves_neighbour_during_syscall_flood() {
     let mut latencies = std::thread::scope(|scope| {
         scope.spawn(|| flood(&node, &stop, &responses));
         let (mut guest, mut latencies) = (node.connect_guest(POD_B), Vec::new());
-        // Exceed the flooder's burst allowance, and take enough samples that a loaded machine
-        // cannot skew the percentile.
+        // Exceed the flooder's burst allowance, and take enough samples that a loaded machine cannot skew the
+        // percentile.
         while (responses.load(Ordering::Relaxed) < 15_000 || latencies.len() < 100) && started.elapsed() < FLOOD_TIMEOUT
         {
             let sent_at = Instant::now();

@@ -222,8 +222,7 @@ impl TestNode {
         let mut stream = connected.unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let hello = Hello { kind, framed: false, token, target: String::new() }.encode().unwrap();
-        // The supervisor may close the connection of an unauthorized peer before the hello is
-        // written.
+        // The supervisor may close the connection of an unauthorized peer before the hello is written.
         let _ = stream.write_all(&hello);
         Guest { stream, last_id: 0 }
     }

@@ -1,6 +1,5 @@
-//! Chaos test: sends traffic in both directions while node components are randomly killed,
-//! disconnected, filled up and reconfigured. Afterwards clients, audit logs and upstreams must
-//! agree, and no resources may have leaked.
+//! Chaos test: sends traffic in both directions while node components are randomly killed, disconnected, filled up and
+//! reconfigured. Afterwards clients, audit logs and upstreams must agree, and no resources may have leaked.
 //!
 //! `NOVA_CHAOS_SECONDS` sets the duration of the long run, and `NOVA_CHAOS_SEED` replays its sequence of faults.
 

@@ -1,9 +1,8 @@
-//! Confused deputy test. An app owns the directory that holds its socket. If it replaces the socket
-//! with a symlink to another socket, a client that trusts the path connects to that victim with its
-//! own identity and privileges.
+//! Confused deputy test. An app owns the directory that holds its socket. If it replaces the socket with a symlink to
+//! another socket, a client that trusts the path connects to that victim with its own identity and privileges.
 //!
-//! The same attack runs against a naive path-based client and against our programs. It must succeed
-//! against the naive client, which shows that the other results are meaningful.
+//! The same attack runs against a naive path-based client and against our programs. It must succeed against the naive
+//! client, which shows that the other results are meaningful.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -30,11 +29,9 @@ use nova_uds_csi::broker::{Broker, BrokerSocket, ClientIds, serve};
 use nova_uds_csi::provisioner::VolumeProvisioner;
 use tokio::runtime::Runtime;
 
-/// Set in the re-executed test process, which has its own mount namespace. Holds the working
-/// directory.
+/// Set in the re-executed test process, which has its own mount namespace. Holds the working directory.
 const WORK_DIR_ENV: &str = "NOVA_DEPUTY_DIR";
-/// Connections per scenario, none of which may reach a victim. The slower broker scenario makes a
-/// quarter as many.
+/// Connections per scenario, none of which may reach a victim. The slower broker scenario makes a quarter as many.
 const ATTEMPTS: usize = 20_000;
 /// Maximum number of connections to wait for the attack to take effect.
 const MAX_ATTEMPTS: usize = 100 * ATTEMPTS;
@@ -111,8 +108,8 @@ fn run_attacks(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns a predicate that holds after `calls` connections, provided that a swap has been
-/// observed. A loaded machine may delay the attacker.
+/// Returns a predicate that holds after `calls` connections, provided that a swap has been observed. A loaded machine
+/// may delay the attacker.
 fn done_after(attempts: usize) -> impl Fn(&Tally) -> bool {
     move |tally| {
         tally.attempts() >= attempts
@@ -215,8 +212,8 @@ impl Tally {
     }
 }
 
-/// Connects to the app until `is_done` holds, while the app swaps its socket with symlinks as fast
-/// as it can. Then checks that the app is reachable once the swapping stops.
+/// Connects to the app until `is_done` holds, while the app swaps its socket with symlinks as fast as it can. Then
+/// checks that the app is reachable once the swapping stops.
 fn attack(
     scenario: &str,
     dir: &Path,
@@ -253,8 +250,8 @@ fn connect_until(
     Ok(tally)
 }
 
-/// Swaps the socket with each symlink until `stop` is set. `RENAME_EXCHANGE` is atomic, so the
-/// socket path always exists. The real socket is back in place on return.
+/// Swaps the socket with each symlink until `stop` is set. `RENAME_EXCHANGE` is atomic, so the socket path always
+/// exists. The real socket is back in place on return.
 fn swap_socket(dir: &Path, stop: &AtomicBool) -> anyhow::Result<usize> {
     let (socket, mut swaps) = (dir.join(SOCKET), 0);
     let links: Vec<PathBuf> = (0..VICTIMS.len()).map(|victim| link_path(dir, victim)).collect();
@@ -292,8 +289,7 @@ fn classify(opened: Result<OwnedFd, BrokerError>) -> anyhow::Result<ConnectOutco
             identify_peer(stream)
         }
         Err(BrokerError::Symlink) => Ok(ConnectOutcome::Refused),
-        // The directory holds only sockets and symlinks, so this means the broker's socket, which
-        // has a different type.
+        // The directory holds only sockets and symlinks, so this means the broker's socket, which has a different type.
         Err(BrokerError::NotASocket) => Ok(ConnectOutcome::Victim(BROKER_INDEX)),
         Err(other) => bail!("unexpected broker error: {}", other.as_str()),
     }

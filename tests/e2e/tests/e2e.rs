@@ -1,5 +1,4 @@
-//! Runs the demo scenarios with process guests and with microVMs, and checks that an interrupted
-//! run cleans up.
+//! Runs the demo scenarios with process guests and with microVMs, and checks that an interrupted run cleans up.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -85,8 +84,7 @@ fn demo(guest: GuestKind, args: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Interrupts a demo while its guests are running and checks that no processes, mounts or
-/// directories remain.
+/// Interrupts a demo while its guests are running and checks that no processes, mounts or directories remain.
 fn check_cleanup(guest: GuestKind, signal: Signal) -> anyhow::Result<()> {
     let mut demo = lab("demo")
         .args(["--guest", guest.name(), "--scenarios", "12"])
@@ -112,8 +110,8 @@ fn check_cleanup(guest: GuestKind, signal: Signal) -> anyhow::Result<()> {
         bail!("a mount was left behind");
     }
     if signal == Signal::SIGKILL {
-        // No process survives to remove the directory. It is empty because its contents were on a
-        // mount that is now gone.
+        // No process survives to remove the directory. It is empty because its contents were on a mount that is now
+        // gone.
         return std::fs::remove_dir(&run_dir).with_context(|| format!("{run_dir} is not an empty directory"));
     }
     if std::fs::exists(&run_dir)? { bail!("{run_dir} was left behind") } else { Ok(()) }

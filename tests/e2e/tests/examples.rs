@@ -1,5 +1,5 @@
-//! Checks the documentation against the programs: the examples run, documented commands exist,
-//! links resolve, and the reference covers every config key, reason and audit field.
+//! Checks the documentation against the programs: the examples run, documented commands exist, links resolve, and the
+//! reference covers every config key, reason and audit field.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -48,8 +48,7 @@ const STEPS: [&str; 13] = [
 ];
 /// The example takes seconds. This allows for a heavily loaded machine.
 const TIMEOUT_SECONDS: &str = "240";
-/// Brings up loopback and drops all capabilities, to show that the example runs as an ordinary
-/// user.
+/// Brings up loopback and drops all capabilities, to show that the example runs as an ordinary user.
 const DROP_PRIVILEGES: &str =
     "ip link set lo up && exec setpriv --bounding-set=-all --inh-caps=-all --no-new-privs -- \"$@\"";
 
@@ -86,8 +85,8 @@ fn node_example_and_readme_commands_run() {
         commands(usage).into_iter().filter(|line| !example_commands.contains(line.as_str())).collect();
     assert!(extra_commands.len() >= 4, "{extra_commands:?}");
     let temp_dir = tempfile::Builder::new().prefix("nova-ex").tempdir().unwrap();
-    // The binaries are already built, so stub out cargo. On a loaded machine a relay may not be
-    // listening yet, so curl retries.
+    // The binaries are already built, so stub out cargo. On a loaded machine a relay may not be listening yet, so curl
+    // retries.
     let prelude = format!(
         "mount -t tmpfs none /run\nip link set lo up\ncargo() {{ :; }}\nexport PATH={}:$PATH\n\
          curl() {{ command curl --retry 6 --retry-connrefused \"$@\"; }}\n",
@@ -252,8 +251,8 @@ fn agent_doc_lists_valid_reasons() {
     assert!(documented.len() > 20, "too few reasons found in the document: {documented:?}");
     let unknown: Vec<_> = documented.iter().filter(|name| !reasons.contains(name.as_str())).collect();
     assert!(unknown.is_empty(), "documented reasons do not exist: {unknown:?}");
-    // The `bad_*` reasons describe invalid agent input. The others describe conditions that the
-    // supervisor is waiting for.
+    // The `bad_*` reasons describe invalid agent input. The others describe conditions that the supervisor is waiting
+    // for.
     let missing: Vec<_> =
         reasons.iter().filter(|name| name.starts_with("bad_") && !documented.contains(*name)).collect();
     assert!(missing.is_empty(), "not in docs/novalet.md: {missing:?}");
@@ -302,8 +301,7 @@ fn documents_static_guest_builds() {
     }
 }
 
-/// Checks a documented command line and returns an error message if it is invalid. Ignores
-/// third-party commands.
+/// Checks a documented command line and returns an error message if it is invalid. Ignores third-party commands.
 fn check_command(line: &str) -> Option<String> {
     let mut is_quoted = false;
     let is_separator = |character: char| {

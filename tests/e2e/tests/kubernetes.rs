@@ -1,7 +1,6 @@
 //! Runs pods on a real kubelet and containerd with `nova-cni` as the only network plugin.
 //!
-//! The containers use runc. Testing how Kata handles a network namespace without interfaces would
-//! require Kata itself.
+//! The containers use runc. Testing how Kata handles a network namespace without interfaces would require Kata itself.
 
 use std::path::{Path, PathBuf};
 
@@ -42,8 +41,8 @@ fn start() -> anyhow::Result<Node> {
     Node::start(&Artifacts::from_env()?, &json!({"cniVersion": "1.0.0", "name": "nova", "plugins": [plugin]}))
 }
 
-/// Returns a pod spec that prints its active interfaces. The tunnel devices that the kernel adds to
-/// every namespace are down.
+/// Returns a pod spec that prints its active interfaces. The tunnel devices that the kernel adds to every namespace are
+/// down.
 fn pod() -> Value {
     let command = ["sh", "-c", "ip -oneline address show up; exec sleep 2147483647"];
     json!({"containers": [{"name": "app", "image": IMAGE, "imagePullPolicy": "Never", "command": command}]})
@@ -79,8 +78,8 @@ fn container_id(pod: &Value) -> &Value {
 fn survives_kubelet_restart(node: &mut Node) -> anyhow::Result<()> {
     let before = wait_running_with_address(node, "second")?;
     node.restart_kubelet()?;
-    // The API may still show status from the old kubelet. A host-network pod needs no address, and
-    // running one proves that the new kubelet is up.
+    // The API may still show status from the old kubelet. A host-network pod needs no address, and running one proves
+    // that the new kubelet is up.
     let mut other = pod();
     other["hostNetwork"] = json!(true);
     node.create_pod("other", other)?;

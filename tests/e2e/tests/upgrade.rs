@@ -1,5 +1,4 @@
-//! Follows the upgrade guide under load and checks that no request is lost and no stream is
-//! truncated.
+//! Follows the upgrade guide under load and checks that no request is lost and no stream is truncated.
 
 use std::path::Path;
 
@@ -37,8 +36,8 @@ fn upgrade(from: Option<&Path>, requests: u64) -> anyhow::Result<()> {
     println!("{report:?}");
     ensure!(report.from_current.requests.succeeded >= requests, "too few requests");
     for phase in [report.from_previous, report.from_current] {
-        // In about one stop out of several hundred, the kernel resets a TCP handshake that completes just as its listener
-        // closes, even with tcp_migrate_req. `parts::accept` bounds that rate.
+        // In about one stop out of several hundred, the kernel resets a TCP handshake that completes just as its
+        // listener closes, even with tcp_migrate_req. `parts::accept` bounds that rate.
         let is_kernel_race =
             matches!(&phase.requests.examples[..], [only] if only.starts_with("failed to connect: Connection reset"));
         ensure!(phase.requests.lost() == u64::from(is_kernel_race) && phase.streams.lost() == 0, "{phase:#?}");

@@ -9,8 +9,8 @@ use nova_testkit::programs::copy_program;
 use nova_testkit::workspace_root;
 use serde_json::{Value, json};
 
-/// A stub `nova-supervisor`. It fails if its instance is down, or if the subcommand is listed in
-/// `failing`: `ready` applies to both instances and `ready-b` to one.
+/// A stub `nova-supervisor`. It fails if its instance is down, or if the subcommand is listed in `failing`: `ready`
+/// applies to both instances and `ready-b` to one.
 const STUB_SCRIPT: &str = r#"#!/bin/sh
 # NAME
 failing='FAILING'
@@ -77,8 +77,8 @@ impl TestNode {
         fs::read_to_string(self.path("commands")).unwrap_or_default().split_whitespace().collect::<Vec<_>>().join(" ")
     }
 
-    /// Runs the script and returns its success and output. If an instance has an `interrupt` file,
-    /// the script is killed once that instance has stopped.
+    /// Runs the script and returns its success and output. If an instance has an `interrupt` file, the script is killed
+    /// once that instance has stopped.
     fn upgrade(&self, to: &Path) -> (bool, String) {
         let dir = self.0.path().display();
         let interrupted = format!("if [ -e {dir}/%/interrupt ]; then rm {dir}/%/interrupt; kill $PPID; fi");
@@ -105,8 +105,7 @@ fn stub_name(program: &Path) -> String {
     text.lines().nth(1).unwrap().trim_start_matches("# ").to_owned()
 }
 
-/// Formats endpoints like `endpoints --json`. An unhealthy app's stage remains `serving` until its
-/// instance restarts.
+/// Formats endpoints like `endpoints --json`. An unhealthy app's stage remains `serving` until its instance restarts.
 fn endpoints_json(endpoints: &[(&str, &str)]) -> String {
     let view = |(workload, phase): &(&str, &str)| {
         json!({

@@ -1,5 +1,4 @@
-//! Fuzzes bundle loading. Verification must fail without keys, and unverified parsing must not
-//! panic.
+//! Fuzzes bundle loading. Verification must fail without keys, and unverified parsing must not panic.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,4 @@
-//! Fuzzes canonical JSON. The canonical form must round-trip, and canonicalization must be
-//! idempotent.
+//! Fuzzes canonical JSON. The canonical form must round-trip, and canonicalization must be idempotent.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,5 @@
-//! Fuzzes credential injection in every form with arbitrary request heads and bodies. No
-//! placeholder may remain in the head.
+//! Fuzzes credential injection in every form with arbitrary request heads and bodies. No placeholder may remain in the
+//! head.
 #![no_main]
 
 use std::time::SystemTime;
@@ -60,8 +60,8 @@ fn forms() -> [CredentialForm; 6] {
     ]
 }
 
-/// Parses a request from lines: the target first, then `name: value` headers. The last line without
-/// a colon is the body.
+/// Parses a request from lines: the target first, then `name: value` headers. The last line without a colon is the
+/// body.
 fn parse(data: &[u8]) -> Option<(Parts, &[u8])> {
     let mut lines = data.splitn(12, |&byte| byte == b'\n');
     let target = lines.next()?;

@@ -1,5 +1,5 @@
-//! Fuzzes record headers. A parsed header must encode to the same bytes, and its payload length
-//! must be within the limit.
+//! Fuzzes record headers. A parsed header must encode to the same bytes, and its payload length must be within the
+//! limit.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,5 @@
-//! Fuzzes HTTP/1 request framing. The result must not depend on how the input is split, and
-//! httparse must agree on where each head ends. The first byte selects the chunk size.
+//! Fuzzes HTTP/1 request framing. The result must not depend on how the input is split, and httparse must agree on
+//! where each head ends. The first byte selects the chunk size.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
@@ -20,8 +20,7 @@ fn run(input: &[u8], chunk_size: usize) -> (usize, Option<RejectReason>) {
         buffered.drain(..progress.release);
         released += progress.release;
         match progress.rejection {
-            // The PROXY v2 signature starts with empty lines, which are rejected without waiting
-            // for the rest of it.
+            // The PROXY v2 signature starts with empty lines, which are rejected without waiting for the rest of it.
             Some(RejectReason::ProxyHeader) => return (released, Some(RejectReason::BadRequestLine)),
             Some(reason) => return (released, Some(reason)),
             None => {}

@@ -1,6 +1,5 @@
-//! Fuzzes HTTP/1 response framing. The result must not depend on how the input is split, and
-//! httparse must agree on where each head ends. The first byte selects the chunk size and the
-//! second the request kind.
+//! Fuzzes HTTP/1 response framing. The result must not depend on how the input is split, and httparse must agree on
+//! where each head ends. The first byte selects the chunk size and the second the request kind.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

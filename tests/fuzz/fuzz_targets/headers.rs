@@ -1,5 +1,5 @@
-//! Fuzzes header sanitization. No supervisor-reserved header may survive in any spelling, and each
-//! identity header must be set exactly once.
+//! Fuzzes header sanitization. No supervisor-reserved header may survive in any spelling, and each identity header must
+//! be set exactly once.
 #![no_main]
 
 use http::{HeaderMap, HeaderName, HeaderValue};

@@ -1,6 +1,5 @@
-//! Fuzzes ICMP link messages and packets from the guest kernel. Messages must round-trip. An
-//! accepted packet must be a complete echo request from the workload, and the reply must echo its
-//! contents.
+//! Fuzzes ICMP link messages and packets from the guest kernel. Messages must round-trip. An accepted packet must be a
+//! complete echo request from the workload, and the reply must echo its contents.
 #![no_main]
 
 use std::net::Ipv4Addr;

@@ -1,13 +1,12 @@
-//! Fuzzes path canonicalization. It must be idempotent, and no lenient server may resolve an
-//! accepted path outside the prefix it was authorized under, whether or not that server treats an
-//! encoded slash as a separator.
+//! Fuzzes path canonicalization. It must be idempotent, and no lenient server may resolve an accepted path outside the
+//! prefix it was authorized under, whether or not that server treats an encoded slash as a separator.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use nova_engine::path::CanonicalPath;
 
-/// Server models: number of percent-decoding passes, and whether the server strips path parameters,
-/// treats `\` as `/`, and merges slashes.
+/// Server models: number of percent-decoding passes, and whether the server strips path parameters, treats `\` as `/`,
+/// and merges slashes.
 const SERVERS: [(usize, bool, bool, bool); 6] = [
     (0, false, false, true),
     (1, false, false, true),
@@ -23,8 +22,7 @@ fuzz_target!(|data: &[u8]| {
         let Ok(path) = CanonicalPath::parse(&target) else { continue };
         let reparsed = CanonicalPath::parse(path.path_and_query().as_bytes());
         assert_eq!(reparsed.as_ref(), Ok(&path));
-        // The path must also be acceptable as seen by a server that treats encoded slashes as
-        // separators.
+        // The path must also be acceptable as seen by a server that treats encoded slashes as separators.
         let separated = path.path().replace("%2F", "/");
         assert!(CanonicalPath::parse(separated.as_bytes()).is_ok(), "{} is {separated}", path.path());
         assert!(!path.path().contains("%2f") && !path.path().contains("%5C"));

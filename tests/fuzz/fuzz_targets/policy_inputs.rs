@@ -1,5 +1,5 @@
-//! Fuzzes the policy crate's text inputs: decision inputs, queries, audit log excerpts, approvals,
-//! verification keys and caller maps. Nothing may panic, and `decide` and `explain` must agree.
+//! Fuzzes the policy crate's text inputs: decision inputs, queries, audit log excerpts, approvals, verification keys
+//! and caller maps. Nothing may panic, and `decide` and `explain` must agree.
 #![no_main]
 
 use std::sync::OnceLock;

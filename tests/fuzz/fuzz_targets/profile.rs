@@ -1,5 +1,5 @@
-//! Fuzzes syscall profiles in native, signed and imported formats. Verification must fail without
-//! keys, parsed profiles must round-trip, and no filter may exceed the kernel's size limit.
+//! Fuzzes syscall profiles in native, signed and imported formats. Verification must fail without keys, parsed profiles
+//! must round-trip, and no filter may exceed the kernel's size limit.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,4 @@
-//! Fuzzes the PROXY v2 encoder. An independent TLV parser must recover the client's TLS details
-//! from the header.
+//! Fuzzes the PROXY v2 encoder. An independent TLV parser must recover the client's TLS details from the header.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

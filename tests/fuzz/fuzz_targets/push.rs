@@ -1,5 +1,4 @@
-//! Fuzzes a guest's response to a configuration push. A parsed response must encode to the same
-//! bytes.
+//! Fuzzes a guest's response to a configuration push. A parsed response must encode to the same bytes.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

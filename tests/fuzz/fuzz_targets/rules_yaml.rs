@@ -1,5 +1,5 @@
-//! Fuzzes the rule compiler and the workload table parser. A failure must produce a bounded,
-//! non-empty report, and compiled rules must have distinct ranks.
+//! Fuzzes the rule compiler and the workload table parser. A failure must produce a bounded, non-empty report, and
+//! compiled rules must have distinct ranks.
 #![no_main]
 
 use std::collections::BTreeMap;

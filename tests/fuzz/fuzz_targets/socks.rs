@@ -1,5 +1,5 @@
-//! Fuzzes the SOCKS5 parsers. An incomplete parse must request more bytes than it was given, and
-//! trailing bytes must not change a final result.
+//! Fuzzes the SOCKS5 parsers. An incomplete parse must request more bytes than it was given, and trailing bytes must
+//! not change a final result.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,4 @@
-//! Fuzzes the messages between a guest and the syscall supervisor. A parsed message must encode to
-//! the same bytes.
+//! Fuzzes the messages between a guest and the syscall supervisor. A parsed message must encode to the same bytes.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -1,5 +1,5 @@
-//! Fuzzes unverified JWT parsing and key set parsing. Neither may panic, and an accepted token must
-//! be within the size limit.
+//! Fuzzes unverified JWT parsing and key set parsing. Neither may panic, and an accepted token must be within the size
+//! limit.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

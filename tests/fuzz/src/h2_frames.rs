@@ -29,8 +29,8 @@ struct Outcome {
     sent: Vec<u8>,
 }
 
-/// Checks that the outcome does not depend on the read size, that the documented budgets hold, and
-/// that no stream is reported twice.
+/// Checks that the outcome does not depend on the read size, that the documented budgets hold, and that no stream is
+/// reported twice.
 pub fn check(data: &[u8]) {
     let Some((&first, steps)) = data.split_first() else { return };
     let peer = if first & 1 == 0 { PeerRole::Client } else { PeerRole::Server };

@@ -18,8 +18,8 @@ struct Step<'a> {
     bytes: &'a [u8],
 }
 
-/// Checks that the verdict does not depend on the read size, that bytes are forwarded unchanged and
-/// completely, and that a lenient server finds no other name in them.
+/// Checks that the verdict does not depend on the read size, that bytes are forwarded unchanged and completely, and
+/// that a lenient server finds no other name in them.
 pub fn check(data: &[u8]) {
     let Some((&first, mut rest)) = data.split_first() else { return };
     let expected = [ExpectedTls::Name(HOST), ExpectedTls::NameIfPresent(HOST), ExpectedTls::NoTls, ExpectedTls::Any];

@@ -13,8 +13,7 @@ const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 const HUFFMAN: u8 = 0x80;
 
-/// Checks that the output does not depend on the read size, and that exactly the literal
-/// authorities are rewritten.
+/// Checks that the output does not depend on the read size, and that exactly the literal authorities are rewritten.
 pub fn check(data: &[u8]) {
     let Some((&read_size, input)) = data.split_first() else { return };
     for rewrite_all in [false, true] {

@@ -8,8 +8,7 @@ use serde_json::Value;
 
 use crate::TIMEOUT;
 
-/// Sends `request` and returns the `result` field of the response, or `None` if there is no valid
-/// response.
+/// Sends `request` and returns the `result` field of the response, or `None` if there is no valid response.
 pub(crate) fn send_request(socket: &Path, request: &Value) -> Option<Value> {
     let mut stream = UnixStream::connect(socket).ok()?;
     stream.set_read_timeout(Some(TIMEOUT)).ok()?;

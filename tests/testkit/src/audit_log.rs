@@ -1,5 +1,4 @@
-//! Incremental reader for the audit log, which tests poll often and which can hold thousands of
-//! records.
+//! Incremental reader for the audit log, which tests poll often and which can hold thousands of records.
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};

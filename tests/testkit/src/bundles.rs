@@ -250,8 +250,7 @@ fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(UNIX_EPOCH).unwrap().as_secs()
 }
 
-/// Returns fetch timing with frequent polls, and the shortest timeout that a loaded machine
-/// tolerates.
+/// Returns fetch timing with frequent polls, and the shortest timeout that a loaded machine tolerates.
 pub fn fast_timing() -> FetchTiming {
     FetchTiming {
         initial_backoff: Duration::from_millis(20),

@@ -76,8 +76,8 @@ impl TlsClient {
 }
 
 impl Read for TlsClient {
-    /// Reads even after the server has stopped reading. `rustls::StreamOwned` would fail on
-    /// flushing pending writes first.
+    /// Reads even after the server has stopped reading. `rustls::StreamOwned` would fail on flushing pending writes
+    /// first.
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
         let StreamOwned { conn, sock } = &mut self.0;
         loop {

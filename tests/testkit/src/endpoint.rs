@@ -5,8 +5,7 @@ use std::time::Duration;
 use nova_model::{Backend, Endpoint, Guest, HealthPlan, Limits, State, Workload};
 use nova_proto::ids::{BootToken, PodUid, SpiffeId, TenantId, WorkloadId};
 
-/// Returns a first-generation endpoint of `workload` in tenant `t`, without ports, dependencies or
-/// credentials.
+/// Returns a first-generation endpoint of `workload` in tenant `t`, without ports, dependencies or credentials.
 pub fn spec(workload: &str, trust_domain: &str) -> Endpoint {
     Endpoint {
         workload: Workload {

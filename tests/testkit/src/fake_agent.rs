@@ -191,8 +191,7 @@ pub fn remove(pod: &str, generation: u64) -> Op {
     Op::Remove(proto::EndpointKey { pod_uid: pod.into(), generation })
 }
 
-/// Encodes a snapshot update as a gRPC frame, with an unknown field appended to each endpoint and
-/// to the message.
+/// Encodes a snapshot update as a gRPC frame, with an unknown field appended to each endpoint and to the message.
 pub fn with_unknown_fields(endpoints: &[proto::Endpoint], revision: u64) -> Vec<u8> {
     /// Field 900, varint.
     const UNKNOWN: [u8; 3] = [0xa0, 0x38, 1];
@@ -232,8 +231,7 @@ impl ReplayAgent {
                     let response = response.body(Full::new(body.clone())).unwrap();
                     async move { Ok::<_, Infallible>(response) }
                 });
-                // Connections are served sequentially, since the client closes each one when its
-                // stream ends.
+                // Connections are served sequentially, since the client closes each one when its stream ends.
                 let _ = http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service).await;
             }
         });

@@ -34,11 +34,11 @@ pub enum SvidResponse {
     Svids(Vec<X509SvidWithKey>, Vec<String>),
     /// No message until another response is set.
     Silent,
-    /// The next SVID is being signed. Subscribers that already received an SVID get an empty
-    /// message, and new ones get nothing.
+    /// The next SVID is being signed. Subscribers that already received an SVID get an empty message, and new ones get
+    /// nothing.
     Signing,
-    /// A truncated message followed by end of stream. While set for any selector, it applies to all
-    /// new SVID subscriptions.
+    /// A truncated message followed by end of stream. While set for any selector, it applies to all new SVID
+    /// subscriptions.
     Truncated,
     /// A gRPC error with this status code.
     Error(Code),
@@ -109,8 +109,7 @@ impl FakeSpireAgent {
         *self.running.lock().unwrap() = Some((stop, thread));
     }
 
-    /// Sets the response for `selector`, such as `nova:pod_uid:pod-a`, for current and future
-    /// subscribers.
+    /// Sets the response for `selector`, such as `nova:pod_uid:pod-a`, for current and future subscribers.
     pub fn set_response(&self, selector: &str, response: SvidResponse) {
         self.state.channel_for(selector).send_replace(response);
     }
@@ -241,8 +240,7 @@ struct IdentityService(Arc<AgentState>);
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// Streams the result of `next` for each watched value, until an error is sent or the client
-/// disconnects.
+/// Streams the result of `next` for each watched value, until an error is sent or the client disconnects.
 fn watch_stream<V, T>(
     mut values: watch::Receiver<V>,
     mut next: impl FnMut(&V) -> Option<Result<T, Status>> + Send + 'static,

@@ -1,5 +1,4 @@
-//! A minimal node agent that serves the contents of `endpoints.yaml` and reports the number of live
-//! supervisors.
+//! A minimal node agent that serves the contents of `endpoints.yaml` and reports the number of live supervisors.
 
 use std::path::Path;
 
@@ -17,8 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::{EndpointSource, NodeOptions, boot_token, yaml_patch};
 
 impl NodeOptions {
-    /// Serves endpoints from a fake node agent shared by both supervisors. The agent runs until the
-    /// test process exits.
+    /// Serves endpoints from a fake node agent shared by both supervisors. The agent runs until the test process exits.
     pub fn with_agent(self) -> Self {
         let prepare = |dir: &Path, _: &_| {
             if !dir.ends_with("b") {

@@ -1,5 +1,4 @@
-//! A fake guest: emulates the muxer and relay on `v.sock`, runs an app behind them, and dials the
-//! supervisor.
+//! A fake guest: emulates the muxer and relay on `v.sock`, runs an app behind them, and dials the supervisor.
 
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -85,8 +84,7 @@ impl FakeGuest {
         Self { socket, framed, app, handler, stalled, blocked_pids }
     }
 
-    /// Makes the muxer close new connections from exactly these processes. Open connections are
-    /// unaffected.
+    /// Makes the muxer close new connections from exactly these processes. Open connections are unaffected.
     pub fn block_pids(&self, pids: &[u32]) {
         *self.blocked_pids.lock().unwrap() = pids.to_vec();
     }
@@ -96,8 +94,8 @@ impl FakeGuest {
         *self.handler.lock().unwrap() = Arc::new(app);
     }
 
-    /// Replaces the app with one that sends the body in two parts: `first` immediately, and `-last`
-    /// when the returned sender fires.
+    /// Replaces the app with one that sends the body in two parts: `first` immediately, and `-last` when the returned
+    /// sender fires.
     pub fn serve_split_response(&self) -> mpsc::Sender<()> {
         let (sender, receiver) = mpsc::channel();
         let receiver = Mutex::new(receiver);
@@ -114,8 +112,7 @@ impl FakeGuest {
 
     /// Waits until all of the app's connection handlers have finished, so that its log is complete.
     pub fn wait_idle(&self) {
-        // The guest and the accept thread hold one reference each. Any others belong to
-        // connections.
+        // The guest and the accept thread hold one reference each. Any others belong to connections.
         wait_until("app connections are closed", || Arc::strong_count(&self.app) == 2);
     }
 
@@ -139,8 +136,8 @@ impl FakeGuest {
             let mut stream = self.connect();
             let started = Instant::now();
             let sent = stream.write_all(&encode_hello(kind, self.framed, token, target)).is_ok();
-            // A quick write failure means that the supervisor enforced a limit. After two seconds
-            // it is the hello timeout instead, which a loaded machine can trigger, so retry.
+            // A quick write failure means that the supervisor enforced a limit. After two seconds it is the hello
+            // timeout instead, which a loaded machine can trigger, so retry.
             if sent || started.elapsed() < Duration::from_secs(2) {
                 return GuestStream::new(stream, self.framed);
             }
@@ -156,8 +153,7 @@ pub fn encode_hello(kind: u8, framed: bool, token: [u8; 16], target: &str) -> Ve
     bytes
 }
 
-/// Performs the muxer handshake and reads the hello. `None` means that the connection is not for an
-/// app.
+/// Performs the muxer handshake and reads the hello. `None` means that the connection is not for an app.
 fn accept_link(mut stream: UnixStream) -> io::Result<Option<GuestStream>> {
     stream.set_read_timeout(Some(Duration::from_secs(60)))?;
     let mut line = Vec::new();

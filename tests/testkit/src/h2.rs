@@ -269,8 +269,7 @@ impl<S: Read + Write> H2Conn<S> {
         }
     }
 
-    /// Reads until `GOAWAY` and returns its error code, or `None` if the connection closes without
-    /// one.
+    /// Reads until `GOAWAY` and returns its error code, or `None` if the connection closes without one.
     pub fn read_goaway(&mut self) -> Option<u32> {
         loop {
             match self.next_event() {

@@ -1,12 +1,10 @@
-//! Minimal HPACK (RFC 7541). Encodes only unindexed literals, and decodes every field
-//! representation.
+//! Minimal HPACK (RFC 7541). Encodes only unindexed literals, and decodes every field representation.
 
 use std::collections::VecDeque;
 
 pub(crate) type Field = (String, String);
 
-/// Encodes each field as a literal without indexing, so that the block does not depend on the
-/// dynamic table.
+/// Encodes each field as a literal without indexing, so that the block does not depend on the dynamic table.
 pub fn encode(fields: &[(&str, &str)]) -> Vec<u8> {
     let mut block = Vec::new();
     for (name, value) in fields {

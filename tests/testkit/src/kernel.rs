@@ -12,8 +12,7 @@ pub fn without_landlock(test: impl FnOnce() + Send) {
     with_failing_syscalls([(libc::SYS_landlock_create_ruleset, Vec::new())], libc::ENOSYS, test);
 }
 
-/// Runs `test` on a thread where `SO_PASSRIGHTS` (Linux 6.16) appears unsupported. Child processes
-/// inherit this.
+/// Runs `test` on a thread where `SO_PASSRIGHTS` (Linux 6.16) appears unsupported. Child processes inherit this.
 pub fn without_passrights(test: impl FnOnce() + Send) {
     let option = SeccompCondition::new(2, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, 83).unwrap();
     let rules = vec![SeccompRule::new(vec![option]).unwrap()];

@@ -1,9 +1,8 @@
 //! Fixtures shared by the workspace's tests.
 //!
-//! The base covers waiting, processes, ports, paths and namespaces. The `node` feature adds
-//! certificates, bundles, SPIRE, and a real supervisor with fake guests, clients and upstreams, any
-//! of which a test can make hostile. Each node has its own loopback subnet, so tests can run in
-//! parallel.
+//! The base covers waiting, processes, ports, paths and namespaces. The `node` feature adds certificates, bundles,
+//! SPIRE, and a real supervisor with fake guests, clients and upstreams, any of which a test can make hostile. Each
+//! node has its own loopback subnet, so tests can run in parallel.
 
 #![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 

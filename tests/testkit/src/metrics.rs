@@ -34,8 +34,8 @@ pub fn wait_for(address: &str, lines: &[&str]) {
     }
 }
 
-/// Asserts that the tables under `heading` in the metrics reference list exactly the names, types
-/// and labels in `exported`.
+/// Asserts that the tables under `heading` in the metrics reference list exactly the names, types and labels in
+/// `exported`.
 pub fn assert_documented(heading: &str, exported: &str) {
     let reference = std::fs::read_to_string(workspace_root().join("docs/reference/metrics.md"));
     let reference = reference.unwrap().replace('`', "");

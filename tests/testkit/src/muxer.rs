@@ -1,5 +1,4 @@
-//! A guest with the real `nova-relay`, behind an emulated muxer on the socket that the supervisor
-//! dials.
+//! A guest with the real `nova-relay`, behind an emulated muxer on the socket that the supervisor dials.
 //!
 //! ```text
 //! supervisor --CONNECT 15080--> v.sock --muxer--> relay/guest_15080 --nova-relay--> 127.0.0.1:<target port>

@@ -8,8 +8,8 @@ use crate::programs::{combined_output, installed};
 /// Environment variable that holds the test's name in the re-executed child.
 pub const CHILD_ENV: &str = "NOVA_TEST_INSIDE";
 
-/// Re-executes `test` in fresh user and network namespaces. Returns `true` in the child, which
-/// should run the test body, and `false` in the parent.
+/// Re-executes `test` in fresh user and network namespaces. Returns `true` in the child, which should run the test
+/// body, and `false` in the parent.
 pub fn enter_netns<T: Fn()>(test: &T) -> bool {
     enter_netns_with(test, "true")
 }

@@ -48,8 +48,7 @@ pub struct Node {
     pub(crate) audit: Mutex<AuditLog>,
 }
 
-/// Serializes process spawning, so that a descriptor without `O_CLOEXEC` does not leak into another
-/// test's child.
+/// Serializes process spawning, so that a descriptor without `O_CLOEXEC` does not leak into another test's child.
 static SPAWN_LOCK: Mutex<()> = Mutex::new(());
 
 impl Node {
@@ -57,8 +56,7 @@ impl Node {
         Self::start_with(NodeOptions::default())
     }
 
-    /// Starts the guests and the supervisor, and waits until the workloads that `options` assigns
-    /// to it are ready.
+    /// Starts the guests and the supervisor, and waits until the workloads that `options` assigns to it are ready.
     pub fn start_with(options: NodeOptions) -> Self {
         let net = free_net();
         let dir = tempfile::tempdir().unwrap();
@@ -298,8 +296,7 @@ impl Node {
         summary
     }
 
-    /// Waits for `count` audit records that match `filter` and returns them. Panics if there are
-    /// more.
+    /// Waits for `count` audit records that match `filter` and returns them. Panics if there are more.
     pub fn wait_for_records(&self, count: usize, filter: impl Fn(&Value) -> bool) -> Vec<Value> {
         let matching = || self.audit_matching(&filter);
         let deadline = Instant::now() + TIMEOUT;

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use crate::yaml_patch;
 
-/// Default endpoints. `NET` stands for the first three octets of the node's subnet, and
-/// `half_close` is added at startup.
+/// Default endpoints. `NET` stands for the first three octets of the node's subnet, and `half_close` is added at
+/// startup.
 const ENDPOINTS: &str = "
 endpoints:
   - workload_id: x
@@ -116,14 +116,12 @@ pub enum EndpointSource {
 pub struct NodeOptions {
     pub rules: String,
     pub endpoints: String,
-    /// The workload of a dedicated supervisor. With `None`, the supervisor serves all shared
-    /// workloads.
+    /// The workload of a dedicated supervisor. With `None`, the supervisor serves all shared workloads.
     pub dedicated: Option<&'static str>,
     pub source: EndpointSource,
     /// Number of data-plane threads.
     pub workers: usize,
-    /// Static DNS entries in addition to the workload and `*.test` names. An empty address removes
-    /// the name.
+    /// Static DNS entries in addition to the workload and `*.test` names. An empty address removes the name.
     pub hosts: Vec<(String, String)>,
     /// Whether guest links support half-close. If not, connections are framed.
     pub half_close: bool,
@@ -142,8 +140,7 @@ pub struct NodeOptions {
     pub prepare: fn(&std::path::Path, &DevCa),
     /// The supervisor's `RUST_LOG` filter.
     pub log: &'static str,
-    /// Environment variables for the supervisor. `DIR` in a value is replaced with the node's
-    /// directory.
+    /// Environment variables for the supervisor. `DIR` in a value is replaced with the node's directory.
     pub env: Vec<(&'static str, &'static str)>,
     /// Extra lines for `[policy]`.
     pub policy: &'static str,

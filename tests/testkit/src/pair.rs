@@ -13,8 +13,7 @@ use crate::audit_log::AuditLog;
 use crate::node::spawn_supervisor;
 use crate::{Node, admin, wait_until};
 
-/// A node's second supervisor, in slot 1, with its own directory for the store, logs and admin
-/// socket.
+/// A node's second supervisor, in slot 1, with its own directory for the store, logs and admin socket.
 pub struct SecondSupervisor {
     /// A subdirectory of the node's directory.
     pub dir: PathBuf,
@@ -38,8 +37,7 @@ impl SecondSupervisor {
         second
     }
 
-    /// Starts the second supervisor without waiting for it. The `prepare` hook also runs on its
-    /// directory, `b`.
+    /// Starts the second supervisor without waiting for it. The `prepare` hook also runs on its directory, `b`.
     pub fn start(node: &Node) -> Self {
         let dir = node.dir.path().join("b");
         fs::create_dir(&dir).unwrap();
@@ -106,8 +104,7 @@ impl Node {
         kill(Pid::from_raw(i32::try_from(self.pid).unwrap()), signal).unwrap();
     }
 
-    /// Pauses the supervisor with `SIGSTOP`. The kernel still completes new connections, but they
-    /// are not accepted.
+    /// Pauses the supervisor with `SIGSTOP`. The kernel still completes new connections, but they are not accepted.
     pub fn freeze(&self) {
         self.signal(Signal::SIGSTOP);
         wait_until("all threads have stopped", || {
@@ -120,8 +117,8 @@ impl Node {
     }
 }
 
-/// Returns the configuration of the supervisor in `dir`, without `ca_fd`, which is valid only when
-/// the harness spawns it.
+/// Returns the configuration of the supervisor in `dir`, without `ca_fd`, which is valid only when the harness spawns
+/// it.
 pub fn read_config(dir: &Path) -> String {
     let text = fs::read_to_string(dir.join("supervisor.toml")).unwrap();
     text.lines().filter(|line| !line.starts_with("ca_fd")).fold(String::new(), |text, line| text + line + "\n")

@@ -129,8 +129,8 @@ pub fn combined_output(output: &Output) -> String {
     stdout + &stderr
 }
 
-/// Writes an executable script from a child process. A write descriptor in this process could leak
-/// into another test's fork and make `execve` fail with `ETXTBSY`.
+/// Writes an executable script from a child process. A write descriptor in this process could leak into another test's
+/// fork and make `execve` fail with `ETXTBSY`.
 pub fn write_script(path: &Path, text: &str) {
     let write = "printf %s \"$1\" > \"$0\" && chmod 755 \"$0\"";
     assert!(Command::new("sh").args(["-c", write]).arg(path).arg(text).status().unwrap().success());

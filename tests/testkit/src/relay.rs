@@ -21,8 +21,7 @@ pub struct TestRelay {
 }
 
 impl TestRelay {
-    /// Starts the relay for `pod` in the node's directory, with `overrides` merged into its
-    /// `guest.json`.
+    /// Starts the relay for `pod` in the node's directory, with `overrides` merged into its `guest.json`.
     ///
     /// Returns once the relay is listening. It runs until the test process exits.
     pub fn start(dir: &Path, pod: &str, overrides: &Value) -> Self {
@@ -32,8 +31,8 @@ impl TestRelay {
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
-                // This relay shares the test's network namespace, which has neither the workload's
-                // address nor the clients'.
+                // This relay shares the test's network namespace, which has neither the workload's address nor the
+                // clients'.
                 let mut relay_config = guest_config.for_relay();
                 relay_config.workload_ip = None;
                 let relay = Relay::start(relay_config, RelayFds::default()).unwrap();

@@ -19,8 +19,7 @@ use tempfile::TempDir;
 use crate::programs::{KillOnDrop, installed, server_command, try_run};
 use crate::{client_config_with_cert, workspace_root};
 
-/// Startup timeout. Two 100 MB binaries have to load, create a database and complete node
-/// attestation.
+/// Startup timeout. Two 100 MB binaries have to load, create a database and complete node attestation.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// SPIFFE ID path of the agent, used as the parent of registration entries.
 const NODE_PATH: &str = "/node";
@@ -37,8 +36,7 @@ pub struct Spire {
 }
 
 impl Spire {
-    /// Starts a server and an agent with only the supervisor registered. Panics if SPIRE is not
-    /// installed.
+    /// Starts a server and an agent with only the supervisor registered. Panics if SPIRE is not installed.
     pub fn start(trust_domain: &str) -> Self {
         let mut spire = Self::start_server_only(trust_domain);
         fs::write(spire.file("bundle.pem"), spire.bundle()).unwrap();
@@ -81,8 +79,7 @@ impl Spire {
         self.server = None;
     }
 
-    /// Starts the agent. Only the first start needs a join token; later ones reuse the stored
-    /// identity.
+    /// Starts the agent. Only the first start needs a join token; later ones reuse the stored identity.
     pub fn start_agent(&mut self) {
         let is_attested = self.file("agent/agent-data.json").exists();
         let token = if is_attested { Vec::new() } else { vec!["-joinToken".to_owned(), self.join_token()] };
@@ -103,8 +100,8 @@ impl Spire {
         self.cli(&["entry", "delete", "-entryID", entry]);
     }
 
-    /// Imports the bundle of `other` and federates the workload's entry with it. The agent only
-    /// fetches bundles that an entry references.
+    /// Imports the bundle of `other` and federates the workload's entry with it. The agent only fetches bundles that an
+    /// entry references.
     pub fn federate(&self, other: &Self, workload: &str, pod: &str, ttl: u32) {
         let file = self.file("federated.pem");
         fs::write(&file, other.bundle()).unwrap();
@@ -143,8 +140,7 @@ impl Spire {
         TrustBundles::new(TrustDomain::new(&self.trust_domain).unwrap(), Arc::new(roots))
     }
 
-    /// Creates or updates the entry `name`, which issues SVIDs for `path` to workloads that match
-    /// `selector`.
+    /// Creates or updates the entry `name`, which issues SVIDs for `path` to workloads that match `selector`.
     fn register(&self, verb: &str, name: &str, (path, selector): (&str, &str), ttl: u32, extra_args: &[&str]) {
         let (parent, id, ttl) = (self.id(NODE_PATH), self.id(path), ttl.to_string());
         let entry = ["entry", verb, "-entryID", name, "-parentID", &parent, "-spiffeID", &id];

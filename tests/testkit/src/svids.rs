@@ -13,8 +13,7 @@ pub const HOUR: Duration = Duration::from_secs(3600);
 /// Body of the `[identity]` section.
 pub const IDENTITY_CONFIG: &str = "source = \"files\"\ndir = \"svids\"\ntrust_domain = \"prod.test\"\n";
 
-/// Returns a node configuration with file-based SVIDs. Its endpoints file does not specify the
-/// trust domain.
+/// Returns a node configuration with file-based SVIDs. Its endpoints file does not specify the trust domain.
 pub fn node_config() -> NodeOptions {
     NodeOptions { identity: IDENTITY_CONFIG.to_owned(), prepare: write_all, ..NodeOptions::default() }
 }
@@ -31,8 +30,8 @@ pub fn issue_for(ca: &DevCa, workload: &str) -> IssuedCertificate {
     issue_cert(ca, &format!("spiffe://prod.test/t/t/w/{workload}"), &format!("{workload}.t.nova"))
 }
 
-/// Writes a workload's key and certificate. The two files briefly mismatch, during which the
-/// previous pair stays in use.
+/// Writes a workload's key and certificate. The two files briefly mismatch, during which the previous pair stays in
+/// use.
 pub fn write_pair(dir: &Path, workload: &str, issued: &IssuedCertificate) {
     write_file(dir, &format!("{workload}.t.key"), issued.key_pem().as_bytes());
     write_file(dir, &format!("{workload}.t.crt"), issued.chain_pem().as_bytes());

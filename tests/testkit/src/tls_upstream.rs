@@ -106,8 +106,8 @@ impl TlsUpstream {
         Self { upstream, log, config, payload_bytes }
     }
 
-    /// Starts an upstream that responds to every request with 200 and the connection ID, over the
-    /// negotiated HTTP version.
+    /// Starts an upstream that responds to every request with 200 and the connection ID, over the negotiated HTTP
+    /// version.
     pub fn start_ok(address: &str, config: Arc<ServerConfig>) -> Self {
         Self::start(address, config, |connection, tls| {
             if connection.alpn == "h2" {
@@ -135,8 +135,8 @@ pub fn serve_h1(connection: &UpstreamConn, mut tls: TlsServer) {
     }
 }
 
-/// Serves HTTP/2. Each complete request gets the headers that `respond` returns for its stream ID
-/// and head, with the connection ID as the body.
+/// Serves HTTP/2. Each complete request gets the headers that `respond` returns for its stream ID and head, with the
+/// connection ID as the body.
 pub fn serve_h2(
     connection: &UpstreamConn,
     tls: TlsServer,

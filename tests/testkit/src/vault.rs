@@ -1,5 +1,4 @@
-//! Runs a real HashiCorp Vault as a node's credential store, on a Unix socket and optionally over
-//! TLS.
+//! Runs a real HashiCorp Vault as a node's credential store, on a Unix socket and optionally over TLS.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
@@ -30,8 +29,8 @@ pub struct Vault {
 }
 
 impl Vault {
-    /// Starts Vault with an empty KV v2 engine at `secret`, a `nova` policy and a token file for
-    /// that policy. Panics if Vault is not installed.
+    /// Starts Vault with an empty KV v2 engine at `secret`, a `nova` policy and a token file for that policy. Panics if
+    /// Vault is not installed.
     pub fn start() -> Self {
         Self::start_with(None)
     }

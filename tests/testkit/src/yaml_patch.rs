@@ -1,5 +1,4 @@
-//! Patches `rules.yaml` and `endpoints.yaml` by entry name and key. Patching a missing entry fails
-//! the test.
+//! Patches `rules.yaml` and `endpoints.yaml` by entry name and key. Patching a missing entry fails the test.
 
 use std::iter::from_fn;
 
@@ -9,11 +8,10 @@ use serde_json::{Value, json};
 /// Keys that identify a list entry.
 const NAME_KEYS: [&str; 4] = ["id", "workload_id", "name", "host"];
 
-/// Applies a JSON merge patch (RFC 7396) to `text`: objects merge, `null` removes, and other values
-/// replace.
+/// Applies a JSON merge patch (RFC 7396) to `text`: objects merge, `null` removes, and other values replace.
 ///
-/// List entries are addressed by name, as in `{"rules": {"x-to-a": {"http": null}}}`, and `*`
-/// matches all of them. A patch that contains its own name adds the entry if it is missing.
+/// List entries are addressed by name, as in `{"rules": {"x-to-a": {"http": null}}}`, and `*` matches all of them. A
+/// patch that contains its own name adds the entry if it is missing.
 pub fn edit(text: &str, patch: Value) -> String {
     let mut document = parse(text);
     merge(&mut document, &patch);
@@ -33,8 +31,8 @@ pub fn endpoints(text: &str) -> Vec<Value> {
     parse(text)["endpoints"].as_array().unwrap().clone()
 }
 
-/// Parses YAML into a JSON value. A plain scalar that round-trips through JSON keeps its JSON type;
-/// any other is a string.
+/// Parses YAML into a JSON value. A plain scalar that round-trips through JSON keeps its JSON type; any other is a
+/// string.
 pub fn parse(text: &str) -> Value {
     let mut events = Parser::new_from_str(text).map(|event| event.unwrap_or_else(|error| panic!("{error}: {text}")).0);
     parse_value(&mut events).unwrap()
@@ -59,8 +57,8 @@ fn parse_value<'a>(events: &mut impl Iterator<Item = Event<'a>>) -> Option<Value
     })
 }
 
-/// Serializes as YAML with one JSON list entry per line. `rules` and `endpoints` come last, so that
-/// entries can be appended.
+/// Serializes as YAML with one JSON list entry per line. `rules` and `endpoints` come last, so that entries can be
+/// appended.
 fn serialize(document: &Value) -> String {
     let mut sections: Vec<_> = document.as_object().unwrap().iter().collect();
     sections.sort_by_key(|(key, _)| ["rules", "endpoints"].contains(&key.as_str()));

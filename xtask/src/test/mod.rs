@@ -85,8 +85,7 @@ fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
         if tier == Tier::All { summary.phase("other builds", |_| other_builds(&selected))? } else { Stage::default() };
     let mut runner = Runner { all: &all, cargo_args, env: stage.env()? };
     if tier < Tier::All && std::env::var_os("PROPTEST_RNG_SEED").is_none() {
-        // Fix the seed so that an unrelated counterexample cannot block a change. `--all` uses
-        // random seeds.
+        // Fix the seed so that an unrelated counterexample cannot block a change. `--all` uses random seeds.
         runner.env.push(("PROPTEST_RNG_SEED", "1".into()));
     }
     // The mutations share one build, so they run in one process.
@@ -135,8 +134,7 @@ fn select<'a>(args: &Args, all: &'a [Test], summary: &mut Summary) -> Vec<&'a Te
         } else if let Err(reason) = check_host(group).and_then(|()| setup::check(group.tools)) {
             summary.group(group.name, count(group), format!("skipped: {reason}"));
             summary.skipped += count(group);
-            // A missing prerequisite must fail CI, except for host properties that CI cannot
-            // control.
+            // A missing prerequisite must fail CI, except for host properties that CI cannot control.
             if tier == Tier::All || (tier == Tier::Ci && !["kernel", "host-net"].contains(&group.name)) {
                 summary.fail(&format!("prerequisites of group {}", group.name), &reason);
             }

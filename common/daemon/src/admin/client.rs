@@ -1,5 +1,5 @@
-//! The admin command-line client: sends a request to every instance of a daemon and prints the
-//! responses as text or JSON.
+//! The admin command-line client: sends a request to every instance of a daemon and prints the responses as text or
+//! JSON.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -13,8 +13,7 @@ use crate::terminal::{self, CliError, cell};
 
 /// Options for querying a running daemon.
 #[derive(Debug, clap::Args)]
-// clap names the group after the type by default, which could collide with the group of a
-// subcommand.
+// clap names the group after the type by default, which could collide with the group of a subcommand.
 #[group(id = "admin_socket")]
 pub struct AdminClient {
     /// Path of the admin socket; repeat for multiple instances
@@ -33,8 +32,7 @@ pub struct AdminClient {
 pub type RenderFn = fn(&Value) -> Result<String, serde_json::Error>;
 
 impl AdminClient {
-    /// Queries all instances and prints their responses. The exit code is 0 only if all of them
-    /// responded.
+    /// Queries all instances and prints their responses. The exit code is 0 only if all of them responded.
     ///
     /// # Errors
     /// Fails if no instance responds successfully or stdout is closed.
@@ -42,8 +40,7 @@ impl AdminClient {
         self.check(request, render, |_| true)
     }
 
-    /// Like [`Self::show`], but the exit code is 0 only if every response also satisfies
-    /// `predicate`.
+    /// Like [`Self::show`], but the exit code is 0 only if every response also satisfies `predicate`.
     pub fn check(
         &self,
         request: &impl Serialize,
@@ -56,8 +53,8 @@ impl AdminClient {
         Ok(if all_match { code } else { ExitCode::FAILURE })
     }
 
-    /// Like [`Self::show`], but ignores errors as long as one instance responds. Used to look up an
-    /// item that only one instance has.
+    /// Like [`Self::show`], but ignores errors as long as one instance responds. Used to look up an item that only one
+    /// instance has.
     pub fn find(&self, request: &impl Serialize, render: RenderFn) -> Result<ExitCode, CliError> {
         let mut results = self.query(request)?;
         if !results.responses.is_empty() {
@@ -66,11 +63,10 @@ impl AdminClient {
         self.print(results, render)
     }
 
-    /// Queries all instances for metrics and prints them merged, with the instance name in the
-    /// `supervisor` label.
+    /// Queries all instances for metrics and prints them merged, with the instance name in the `supervisor` label.
     ///
-    /// An unresponsive instance is reported in `nova_instance_up` and the exit code stays 0, so
-    /// that a scraper still collects the others.
+    /// An unresponsive instance is reported in `nova_instance_up` and the exit code stays 0, so that a scraper still
+    /// collects the others.
     ///
     /// # Errors
     /// Fails if no instance responds successfully or stdout is closed.

@@ -4,12 +4,12 @@ use std::fs;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
-/// Wildcard for zero or one directory. It never matches deeper, where guests may own directories
-/// and could plant their own sockets.
+/// Wildcard for zero or one directory. It never matches deeper, where guests may own directories and could plant their
+/// own sockets.
 const ANY_DIR: &str = "/**/";
 
-/// Expands `paths` into a deduplicated list of sockets. A path that matches nothing is kept so that
-/// the error can name it.
+/// Expands `paths` into a deduplicated list of sockets. A path that matches nothing is kept so that the error can name
+/// it.
 pub(super) fn sockets(paths: &[PathBuf]) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for socket in paths.iter().flat_map(|path| expand(path)) {

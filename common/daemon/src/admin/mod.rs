@@ -1,8 +1,8 @@
 //! The admin socket: a Unix socket that carries one JSON request or response per line.
 //!
-//! This module provides socket setup with access control, a server with resource limits, and a
-//! command-line client that discovers and queries a daemon's instances. Each daemon defines its own
-//! requests as a serde type; a response may be any JSON value.
+//! This module provides socket setup with access control, a server with resource limits, and a command-line client that
+//! discovers and queries a daemon's instances. Each daemon defines its own requests as a serde type; a response may be
+//! any JSON value.
 
 mod client;
 mod discover;

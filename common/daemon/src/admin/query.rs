@@ -15,8 +15,7 @@ use crate::terminal::CliError;
 
 /// Maximum response size, in bytes. A node with thousands of endpoints returns a few MiB.
 const MAX_RESPONSE_LEN: u64 = 256 * 1024 * 1024;
-/// The request for an instance's name. A daemon that does not support it is identified by its
-/// socket path.
+/// The request for an instance's name. A daemon that does not support it is identified by its socket path.
 const INSTANCE_REQUEST: &[u8] = b"{\"op\":\"instance\"}\n";
 
 /// The outcome of querying every instance.
@@ -41,8 +40,7 @@ impl QueryResults {
         encoded.push(b'\n');
         let (encoded, is_single) = (encoded.as_slice(), sockets.len() == 1);
         let outcomes: Vec<Result<InstanceResponse, CliError>> = thread::scope(|scope| {
-            // Spawn all threads before joining any, so that a hung instance does not delay the
-            // others.
+            // Spawn all threads before joining any, so that a hung instance does not delay the others.
             let threads: Vec<_> =
                 sockets.iter().map(|socket| scope.spawn(move || query_instance(socket, encoded, is_single))).collect();
             let panicked = |_| Err(CliError::Failure("failed to query an instance; see above".to_owned()));
@@ -112,8 +110,7 @@ fn send_request(socket: &Path, encoded: &[u8]) -> Result<Result<Value, AdminErro
         .set_read_timeout(Some(timeout))
         .and_then(|()| stream.set_write_timeout(Some(timeout)))
         .map_err(to_cli_error)?;
-    // The server may reject the client before reading the request, which fails the write. Read the
-    // response anyway.
+    // The server may reject the client before reading the request, which fails the write. Read the response anyway.
     let write_result = (&stream).write_all(encoded);
     let mut line = Vec::new();
     let read_result = BufReader::new((&stream).take(MAX_RESPONSE_LEN)).read_until(b'\n', &mut line);

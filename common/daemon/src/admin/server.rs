@@ -49,17 +49,15 @@ pub async fn serve<Q: DeserializeOwned + Send + 'static>(
             Some(_) = clients.join_next() => {}
             accepted = listener.accept() => match accepted {
                 Ok(stream) => admit(stream, &handler, &mut clients),
-                // Out of descriptors, which is when operators need this socket most. Use the spare
-                // for one client.
+                // Out of descriptors, which is when operators need this socket most. Use the spare for one client.
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept a client on the admin socket");
                     spare.release();
                     if let Some(Ok(stream)) = listener.accept().now_or_never() {
                         admit(stream, &handler, &mut clients);
                     }
-                    // The error persists until a descriptor is free, so wait instead of spinning.
-                    // Wake as soon as a client leaves, to reserve its descriptor before another
-                    // task takes it.
+                    // The error persists until a descriptor is free, so wait instead of spinning. Wake as soon as a
+                    // client leaves, to reserve its descriptor before another task takes it.
                     tokio::select! {
                         Some(_) = clients.join_next() => {}
                         () = tokio::time::sleep(Duration::from_millis(100)) => {}

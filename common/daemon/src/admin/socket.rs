@@ -67,15 +67,13 @@ impl AdminSocket {
     /// Binds `path` with mode 0660, replacing a stale socket.
     ///
     /// # Errors
-    /// Fails if the directory is unsafe, or if the path belongs to another user or a running
-    /// daemon.
+    /// Fails if the directory is unsafe, or if the path belongs to another user or a running daemon.
     pub fn bind(path: &Path) -> Result<Self, AdminSocketError> {
         let dir = parent_dir(path);
         check_dir(dir)?;
         remove_stale(path)?;
         let to_error = |source| AdminSocketError::Bind { path: path.to_owned(), source };
-        // Bind under a temporary name and rename, so that clients only ever see a listening socket
-        // with the right mode.
+        // Bind under a temporary name and rename, so that clients only ever see a listening socket with the right mode.
         let temp_path = dir.join(format!(".{}", std::process::id()));
         let _ = fs::remove_file(&temp_path);
         let listener = unix::listen(&temp_path).map_err(to_error)?;
@@ -89,12 +87,10 @@ impl AdminSocket {
         Ok(Self { listener, path: path.to_owned(), inode })
     }
 
-    /// Checks without side effects that [`Self::bind`] would succeed if no other daemon were using
-    /// `path`.
+    /// Checks without side effects that [`Self::bind`] would succeed if no other daemon were using `path`.
     ///
     /// # Errors
-    /// Fails if the directory is unsafe, or if the path exists and is not a socket owned by this
-    /// user.
+    /// Fails if the directory is unsafe, or if the path exists and is not a socket owned by this user.
     pub fn check(path: &Path) -> Result<(), AdminSocketError> {
         check_dir(parent_dir(path))?;
         own_socket_exists(path).map(drop)
@@ -166,8 +162,7 @@ fn remove_stale(path: &Path) -> Result<(), AdminSocketError> {
     }
 }
 
-/// Returns `true` if `path` is a socket owned by this user, `false` if it does not exist, and an
-/// error otherwise.
+/// Returns `true` if `path` is a socket owned by this user, `false` if it does not exist, and an error otherwise.
 fn own_socket_exists(path: &Path) -> Result<bool, AdminSocketError> {
     let occupied = |reason: &str| AdminSocketError::Occupied { path: path.to_owned(), reason: reason.to_owned() };
     let meta = match fs::symlink_metadata(path) {

@@ -22,8 +22,7 @@ use sha2::{Digest, Sha256};
 use super::search::MAX_LINE_LEN;
 use crate::files;
 
-/// The start of a line's last field. It cannot occur inside a JSON string, where quotes are
-/// escaped.
+/// The start of a line's last field. It cannot occur inside a JSON string, where quotes are escaped.
 const PREVIOUS_FIELD: &[u8] = b",\"previous\":\"";
 /// The length of that field with its value and the closing brace.
 const SUFFIX_LEN: usize = PREVIOUS_FIELD.len() + 2 * size_of::<Hash>() + 2;
@@ -47,8 +46,8 @@ type Hash = [u8; 32];
 pub(super) struct Chain(Hash);
 
 impl Chain {
-    /// Continues the chain in the file at `path`, or in its most recent rotation. Appends a record
-    /// to `pending` for each gap after the last chained line.
+    /// Continues the chain in the file at `path`, or in its most recent rotation. Appends a record to `pending` for
+    /// each gap after the last chained line.
     pub(super) fn resume(path: &Path, pending: &mut Vec<u8>) -> Self {
         let tail_of = |path: &Path| {
             let tail = ChainTail::read(path, TAIL_LEN).filter(|tail| tail.last.is_some());
@@ -74,8 +73,7 @@ impl Chain {
         }
     }
 
-    /// Covers the first `written` bytes of `pending`, which remain as a torn line in a file that
-    /// was rotated away.
+    /// Covers the first `written` bytes of `pending`, which remain as a torn line in a file that was rotated away.
     pub(super) fn cover_partial_write(&mut self, written: usize, pending: &mut Vec<u8>) {
         let unwritten = std::mem::take(pending);
         let lines = || unwritten.split(|byte| *byte == b'\n').filter_map(|line| Some((line, previous_hash(line)?)));
@@ -130,8 +128,8 @@ impl ChainTail {
 
 /// Returns the most recent rotation of the log at `path`.
 ///
-/// This is the newest sibling file whose name starts with the log's name and that contains chained
-/// lines, so it works with any suffix scheme and skips compressed files.
+/// This is the newest sibling file whose name starts with the log's name and that contains chained lines, so it works
+/// with any suffix scheme and skips compressed files.
 pub fn latest_rotation(path: &Path) -> Option<PathBuf> {
     let name = path.file_name()?;
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
@@ -158,15 +156,13 @@ pub struct VerifyReport {
     pub begins_inside: bool,
     /// Descriptions of the first 100 chain violations.
     pub faults: Vec<String>,
-    /// Hash of the last line. If stored elsewhere, it later proves that the log is unmodified up to
-    /// this point.
+    /// Hash of the last line. If stored elsewhere, it later proves that the log is unmodified up to this point.
     pub last: String,
     /// Whether a line with the `known` hash was found.
     pub has_known: bool,
 }
 
-/// Verifies the hash chain across `files` (oldest first) and checks whether any line has the hash
-/// `known`.
+/// Verifies the hash chain across `files` (oldest first) and checks whether any line has the hash `known`.
 ///
 /// # Errors
 /// Returns the path and I/O error of the first unreadable file.

@@ -8,9 +8,8 @@ use arc_swap::ArcSwapOption;
 
 use super::space::FreeSpace;
 
-/// A syscall that takes longer than this is considered stalled: the disk or file server is gone, or
-/// the terminal is not being read. A busy disk can take seconds, so records are held in memory
-/// until then.
+/// A syscall that takes longer than this is considered stalled: the disk or file server is gone, or the terminal is not
+/// being read. A busy disk can take seconds, so records are held in memory until then.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The epoch for [`now_ms`].
@@ -23,8 +22,7 @@ pub struct LogHealth {
     is_failing: AtomicBool,
     /// The most recent I/O error.
     last_error: ArcSwapOption<String>,
-    /// Start of the syscall in progress, in milliseconds since [`START`] (at least 1), or 0 if
-    /// there is none.
+    /// Start of the syscall in progress, in milliseconds since [`START`] (at least 1), or 0 if there is none.
     syscall_started_ms: AtomicU64,
     /// Whether the current stall has been reported.
     stall_reported: AtomicBool,
@@ -33,8 +31,7 @@ pub struct LogHealth {
 }
 
 impl LogHealth {
-    /// Returns the free space on the log's file system in bytes, or the maximum value if the log is
-    /// a device.
+    /// Returns the free space on the log's file system in bytes, or the maximum value if the log is a device.
     pub fn free_bytes(&self) -> u64 {
         self.space.free()
     }

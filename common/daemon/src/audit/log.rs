@@ -20,11 +20,10 @@ pub const FLUSH_BYTES: usize = 64 * 1024;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between attempts to enqueue a flush request.
 const FLUSH_RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// Capacity of the writer's queue, in batches. When it is full, threads keep their records until
-/// the writer catches up.
+/// Capacity of the writer's queue, in batches. When it is full, threads keep their records until the writer catches up.
 const QUEUE_CAPACITY: usize = 1024;
-/// Per-thread backlog, in bytes, above which the log is reported as not writable. Sized so that a
-/// stalled writer trips it, but a burst from one guest does not deny everyone's requests.
+/// Per-thread backlog, in bytes, above which the log is reported as not writable. Sized so that a stalled writer trips
+/// it, but a burst from one guest does not deny everyone's requests.
 const BACKLOG_THRESHOLD: usize = 1024 * 1024;
 /// Maximum per-thread backlog, in bytes. Further records are dropped and counted as lost.
 const MAX_BACKLOG: usize = 16 * 1024 * 1024;
@@ -58,8 +57,8 @@ impl AuditLog {
         Self::start(LogFile::open(path, &lost)?, lost, description)
     }
 
-    /// Like [`Self::open`], but adds the hash of the previous record to each record, which must be
-    /// a JSON object. See [`super::verify`].
+    /// Like [`Self::open`], but adds the hash of the previous record to each record, which must be a JSON object. See
+    /// [`super::verify`].
     pub fn open_chained(path: &Path, description: LogDescription) -> io::Result<Self> {
         let lost = Arc::default();
         Self::start(LogFile::open(path, &lost)?.chained(), lost, description)
@@ -73,8 +72,7 @@ impl AuditLog {
         Ok(Self { sender, health, lost, description })
     }
 
-    /// Submits one record immediately. Threads that log every request should batch with a
-    /// [`RecordBuffer`] instead.
+    /// Submits one record immediately. Threads that log every request should batch with a [`RecordBuffer`] instead.
     pub fn record(&self, record: &impl Serialize) {
         let mut buffer = RecordBuffer::default();
         self.append(&mut buffer, true, |out| {
@@ -85,8 +83,8 @@ impl AuditLog {
         self.finish(buffer);
     }
 
-    /// Submits the remaining records of a buffer that is being discarded. If the writer's queue is
-    /// full, they are counted as lost.
+    /// Submits the remaining records of a buffer that is being discarded. If the writer's queue is full, they are
+    /// counted as lost.
     pub fn finish(&self, mut buffer: RecordBuffer) {
         self.submit(&mut buffer);
         self.lost.fetch_add(count_lines(&buffer.bytes), Ordering::Relaxed);
@@ -114,8 +112,7 @@ impl AuditLog {
         if immediately || buffer.bytes.len() >= FLUSH_BYTES || oldest.elapsed() >= FLUSH_INTERVAL {
             self.submit(buffer);
         }
-        // The writer has stalled. Drop the newest record, since the older ones show how the stall
-        // began.
+        // The writer has stalled. Drop the newest record, since the older ones show how the stall began.
         if buffer.bytes.len() > MAX_BACKLOG {
             buffer.bytes.truncate(previous_len);
             self.lost.fetch_add(1, Ordering::Relaxed);
@@ -123,8 +120,8 @@ impl AuditLog {
         written
     }
 
-    /// Submits `buffer` if it is due and reports a stalled writer. Each producer thread calls this
-    /// every [`FLUSH_INTERVAL`].
+    /// Submits `buffer` if it is due and reports a stalled writer. Each producer thread calls this every
+    /// [`FLUSH_INTERVAL`].
     pub fn tick(&self, buffer: &mut RecordBuffer) {
         if buffer.oldest.is_some_and(|oldest| oldest.elapsed() >= FLUSH_INTERVAL) {
             self.submit(buffer);
@@ -137,8 +134,8 @@ impl AuditLog {
 
     /// Submits `buffer` and waits for the writer to process everything submitted so far.
     ///
-    /// Returns the number of records that could not be written and remain in memory, or `None` if
-    /// the writer has stalled.
+    /// Returns the number of records that could not be written and remain in memory, or `None` if the writer has
+    /// stalled.
     pub fn flush(&self, buffer: &mut RecordBuffer) -> Option<u64> {
         self.submit(buffer);
         let (done_tx, done_rx) = sync_channel(1);

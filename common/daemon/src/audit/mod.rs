@@ -1,9 +1,9 @@
 //! An append-only JSON Lines audit log that never loses a record silently.
 //!
-//! A dedicated thread writes the file and reopens it after rotation. Busy threads batch records in
-//! a [`RecordBuffer`]; others call [`AuditLog::record`]. If the disk is full or stalled, records
-//! are held in memory, and callers can check [`AuditLog::is_writable`] before performing an action
-//! that must be audited. A hash chain makes tampering detectable (see [`verify`]).
+//! A dedicated thread writes the file and reopens it after rotation. Busy threads batch records in a [`RecordBuffer`];
+//! others call [`AuditLog::record`]. If the disk is full or stalled, records are held in memory, and callers can check
+//! [`AuditLog::is_writable`] before performing an action that must be audited. A hash chain makes tampering detectable
+//! (see [`verify`]).
 
 mod chain;
 mod health;

@@ -14,8 +14,8 @@ use super::chain::Chain;
 use super::health::LogHealth;
 use crate::files;
 
-/// Maximum number of bytes buffered while writes are failing. Denials are recorded up to this limit
-/// and only counted beyond it.
+/// Maximum number of bytes buffered while writes are failing. Denials are recorded up to this limit and only counted
+/// beyond it.
 const MAX_PENDING_BYTES: usize = 64 * 1024 * 1024;
 /// Interval between checks for free space and, while idle, for rotation.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,8 +85,8 @@ impl LogFile {
         self.lost.fetch_add(lines, Ordering::Relaxed);
     }
 
-    /// Writes pending lines to the file currently at `path`. Lines that cannot be written stay
-    /// pending for the next call.
+    /// Writes pending lines to the file currently at `path`. Lines that cannot be written stay pending for the next
+    /// call.
     ///
     /// Returns the error if it differs from the previous one.
     pub(super) fn write(&mut self) -> Option<io::Error> {
@@ -151,8 +151,8 @@ impl LogFile {
         self.partial_len -= complete_len;
     }
 
-    /// Terminates a torn line left by a previous process (killed or out of disk space), so that the
-    /// next record starts on its own line.
+    /// Terminates a torn line left by a previous process (killed or out of disk space), so that the next record starts
+    /// on its own line.
     fn terminate_torn_line(&mut self) -> io::Result<()> {
         if self.file.metadata()?.is_file() && !ends_with_newline(&self.path)? {
             self.pending.insert(0, b'\n');
@@ -173,14 +173,12 @@ fn open(path: &Path) -> io::Result<File> {
     if let Ok(metadata) = std::fs::metadata(path) {
         check_file_type(metadata.file_type())?;
     }
-    // The path may have been replaced since the check, for example by a FIFO, so the open must not
-    // block.
+    // The path may have been replaced since the check, for example by a FIFO, so the open must not block.
     let flags = OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
     let file = OpenOptions::new().create(true).append(true).mode(0o600).custom_flags(flags.bits()).open(path)?;
     let kind = file.metadata()?.file_type();
     check_file_type(kind)?;
-    // The kernel releases the lock however the process exits. File systems without locking get no
-    // protection.
+    // The kernel releases the lock however the process exits. File systems without locking get no protection.
     if kind.is_file() && matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
         return Err(io::Error::other("locked by another process; each instance needs a log of its own"));
     }
@@ -189,8 +187,8 @@ fn open(path: &Path) -> io::Result<File> {
     Ok(file)
 }
 
-/// Checks that a log may be written to a file of this type. Pipes and sockets are rejected because
-/// they store nothing and block on their reader.
+/// Checks that a log may be written to a file of this type. Pipes and sockets are rejected because they store nothing
+/// and block on their reader.
 ///
 /// # Errors
 /// Returns `InvalidInput` unless `kind` is a regular file or a character device.

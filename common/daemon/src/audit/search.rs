@@ -1,5 +1,4 @@
-//! Searches an audit log. Logs can be large and most queries are for recent records, so reads start
-//! at or near the end.
+//! Searches an audit log. Logs can be large and most queries are for recent records, so reads start at or near the end.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
@@ -13,13 +12,11 @@ use serde_json::Value;
 use crate::admin::{AdminError, ErrorCode, REQUEST_TIMEOUT};
 use crate::files;
 
-/// Maximum record length, in bytes. All fields are bounded, so a longer line is not an audit
-/// record.
+/// Maximum record length, in bytes. All fields are bounded, so a longer line is not an audit record.
 pub(super) const MAX_LINE_LEN: usize = 256 * 1024;
 /// Number of bytes searched at a time.
 const BLOCK_SIZE: u64 = 8 * 1024 * 1024;
-/// Half the admin request timeout, so that the client always gets a response and a search never
-/// outlives its request.
+/// Half the admin request timeout, so that the client always gets a response and a search never outlives its request.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(REQUEST_TIMEOUT.as_secs() / 2);
 
 #[derive(Debug, PartialEq)]
@@ -68,8 +65,7 @@ fn find_newest(
     block_size: u64,
     deadline: Instant,
 ) -> io::Result<SearchOutcome> {
-    // A fast prefilter that relies on the writer emitting no space after the colon. Matches are
-    // confirmed by parsing.
+    // A fast prefilter that relies on the writer emitting no space after the colon. Matches are confirmed by parsing.
     let needle = format!("\"{name}\":\"{value}\"");
     let finder = Finder::new(&needle);
     let mut text = Vec::new();
@@ -134,8 +130,7 @@ impl LogTail {
     }
 }
 
-/// Reads the next line into `line`, leaving it empty if the line is too long. Returns `false` at
-/// EOF.
+/// Reads the next line into `line`, leaving it empty if the line is too long. Returns `false` at EOF.
 fn next_line(reader: &mut impl BufRead, line: &mut Vec<u8>) -> io::Result<bool> {
     line.clear();
     let len = reader.by_ref().take(MAX_LINE_LEN as u64).read_until(b'\n', line)?;

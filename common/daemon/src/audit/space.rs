@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use nix::sys::statvfs::fstatvfs;
 
-/// Below this many free bytes, new calls are denied. The reserve is for records of open connections
-/// and of denials.
+/// Below this many free bytes, new calls are denied. The reserve is for records of open connections and of denials.
 const RESERVED_BYTES: u64 = 64 * 1024 * 1024;
 /// Below this many free bytes, operators are warned.
 const WARNING_THRESHOLD: u64 = 1024 * 1024 * 1024;
@@ -22,8 +21,7 @@ impl Default for FreeSpace {
 }
 
 impl FreeSpace {
-    /// Queries the free space with `fstatvfs`. Anything other than a regular file counts as
-    /// unlimited.
+    /// Queries the free space with `fstatvfs`. Anything other than a regular file counts as unlimited.
     pub(super) fn refresh(&self, file: &File) {
         let is_file = file.metadata().is_ok_and(|metadata| metadata.is_file());
         let free = fstatvfs(file).ok().filter(|_| is_file);

@@ -51,8 +51,8 @@ pub(super) fn run(mut log: LogFile, description: LogDescription, receiver: &Rece
     }
 }
 
-/// Coalesces queued batches so that a flood of small messages needs few writes. Stops at a flush
-/// request and returns its reply channel.
+/// Coalesces queued batches so that a flood of small messages needs few writes. Stops at a flush request and returns
+/// its reply channel.
 fn coalesce(log: &mut LogFile, first: WriterMessage, receiver: &Receiver<WriterMessage>) -> Option<SyncSender<u64>> {
     let (mut message, mut batch_len) = (first, 0);
     loop {

@@ -14,15 +14,12 @@ use crate::error_chain::format_error_chain;
 use crate::sys::Socket;
 use crate::unix::UnixListener;
 
-/// Interval between checks for a replaced listener. It changes when the broker restarts or the app
-/// removes the socket.
+/// Interval between checks for a replaced listener. It changes when the broker restarts or the app removes the socket.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Runs `accept` on the listener identified by `request`, and again whenever the broker replaces
-/// that listener.
+/// Runs `accept` on the listener identified by `request`, and again whenever the broker replaces that listener.
 ///
-/// While the broker is unavailable, the last listener stays in use. Dropping the future aborts all
-/// `accept` tasks.
+/// While the broker is unavailable, the last listener stays in use. Dropping the future aborts all `accept` tasks.
 pub async fn serve_brokered_listener<A>(broker: &Path, request: &BrokerRequest, accept: impl Fn(UnixListener) -> A)
 where
     A: Future<Output = ()> + Send + 'static,

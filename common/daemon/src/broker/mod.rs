@@ -1,5 +1,5 @@
-//! Client of the node's socket broker, which opens sockets in the pod directories that unprivileged
-//! supervisors cannot access.
+//! Client of the node's socket broker, which opens sockets in the pod directories that unprivileged supervisors cannot
+//! access.
 
 mod listener;
 
@@ -38,8 +38,7 @@ pub enum BrokerClientError {
 
 /// Requests a socket from the broker listening on `socket`.
 ///
-/// The returned descriptor is non-blocking. It is either a connection or a listener shared with
-/// other instances.
+/// The returned descriptor is non-blocking. It is either a connection or a listener shared with other instances.
 ///
 /// # Errors
 /// Fails if the broker rejects the request or does not respond within one second.

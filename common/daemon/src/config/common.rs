@@ -28,8 +28,7 @@ pub fn sandbox(document: &Document<'_>, is_dev: bool) -> SandboxConfig {
     SandboxConfig { allow_root, allow_no_landlock, read }
 }
 
-/// Reads the `uid` and `gid` that the daemon switches to after startup. Setting them requires
-/// starting as root.
+/// Reads the `uid` and `gid` that the daemon switches to after startup. Setting them requires starting as root.
 pub fn run_as(section: &mut Section<'_>) -> Option<(u32, u32)> {
     // The kernel treats `u32::MAX` as "unchanged", and 0 would retain all privileges.
     let uid = section.optional("uid", value::id(1..=u32::MAX - 1));

@@ -1,7 +1,7 @@
 //! Section and key lookup with source locations.
 //!
-//! An invalid value does not stop parsing: the error is recorded and the rest of the file is still
-//! checked. [`Document::finish`] returns all recorded errors.
+//! An invalid value does not stop parsing: the error is recorded and the rest of the file is still checked.
+//! [`Document::finish`] returns all recorded errors.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -40,8 +40,8 @@ pub struct Document<'a> {
     text: &'a str,
     root: Spanned<DeTable<'a>>,
     diagnostics: RefCell<Vec<(usize, Diagnostic)>>,
-    /// Lines with syntax errors. The parser's recovery is a guess, so further diagnostics on these
-    /// lines are suppressed.
+    /// Lines with syntax errors. The parser's recovery is a guess, so further diagnostics on these lines are
+    /// suppressed.
     invalid_lines: BTreeSet<usize>,
 }
 
@@ -64,8 +64,7 @@ impl<'a> Document<'a> {
         document
     }
 
-    /// Returns a required section. If it is missing, only the section is reported, not each of its
-    /// keys.
+    /// Returns a required section. If it is missing, only the section is reported, not each of its keys.
     pub fn section<'d>(&'d self, name: &'static str) -> Section<'d> {
         let section = self.optional_section(name);
         if section.table.is_none() && !self.root.get_ref().contains_key(name) {
@@ -169,8 +168,7 @@ impl<'a> Document<'a> {
     }
 }
 
-/// A section of a [`Document`]. Every key that is looked up counts as known; [`Section::finish`]
-/// reports the rest.
+/// A section of a [`Document`]. Every key that is looked up counts as known; [`Section::finish`] reports the rest.
 pub struct Section<'d> {
     document: &'d Document<'d>,
     name: &'static str,

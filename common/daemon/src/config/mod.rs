@@ -1,9 +1,8 @@
-//! Reads a TOML file into typed values, reporting all errors together, each with its location and a
-//! remedy.
+//! Reads a TOML file into typed values, reporting all errors together, each with its location and a remedy.
 //!
-//! [`Document`] locates sections and keys, and [`value`] converts individual values. Each daemon
-//! defines its own sections; this module also parses the ones that all daemons share. Relative
-//! paths are resolved against the file's directory.
+//! [`Document`] locates sections and keys, and [`value`] converts individual values. Each daemon defines its own
+//! sections; this module also parses the ones that all daemons share. Relative paths are resolved against the file's
+//! directory.
 
 mod common;
 mod document;

@@ -1,5 +1,4 @@
-//! Parsers for individual TOML values. Each returns a typed value or an [`InvalidValueError`] with
-//! a remedy.
+//! Parsers for individual TOML values. Each returns a typed value or an [`InvalidValueError`] with a remedy.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;

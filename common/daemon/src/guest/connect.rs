@@ -22,9 +22,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for the relay's status byte. The relay itself waits up to 20 s for the app to accept.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Delay between attempts while the process is out of descriptors or memory, or the muxer's backlog
-/// is full. These conditions are usually brief, and the client's connection has already been
-/// accepted.
+/// Delay between attempts while the process is out of descriptors or memory, or the muxer's backlog is full. These
+/// conditions are usually brief, and the client's connection has already been accepted.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The address of a guest's relay.
@@ -82,8 +81,8 @@ pub async fn open(
     timeout(STATUS_TIMEOUT, handshake(stream, &hello)).await.unwrap_or(Err(DialError::Timeout))
 }
 
-/// Returns `true` if no guest exists at `address`: the VMM's socket is missing or has no listener,
-/// or no VM has the CID.
+/// Returns `true` if no guest exists at `address`: the VMM's socket is missing or has no listener, or no VM has the
+/// CID.
 ///
 /// An unresponsive VM still counts as present.
 pub async fn is_gone(address: &GuestAddress) -> bool {
@@ -118,8 +117,7 @@ async fn handshake(mut stream: UnixStream, hello: &Hello) -> Result<GuestStream,
 /// Connects to a guest port without sending a hello. The caller should apply a timeout.
 ///
 /// # Errors
-/// Fails if the connection cannot be established, or if the port is reserved for the VM's own
-/// agents.
+/// Fails if the connection cannot be established, or if the port is reserved for the VM's own agents.
 pub async fn connect(address: &GuestAddress) -> io::Result<UnixStream> {
     if address.port < MIN_GUEST_PORT {
         let message = "guest ports below 15000 belong to the VM's own agents";

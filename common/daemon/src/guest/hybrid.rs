@@ -1,9 +1,8 @@
-//! The hybrid vsock handshake: sends `CONNECT <port>` to the VM's muxer, which replies `OK` once
-//! the guest accepts.
+//! The hybrid vsock handshake: sends `CONNECT <port>` to the VM's muxer, which replies `OK` once the guest accepts.
 //!
-//! The connection must stay open until that reply arrives, because vhost-device-vsock 0.3 stops
-//! serving a guest after a reply that it cannot deliver. A cancelled handshake is therefore
-//! detached: it completes in a background task and then closes the connection.
+//! The connection must stay open until that reply arrives, because vhost-device-vsock 0.3 stops serving a guest after a
+//! reply that it cannot deliver. A cancelled handshake is therefore detached: it completes in a background task and
+//! then closes the connection.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -33,8 +32,8 @@ static ANY_DETACHED: AtomicBool = AtomicBool::new(false);
 /// Connects to `port` in the guest behind the muxer at `path`.
 ///
 /// # Errors
-/// Returns `EAGAIN` if the guest has too many detached handshakes, `PermissionDenied` if `vmm_uid`
-/// does not serve the socket, or the handshake's error.
+/// Returns `EAGAIN` if the guest has too many detached handshakes, `PermissionDenied` if `vmm_uid` does not serve the
+/// socket, or the handshake's error.
 pub(super) async fn connect(path: &Path, vmm_uid: Option<u32>, port: u32) -> io::Result<UnixStream> {
     if ANY_DETACHED.load(Ordering::Relaxed) && lock().get(path).is_some_and(|count| *count >= DETACHED_THRESHOLD) {
         return Err(io::Error::from_raw_os_error(nix::libc::EAGAIN));
@@ -44,9 +43,8 @@ pub(super) async fn connect(path: &Path, vmm_uid: Option<u32>, port: u32) -> io:
 
 async fn handshake(path: PathBuf, vmm_uid: Option<u32>, port: u32) -> io::Result<UnixStream> {
     let mut stream = UnixStream::connect(path).await?;
-    // The VMM can replace its socket with a symlink to one that only we may open. Symlinks cannot
-    // be rejected, because Kata's sockets are symlinks. Root gets no exception: its sockets are the
-    // most valuable targets.
+    // The VMM can replace its socket with a symlink to one that only we may open. Symlinks cannot be rejected, because
+    // Kata's sockets are symlinks. Root gets no exception: its sockets are the most valuable targets.
     let server_uid = stream.peer_cred()?.uid();
     if let Some(expected) = vmm_uid.filter(|uid| *uid != server_uid) {
         let message = format!("the VM's socket is served by uid {server_uid}, not by {expected}; check vmm_uid");

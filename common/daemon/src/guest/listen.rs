@@ -1,8 +1,7 @@
 //! Listeners for guest-initiated connections.
 //!
-//! On hybrid vsock a full backlog stalls every stream of the VM. Accept loops therefore pause only
-//! briefly, while earlier connections are dispatched, so that a backlog fills only when its own
-//! guest floods it.
+//! On hybrid vsock a full backlog stalls every stream of the VM. Accept loops therefore pause only briefly, while
+//! earlier connections are dispatched, so that a backlog fills only when its own guest floods it.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -70,9 +69,8 @@ impl HybridListener {
 
 /// Sets mode 0666, because the VMM runs as a separate user that shares no group with us.
 ///
-/// Access is restricted by the directory's permissions and the peer UID check. The VMM can write to
-/// the directory, so the mode is set through an `O_PATH | O_NOFOLLOW` descriptor that cannot be
-/// redirected by a symlink.
+/// Access is restricted by the directory's permissions and the peer UID check. The VMM can write to the directory, so
+/// the mode is set through an `O_PATH | O_NOFOLLOW` descriptor that cannot be redirected by a symlink.
 fn make_world_connectable(path: &Path) -> io::Result<()> {
     use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
     let flags = nix::libc::O_PATH | nix::libc::O_NOFOLLOW;

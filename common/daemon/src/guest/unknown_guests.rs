@@ -1,5 +1,5 @@
-//! Logs and counts `AF_VSOCK` connections from CIDs that have no endpoint, so that operators can
-//! see why they are closed.
+//! Logs and counts `AF_VSOCK` connections from CIDs that have no endpoint, so that operators can see why they are
+//! closed.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

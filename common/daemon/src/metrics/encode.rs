@@ -10,8 +10,8 @@ use prometheus_client::registry::Registry;
 use super::snapshot::{MetricFamily, MetricsSnapshot, Sample, Value};
 
 impl MetricsSnapshot {
-    /// Encodes the snapshot in the Prometheus text format, version 0.0.4. Unlike OpenMetrics, this
-    /// format is also accepted by the textfile collector of node_exporter.
+    /// Encodes the snapshot in the Prometheus text format, version 0.0.4. Unlike OpenMetrics, this format is also
+    /// accepted by the textfile collector of node_exporter.
     pub fn encode(mut self) -> String {
         self.0.values_mut().for_each(|family| family.samples.sort_by(|a, b| a.labels.cmp(&b.labels)));
         let mut registry = Registry::default();

@@ -8,8 +8,7 @@ const BUCKET_COUNT: usize = 12;
 /// The inclusive upper bounds of a histogram's buckets, in microseconds and in ascending order.
 pub struct Buckets(pub [u64; BUCKET_COUNT]);
 
-/// A histogram of durations. It does not store its [`Buckets`], so every call must pass the same
-/// ones.
+/// A histogram of durations. It does not store its [`Buckets`], so every call must pass the same ones.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Histogram {
     /// The last element counts the durations above the highest bound.

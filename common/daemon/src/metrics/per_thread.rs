@@ -39,8 +39,7 @@ where
         }
     }
 
-    /// Sums the counters of all threads, first discarding workloads for which `is_known` returns
-    /// `false`.
+    /// Sums the counters of all threads, first discarding workloads for which `is_known` returns `false`.
     pub fn sum(&self, is_known: impl Fn(&str) -> bool) -> BTreeMap<Box<str>, HashMap<L, V>> {
         let mut totals = BTreeMap::<Box<str>, HashMap<L, V>>::new();
         for shard in &self.0 {

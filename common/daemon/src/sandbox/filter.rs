@@ -1,8 +1,8 @@
 //! The seccomp allowlist of the daemons.
 //!
-//! Anything else fails with ENOSYS instead of killing the process: a newer libc then falls back to an older syscall, and an
-//! omission here costs one operation rather than the node's data plane. `clone3` relies on that, since a filter cannot
-//! read its flags.
+//! Anything else fails with ENOSYS instead of killing the process: a newer libc then falls back to an older syscall,
+//! and an omission here costs one operation rather than the node's data plane. `clone3` relies on that, since a filter
+//! cannot read its flags.
 
 use std::collections::BTreeMap;
 
@@ -85,8 +85,8 @@ fn conditional() -> Result<[(Sysno, Vec<SeccompRule>); 7], BackendError> {
     ])
 }
 
-/// Builds a rule that matches when each `(index, value)` argument is equal. Like the kernel, it
-/// ignores the upper 32 bits of an `int`.
+/// Builds a rule that matches when each `(index, value)` argument is equal. Like the kernel, it ignores the upper 32
+/// bits of an `int`.
 fn rule(arguments: &[(u8, i32)]) -> Result<SeccompRule, BackendError> {
     let equals = |&(index, value): &(u8, i32)| {
         SeccompCondition::new(index, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, value.cast_unsigned().into())

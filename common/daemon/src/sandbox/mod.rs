@@ -141,11 +141,9 @@ impl Sandbox {
         self.allow_directory(directory, SOCKETS);
     }
 
-    /// Allows the files that the system resolver needs to resolve `host`. Does nothing for an IP
-    /// address.
+    /// Allows the files that the system resolver needs to resolve `host`. Does nothing for an IP address.
     ///
-    /// This makes `/etc` readable, because network managers replace `resolv.conf` and `hosts` by
-    /// rename.
+    /// This makes `/etc` readable, because network managers replace `resolv.conf` and `hosts` by rename.
     pub fn resolve(&mut self, host: &str) {
         if host.trim_matches(['[', ']']).parse::<IpAddr>().is_err() {
             for file in ["/etc/resolv.conf", "/etc/hosts", "/etc/nsswitch.conf"] {
@@ -170,8 +168,8 @@ impl Sandbox {
     }
 
     fn confine_thread(self) -> Result<Confinement, SandboxError> {
-        // Rights that an older kernel lacks are skipped. ABI 9 would restrict connect(2), but
-        // Kata's sockets are symlinks to paths that are not known at startup.
+        // Rights that an older kernel lacks are skipped. ABI 9 would restrict connect(2), but Kata's sockets are
+        // symlinks to paths that are not known at startup.
         let mut ruleset =
             Ruleset::default().handle_access(AccessFs::from_all(ABI::V6))?.scope(Scope::Signal)?.create()?;
         for (path, rights) in &self.rules {
@@ -202,11 +200,11 @@ impl Sandbox {
     }
 }
 
-/// For a symlink such as `current -> releases/1` or `..data -> ..2024_01`, returns the directory
-/// that will hold its next target.
+/// For a symlink such as `current -> releases/1` or `..data -> ..2024_01`, returns the directory that will hold its
+/// next target.
 ///
-/// Symlinks that point outside their directory or are located in `/`, such as `/var/run` and
-/// `/lib`, belong to the system and do not change.
+/// Symlinks that point outside their directory or are located in `/`, such as `/var/run` and `/lib`, belong to the
+/// system and do not change.
 fn release_directory(link: &Path) -> Option<PathBuf> {
     let link_dir = link.parent().filter(|_| link.is_symlink())?.canonicalize().ok()?;
     let releases = link.canonicalize().ok()?.parent()?.to_owned();
@@ -219,8 +217,7 @@ fn parent(path: &Path) -> &Path {
 
 const NO_LANDLOCK: &str = "Landlock is not available: file access is not confined";
 
-/// An active sandbox. As a [`Component`], it warns about missing Landlock support and unreachable
-/// paths.
+/// An active sandbox. As a [`Component`], it warns about missing Landlock support and unreachable paths.
 #[derive(Debug)]
 pub struct Confinement {
     has_landlock: bool,
@@ -242,8 +239,7 @@ impl Component for Confinement {
     }
 }
 
-/// Returns `true` if Landlock, rather than the file's mode, denies reading. Landlock does not apply
-/// to access(2).
+/// Returns `true` if Landlock, rather than the file's mode, denies reading. Landlock does not apply to access(2).
 fn is_denied(path: &Path) -> bool {
     (path.is_file() || path.is_dir())
         && access(path, AccessFlags::R_OK).is_ok()

@@ -1,5 +1,5 @@
-//! Storage for secrets in dedicated pages that are excluded from core dumps, locked in RAM if
-//! `RLIMIT_MEMLOCK` allows, and zeroed on drop.
+//! Storage for secrets in dedicated pages that are excluded from core dumps, locked in RAM if `RLIMIT_MEMLOCK` allows,
+//! and zeroed on drop.
 
 use std::io;
 use std::ops::Deref;
@@ -8,8 +8,8 @@ use std::ptr::NonNull;
 use nix::libc;
 use zeroize::Zeroize;
 
-/// A secret byte string. It deliberately implements no `Debug`, `Display`, `Clone` or comparison,
-/// to prevent accidental disclosure.
+/// A secret byte string. It deliberately implements no `Debug`, `Display`, `Clone` or comparison, to prevent accidental
+/// disclosure.
 pub struct SecretBytes {
     pages: NonNull<u8>,
     mapped_len: usize,
@@ -17,8 +17,7 @@ pub struct SecretBytes {
     locked: bool,
 }
 
-// SAFETY: this value owns the pages exclusively, and writes them only in `new` and `drop`, where it
-// is not shared.
+// SAFETY: this value owns the pages exclusively, and writes them only in `new` and `drop`, where it is not shared.
 unsafe impl Send for SecretBytes {}
 // SAFETY: shared references only read the pages.
 unsafe impl Sync for SecretBytes {}
@@ -31,8 +30,7 @@ impl SecretBytes {
     pub fn new(bytes: &[u8]) -> io::Result<Self> {
         // The kernel rounds this length up to whole pages in each call.
         let mapped_len = bytes.len().max(1);
-        // SAFETY: an anonymous private mapping at a kernel-chosen address does not affect existing
-        // memory.
+        // SAFETY: an anonymous private mapping at a kernel-chosen address does not affect existing memory.
         let pages = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),
@@ -47,8 +45,7 @@ impl SecretBytes {
             return Err(io::Error::last_os_error());
         }
         let pages = NonNull::new(pages.cast::<u8>()).ok_or(io::ErrorKind::OutOfMemory)?;
-        // SAFETY: both calls cover exactly the new mapping. If either fails, only that protection
-        // is lost.
+        // SAFETY: both calls cover exactly the new mapping. If either fails, only that protection is lost.
         let locked = unsafe {
             libc::madvise(pages.as_ptr().cast(), mapped_len, libc::MADV_DONTDUMP);
             libc::mlock(pages.as_ptr().cast(), mapped_len) == 0
@@ -75,8 +72,8 @@ impl Deref for SecretBytes {
 
 impl Drop for SecretBytes {
     fn drop(&mut self) {
-        // SAFETY: `&mut self` guarantees exclusive access. The mapping was created by `new` with
-        // length `mapped_len` and is unmapped only here.
+        // SAFETY: `&mut self` guarantees exclusive access. The mapping was created by `new` with length `mapped_len`
+        // and is unmapped only here.
         unsafe {
             std::slice::from_raw_parts_mut(self.pages.as_ptr(), self.mapped_len).zeroize();
             libc::munmap(self.pages.as_ptr().cast(), self.mapped_len);
@@ -93,8 +90,7 @@ mod tests {
         let secret = SecretBytes::new(b"hunter2").unwrap();
         assert_eq!(&*secret, b"hunter2");
         let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-        // Adjacent mappings with the same flags are merged, so the range may start at a lower
-        // address.
+        // Adjacent mappings with the same flags are merged, so the range may start at a lower address.
         let address = secret.pages.as_ptr() as usize;
         let contains_address = |line: &str| {
             let range = line.split(' ').next().and_then(|range| range.split_once('-'));

@@ -11,8 +11,8 @@ pub use self::memory::SecretBytes;
 pub(crate) use self::socket::recv_without_descriptors;
 pub use self::socket::{Socket, unix_socket};
 
-/// Takes ownership of a descriptor that was inherited from the parent process and is specified by
-/// number in the configuration.
+/// Takes ownership of a descriptor that was inherited from the parent process and is specified by number in the
+/// configuration.
 ///
 /// # Errors
 /// Fails if `fd` is a standard stream or is not open.
@@ -21,14 +21,12 @@ pub fn take_inherited_fd(fd: RawFd) -> io::Result<OwnedFd> {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "an inherited descriptor must be 3 or more"));
     }
     nix::fcntl::fcntl(
-        // SAFETY: the descriptor is borrowed only for this call, which fails with EBADF if it is
-        // not open.
+        // SAFETY: the descriptor is borrowed only for this call, which fails with EBADF if it is not open.
         unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) },
         nix::fcntl::FcntlArg::F_GETFD,
     )?;
-    // SAFETY: the descriptor is open (checked above) and has no other owner in this process: it was
-    // inherited, and the configuration lists each inherited descriptor once and is read at startup,
-    // before anything else is opened.
+    // SAFETY: the descriptor is open (checked above) and has no other owner in this process: it was inherited, and the
+    // configuration lists each inherited descriptor once and is read at startup, before anything else is opened.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
@@ -40,8 +38,8 @@ pub fn is_resource_exhausted(error: &io::Error) -> bool {
     error.raw_os_error().is_some_and(|code| [EMFILE, ENFILE, ENOMEM, ENOBUFS, EAGAIN].contains(&code))
 }
 
-/// Limits the unread data that the kernel buffers for an `AF_VSOCK` socket. Accepted connections
-/// inherit the listener's limit.
+/// Limits the unread data that the kernel buffers for an `AF_VSOCK` socket. Accepted connections inherit the listener's
+/// limit.
 pub fn set_vsock_buffer_size(socket: &OwnedFd, bytes: u64) -> io::Result<()> {
     use std::os::fd::AsRawFd;
 
@@ -61,45 +59,43 @@ pub fn set_vsock_buffer_size(socket: &OwnedFd, bytes: u64) -> io::Result<()> {
     nix::errno::Errno::result(result).map(drop).map_err(io::Error::from)
 }
 
-/// Returns the number of bytes written to a TCP socket that the peer has not acknowledged
-/// (`TIOCOUTQ`).
+/// Returns the number of bytes written to a TCP socket that the peer has not acknowledged (`TIOCOUTQ`).
 pub fn unacked_bytes(socket: std::os::fd::BorrowedFd<'_>) -> u32 {
     use std::os::fd::AsRawFd;
 
     use nix::libc;
     let mut bytes: libc::c_int = 0;
-    // SAFETY: the kernel writes one `c_int` to a local that outlives the call. On failure it stays
-    // zero.
+    // SAFETY: the kernel writes one `c_int` to a local that outlives the call. On failure it stays zero.
     let _ = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
     bytes.unsigned_abs()
 }
 
 /// Registers a descriptor with the current Tokio runtime.
 pub fn register(fd: OwnedFd) -> io::Result<tokio::io::unix::AsyncFd<OwnedFd>> {
-    // SAFETY: an `OwnedFd` refers to one open descriptor for its whole lifetime, and the `AsyncFd`
-    // owns it, so it cannot be closed or replaced while it is registered.
+    // SAFETY: an `OwnedFd` refers to one open descriptor for its whole lifetime, and the `AsyncFd` owns it, so it
+    // cannot be closed or replaced while it is registered.
     unsafe { tokio::io::unix::AsyncFd::register(fd) }.map_err(io::Error::from)
 }
 
-/// Pins glibc's `M_TRIM_THRESHOLD` so that freed memory is returned to the kernel promptly. Call
-/// this before spawning threads.
+/// Pins glibc's `M_TRIM_THRESHOLD` so that freed memory is returned to the kernel promptly. Call this before spawning
+/// threads.
 ///
-/// By default glibc raises the threshold, up to 64 MiB, once a large buffer is freed, so memory
-/// from a burst of slow readers would never be released.
+/// By default glibc raises the threshold, up to 64 MiB, once a large buffer is freed, so memory from a burst of slow
+/// readers would never be released.
 pub fn pin_trim_threshold() {
     #[cfg(target_env = "gnu")]
     {
         use nix::libc;
         /// glibc's default. Setting it explicitly disables the dynamic adjustment.
         const TRIM_THRESHOLD: libc::c_int = 128 * 1024;
-        // SAFETY: this only sets an allocator parameter, and no other thread exists yet to read it.
-        // A failure changes nothing.
+        // SAFETY: this only sets an allocator parameter, and no other thread exists yet to read it. A failure changes
+        // nothing.
         unsafe { libc::mallopt(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD) };
     }
 }
 
-/// Returns all free pages to the kernel, including those between live blocks. May block allocations
-/// on other threads for a few milliseconds.
+/// Returns all free pages to the kernel, including those between live blocks. May block allocations on other threads
+/// for a few milliseconds.
 pub fn trim_memory() {
     #[cfg(target_env = "gnu")]
     {

@@ -1,12 +1,12 @@
 //! Sockets whose peer cannot block the owning thread by passing file descriptors.
 //!
-//! The thread that drops the last reference to an in-flight descriptor runs its `close`, and the
-//! sender controls how long that takes, for example with `SO_LINGER`. A plain `read` drops such
-//! references, and so does closing a socket or listener with unread data.
+//! The thread that drops the last reference to an in-flight descriptor runs its `close`, and the sender controls how
+//! long that takes, for example with `SO_LINGER`. A plain `read` drops such references, and so does closing a socket or
+//! listener with unread data.
 //!
-//! Since Linux 6.16, clearing `SO_PASSRIGHTS` makes a socket reject descriptors. A Unix socket
-//! without that protection is *exposed*: every read peeks first and fails instead of consuming a
-//! descriptor, and the socket is closed on a background thread.
+//! Since Linux 6.16, clearing `SO_PASSRIGHTS` makes a socket reject descriptors. A Unix socket without that protection
+//! is *exposed*: every read peeks first and fails instead of consuming a descriptor, and the socket is closed on a
+//! background thread.
 
 use std::io::{self, IoSliceMut};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -30,12 +30,11 @@ const CLOSER_THREADS: usize = 4;
 /// How long a `close` may block before it is interrupted. An ordinary one takes a few microseconds.
 const CLOSE_TIMEOUT_NS: libc::c_long = 100_000;
 
-/// The queue of the closer threads. They start on first use, which is after privileges have been
-/// dropped.
+/// The queue of the closer threads. They start on first use, which is after privileges have been dropped.
 static CLOSER: LazyLock<Sender<OwnedFd>> = LazyLock::new(start_closers);
 
-/// Creates a non-blocking Unix socket that rejects passed descriptors if the kernel supports that.
-/// Accepted connections inherit the setting.
+/// Creates a non-blocking Unix socket that rejects passed descriptors if the kernel supports that. Accepted connections
+/// inherit the setting.
 ///
 /// Convert it into a [`Socket`] before reading from it or closing it.
 pub fn unix_socket(kind: SocketType) -> rustix::io::Result<OwnedFd> {
@@ -65,8 +64,7 @@ impl Socket {
     /// Receives data without blocking and returns its length.
     ///
     /// # Errors
-    /// Returns errors from recvmsg(2), or [`io::ErrorKind::InvalidData`] if the peer attached a
-    /// descriptor.
+    /// Returns errors from recvmsg(2), or [`io::ErrorKind::InvalidData`] if the peer attached a descriptor.
     pub fn recv(&self, buffer: &mut [u8]) -> io::Result<usize> {
         recv_without_descriptors(self.as_fd(), buffer)
     }
@@ -82,8 +80,7 @@ pub(crate) fn recv_without_descriptors(socket: BorrowedFd<'_>, buffer: &mut [u8]
     let recv = |buffer: &mut [u8], flags| {
         recvmsg(socket, &mut [IoSliceMut::new(buffer)], &mut RecvAncillaryBuffer::default(), flags)
     };
-    // A peek leaves the references in the queue. Without a control buffer, descriptors are reported
-    // as `MSG_CTRUNC`.
+    // A peek leaves the references in the queue. Without a control buffer, descriptors are reported as `MSG_CTRUNC`.
     let peeked = recv(buffer, RecvFlags::PEEK | RecvFlags::DONTWAIT)?;
     if peeked.flags.contains(ReturnFlags::CTRUNC) {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "the peer passed a file descriptor"));
@@ -98,8 +95,7 @@ pub(crate) fn recv_without_descriptors(socket: BorrowedFd<'_>, buffer: &mut [u8]
 fn accepts_descriptors(socket: BorrowedFd<'_>) -> bool {
     let mut value: libc::c_int = 1;
     let mut length = size_of_val(&value) as libc::socklen_t;
-    // SAFETY: the kernel writes at most `length` bytes to a local. On failure the value is
-    // unchanged.
+    // SAFETY: the kernel writes at most `length` bytes to a local. On failure the value is unchanged.
     unsafe {
         libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, SO_PASSRIGHTS, (&raw mut value).cast(), &raw mut length)
     };

@@ -1,12 +1,11 @@
 //! Canonical destination hosts, so that policy, audit log and dialer all use the same spelling.
 //!
-//! A host is an IP address or a DNS name in lower case without a trailing dot. Labels may contain
-//! letters, digits, `-` and `_`. The underscore occurs in real names (`_dmarc`, container names)
-//! and has no special meaning to the resolver or dialer.
+//! A host is an IP address or a DNS name in lower case without a trailing dot. Labels may contain letters, digits, `-`
+//! and `_`. The underscore occurs in real names (`_dmarc`, container names) and has no special meaning to the resolver
+//! or dialer.
 //!
-//! If the last label looks numeric, the host must be a full dotted quad. Forms such as `127.1`,
-//! `0x7f.1` and `2130706433` are rejected because some parsers treat them as addresses and others
-//! as names.
+//! If the last label looks numeric, the host must be a full dotted quad. Forms such as `127.1`, `0x7f.1` and
+//! `2130706433` are rejected because some parsers treat them as addresses and others as names.
 
 mod authority;
 
@@ -194,8 +193,8 @@ fn check_name(name: &str) -> Result<(), HostError> {
     Ok(())
 }
 
-/// Implements the WHATWG URL "ends in a number" check: a last label of digits, or of `0x` and hex
-/// digits, marks an IPv4 address.
+/// Implements the WHATWG URL "ends in a number" check: a last label of digits, or of `0x` and hex digits, marks an IPv4
+/// address.
 fn ends_in_number(name: &str) -> bool {
     let last = name.rsplit('.').next().unwrap_or_default();
     last.bytes().all(|byte| byte.is_ascii_digit())

@@ -1,7 +1,7 @@
 //! A serde deserializer for YAML nodes that continues after errors.
 //!
-//! Serde stops at the first error, so a node of the wrong type is reported to the [`Reader`] and
-//! replaced by an empty placeholder.
+//! Serde stops at the first error, so a node of the wrong type is reported to the [`Reader`] and replaced by an empty
+//! placeholder.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -72,8 +72,8 @@ fn locate<'n>(root: &'n Node, path: &[Segment]) -> (Position, &'n Node) {
     found
 }
 
-/// Reads a label map. Returns `None` if any label is invalid, because a selector without that label
-/// would match more workloads.
+/// Reads a label map. Returns `None` if any label is invalid, because a selector without that label would match more
+/// workloads.
 pub fn read_labels(reader: &mut Reader<'_>, node: &Node) -> Option<BTreeMap<String, String>> {
     let map = reader.any_map(node, "labels")?;
     let labels = map.iter().map(|(name, position, value)| {

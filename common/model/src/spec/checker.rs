@@ -31,8 +31,8 @@ pub(crate) enum Segment {
     Entry(String),
 }
 
-/// Checks values and continues after an error. A `key` names a field of the current value, or the
-/// value itself if it is empty or the key of the enclosing list or map.
+/// Checks values and continues after an error. A `key` names a field of the current value, or the value itself if it is
+/// empty or the key of the enclosing list or map.
 #[derive(Default)]
 pub(crate) struct Checker {
     path: Vec<Segment>,

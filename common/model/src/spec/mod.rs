@@ -1,5 +1,5 @@
-//! Pod specs and their validation. Every source of pods builds a [`PodSpec`] and passes it to a
-//! [`Validator`], so that all of them get the same checks.
+//! Pod specs and their validation. Every source of pods builds a [`PodSpec`] and passes it to a [`Validator`], so that
+//! all of them get the same checks.
 
 mod checker;
 mod pod;
@@ -23,8 +23,8 @@ use crate::{Backend, MAX_ENDPOINTS, Mode, Placement, Port, PortTls, Protocol, Wo
 /// Maximum number of socket policies per table.
 pub(crate) const MAX_POLICIES: usize = 10_000;
 
-/// Validates a set of pods, individually and against each other. The first of two conflicting pods
-/// wins, even if it has other errors, because an earlier version of it may still be running.
+/// Validates a set of pods, individually and against each other. The first of two conflicting pods wins, even if it has
+/// other errors, because an earlier version of it may still be running.
 #[derive(Default)]
 pub struct Validator {
     trust_domain: String,

@@ -148,8 +148,8 @@ fn backend(c: &mut Checker, spec: &BackendSpec) -> Option<Backend> {
 }
 
 fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<String>) -> Launch {
-    // A spec for another runtime must not start here, and ours must not start elsewhere, where the
-    // guest would get a network without any policy.
+    // A spec for another runtime must not start here, and ours must not start elsewhere, where the guest would get a
+    // network without any policy.
     let classes = [("nova-runtime", false), ("container", true)];
     let class = spec.runtime_class.as_ref().and_then(|text| c.choice("runtime_class", text, &classes));
     if spec.identity_front {

@@ -74,8 +74,7 @@ fn health(c: &mut Checker, spec: &HealthSpec) -> (HealthCheck, HealthPlan) {
     (check.unwrap_or_default(), plan)
 }
 
-/// Points every port at the single socket of an app that runs on the node. TCP target ports are
-/// ignored.
+/// Points every port at the single socket of an app that runs on the node. TCP target ports are ignored.
 pub(super) fn redirect_to_socket(c: &mut Checker, ports: &mut [Port], file: &SocketFile) {
     for port in ports {
         if matches!(&port.target, PortTarget::Socket(other) if other != file.as_str()) {

@@ -1,5 +1,5 @@
-//! Validates the Unix socket settings of a container, so that errors surface when the pod is
-//! defined rather than on the first call.
+//! Validates the Unix socket settings of a container, so that errors surface when the pod is defined rather than on the
+//! first call.
 
 use std::path::Path;
 
@@ -41,8 +41,8 @@ pub(super) fn request(c: &mut Checker, text: &str) -> Option<String> {
     c.parse("uds_socket", text, remedy, uds::check_request).map(|request| request.to_string())
 }
 
-/// Returns a rejection reason and a remedy for errors that can be detected before the pod is
-/// scheduled. An empty `volumes` means that the volumes are not known yet.
+/// Returns a rejection reason and a remedy for errors that can be detected before the pod is scheduled. An empty
+/// `volumes` means that the volumes are not known yet.
 fn check_request(
     request: &str,
     volumes: &[Volume],

@@ -1,7 +1,7 @@
 //! A restricted YAML parser that yields maps, lists and scalars with their positions.
 //!
-//! Anchors, aliases, tags, and duplicate or complex keys are rejected. Size, depth and node count
-//! are limited, so that the cost of a hostile file is linear in its length.
+//! Anchors, aliases, tags, and duplicate or complex keys are rejected. Size, depth and node count are limited, so that
+//! the cost of a hostile file is linear in its length.
 
 mod reader;
 
@@ -67,8 +67,8 @@ pub enum Value {
 }
 
 impl Value {
-    /// Returns whether this is an empty list. Unlike an empty result of `Reader::list`, this
-    /// excludes non-lists and oversized lists, which were already reported.
+    /// Returns whether this is an empty list. Unlike an empty result of `Reader::list`, this excludes non-lists and
+    /// oversized lists, which were already reported.
     pub fn is_empty_list(&self) -> bool {
         matches!(self, Self::List(items) if items.is_empty())
     }
@@ -89,8 +89,7 @@ enum OpenCollection {
     Map { position: Position, members: Vec<(String, Position, Node)>, key: Option<(String, Position)> },
 }
 
-/// Parses a single document and adds diagnostics to `report`. Returns `None` if parsing had to
-/// stop.
+/// Parses a single document and adds diagnostics to `report`. Returns `None` if parsing had to stop.
 pub fn parse(file: &str, text: &str, report: &mut Report) -> Option<Node> {
     parse_stream(file, text, false, report)?.pop()
 }

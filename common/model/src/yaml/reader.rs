@@ -1,5 +1,4 @@
-//! Typed access to YAML nodes. Errors are recorded and reading continues, so that one run reports
-//! all of them.
+//! Typed access to YAML nodes. Errors are recorded and reading continues, so that one run reports all of them.
 
 use ipnet::IpNet;
 use nova_daemon::report::{Diagnostic, Report};
@@ -51,8 +50,8 @@ impl Reader<'_> {
 
     /// Reads a map that may contain only `keys`.
     ///
-    /// A key with a null value is an error rather than ignored, because a rule without its `http`
-    /// or `cidr` allows more.
+    /// A key with a null value is an error rather than ignored, because a rule without its `http` or `cidr` allows
+    /// more.
     pub fn map<'n>(&mut self, node: &'n Node, field: &str, keys: &[&str]) -> Option<Map<'n>> {
         let map = self.any_map(node, field)?;
         for (name, position, value) in map.iter() {

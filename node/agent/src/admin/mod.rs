@@ -6,8 +6,8 @@
 //! on failure                         {"ok":false,"error":"..."}
 //! ```
 //!
-//! The response is sent once the operation has completed, which can take minutes. That rules out
-//! `nova_daemon::admin`, which limits requests to 30 seconds and to 16 at a time.
+//! The response is sent once the operation has completed, which can take minutes. That rules out `nova_daemon::admin`,
+//! which limits requests to 30 seconds and to 16 at a time.
 
 pub mod client;
 pub mod display;
@@ -89,8 +89,7 @@ pub struct NodeStatus {
     pub cooldown: BTreeMap<String, u64>,
     /// Errors in the current placements file. The last valid version stays in effect.
     pub errors: Vec<String>,
-    /// Unmet prerequisites for running workloads. The node advertises readiness only while this is
-    /// empty.
+    /// Unmet prerequisites for running workloads. The node advertises readiness only while this is empty.
     #[serde(default)]
     pub missing_prerequisites: Vec<String>,
     /// Number of pods whose Unix socket was rejected, by reason.

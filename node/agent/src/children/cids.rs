@@ -1,16 +1,14 @@
 //! CID allocation for guests on kernel vsock.
 //!
-//! The CID is the guest's identity there, so each boot gets one that has not been used recently,
-//! and stale connections cannot reach a new guest. Externally started VMs, such as Kata's, bring
-//! their own.
+//! The CID is the guest's identity there, so each boot gets one that has not been used recently, and stale connections
+//! cannot reach a new guest. Externally started VMs, such as Kata's, bring their own.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::IdRange;
 
-/// CIDs 0 to 2 are reserved for the hypervisor, loopback and host, and `u32::MAX` is
-/// `VMADDR_CID_ANY`.
+/// CIDs 0 to 2 are reserved for the hypervisor, loopback and host, and `u32::MAX` is `VMADDR_CID_ANY`.
 const GUEST_CIDS: IdRange = IdRange { first: 3, last: u32::MAX - 1 };
 
 /// An error allocating a CID.
@@ -33,8 +31,8 @@ struct Allocations {
 }
 
 impl CidAllocator {
-    /// Allocates a CID for the pod's next boot. The first is random, so that a restarted agent does
-    /// not reuse its predecessor's CIDs.
+    /// Allocates a CID for the pod's next boot. The first is random, so that a restarted agent does not reuse its
+    /// predecessor's CIDs.
     pub fn allocate(&self, pod_uid: &str) -> Result<u32, CidError> {
         let mut state = self.lock();
         let last = match state.last {

@@ -1,7 +1,7 @@
 //! Processes whose lifetime the agent controls.
 //!
-//! A child is killed when the agent exits, unless it is detached. A process adopted from a previous
-//! agent is watched through a pidfd, because only its parent can wait for it.
+//! A child is killed when the agent exits, unless it is detached. A process adopted from a previous agent is watched
+//! through a pidfd, because only its parent can wait for it.
 
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
@@ -31,8 +31,8 @@ pub struct ManagedProcess {
 }
 
 impl ManagedProcess {
-    /// Spawns `launch` through the agent's own executable, which sets up its namespaces and ties
-    /// its lifetime to the agent's. Output goes to `log`.
+    /// Spawns `launch` through the agent's own executable, which sets up its namespaces and ties its lifetime to the
+    /// agent's. Output goes to `log`.
     ///
     /// A detached child does not proceed until `persist` has recorded it.
     pub fn start(
@@ -80,8 +80,8 @@ impl ManagedProcess {
         }))
     }
 
-    /// Creates a handle backed by `monitor`, a future that resolves to a description of the exit
-    /// and stops the process when its receiver fires.
+    /// Creates a handle backed by `monitor`, a future that resolves to a description of the exit and stops the process
+    /// when its receiver fires.
     pub(crate) fn with_monitor<T: Future<Output = String> + Send + 'static>(
         name: &str,
         pid: u32,

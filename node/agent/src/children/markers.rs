@@ -1,7 +1,7 @@
 //! Marker files for processes that outlive the agent.
 //!
-//! A marker is an empty file whose name identifies the process. It lets the next agent find and
-//! stop a process even if the corresponding record is corrupt.
+//! A marker is an empty file whose name identifies the process. It lets the next agent find and stop a process even if
+//! the corresponding record is corrupt.
 
 use std::fs;
 use std::path::{Path, PathBuf};

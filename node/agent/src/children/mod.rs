@@ -7,8 +7,8 @@
 //! | `supervisors/<name>.json` | A supervisor's processes (only with `--keep`) |
 //! | `processes/` | A marker file for each process that outlives the agent |
 //!
-//! Without `--keep` there are no processes to adopt. The next agent still needs the generations,
-//! because supervisors reject older ones, and the routes and flows that are left over.
+//! Without `--keep` there are no processes to adopt. The next agent still needs the generations, because supervisors
+//! reject older ones, and the routes and flows that are left over.
 //!
 //! A process is identified by its PID and start time, which guards against PID reuse.
 
@@ -39,8 +39,7 @@ pub use process::ProcessRecord;
 pub use records::RecordStore;
 pub use users::{UidAllocator, UidError};
 
-/// Persistent state of a pod. It contains the boot token, so it does not implement `Debug` and is
-/// stored privately.
+/// Persistent state of a pod. It contains the boot token, so it does not implement `Debug` and is stored privately.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PodRecord {
@@ -64,8 +63,7 @@ impl PodRecord {
 /// The desired state of a pod.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct DesiredPlacement {
-    /// The stored placement. It stays untyped here, so that an unreadable one does not discard the
-    /// rest of the record.
+    /// The stored placement. It stays untyped here, so that an unreadable one does not discard the rest of the record.
     pub placement: Value,
     /// Whether an operator has drained the pod.
     pub is_drained: bool,
@@ -88,8 +86,7 @@ pub struct BootRecord {
     pub vmm_user: Option<u32>,
     /// The guest's CID, if supervisors identify it by CID.
     pub cid: Option<u32>,
-    /// The link settings between guest and supervisors. The guest can be adopted only if they are
-    /// unchanged.
+    /// The link settings between guest and supervisors. The guest can be adopted only if they are unchanged.
     pub link: Value,
 }
 
@@ -113,8 +110,8 @@ impl ChildRegistry {
     pub fn open(run_dir: &Path, options: &ChildOptions) -> io::Result<(Self, BTreeMap<String, PodRecord>)> {
         let (pods, mut previous) = RecordStore::<PodRecord>::open(&run_dir.join("state/pods"), true)?;
         for record in previous.values_mut().filter(|record| record.is_blank()) {
-            // The last generation is lost, but supervisors may remember it. The Unix time exceeds
-            // any counted generation, and in seconds it still fits the file formats.
+            // The last generation is lost, but supervisors may remember it. The Unix time exceeds any counted
+            // generation, and in seconds it still fits the file formats.
             record.generation = now_ms() / 1000;
         }
         let (markers, users) =
@@ -139,8 +136,7 @@ impl ChildRegistry {
         });
     }
 
-    /// Removes the record of a stopped pod unless it is still placed here, as it is during agent
-    /// shutdown.
+    /// Removes the record of a stopped pod unless it is still placed here, as it is during agent shutdown.
     pub(crate) fn on_pod_removed(&self, pod_uid: &str) {
         self.pods.remove_if(pod_uid, |pod| pod.placed.is_none());
     }

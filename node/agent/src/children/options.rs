@@ -9,14 +9,13 @@ use clap::Args;
 pub struct ChildOptions {
     /// Keep guests and supervisors running when the agent exits
     ///
-    /// A restarted agent adopts them without interrupting their connections. Use `nova-agent stop`
-    /// to stop everything.
+    /// A restarted agent adopts them without interrupting their connections. Use `nova-agent stop` to stop everything.
     #[arg(long)]
     pub keep: bool,
     /// UID range for running each pod's VMM as a separate user
     ///
-    /// Isolates each VMM from other pods and from the node. The same numbers are used as GIDs. Any
-    /// other process running as one of these users is killed. Requires root.
+    /// Isolates each VMM from other pods and from the node. The same numbers are used as GIDs. Any other process
+    /// running as one of these users is killed. Requires root.
     #[arg(long, value_name = "FIRST-LAST")]
     pub vmm_users: Option<IdRange>,
 }
@@ -39,8 +38,7 @@ impl IdRange {
         self.first <= other.last && other.first <= self.last
     }
 
-    /// Returns the first free ID after `last_allocated`, wrapping around, so that IDs are reused as
-    /// late as possible.
+    /// Returns the first free ID after `last_allocated`, wrapping around, so that IDs are reused as late as possible.
     pub(crate) fn next_free(&self, last_allocated: Option<u32>, is_taken: impl Fn(u32) -> bool) -> Option<u32> {
         let start =
             last_allocated.filter(|last| self.contains(*last) && *last < self.last).map_or(self.first, |last| last + 1);

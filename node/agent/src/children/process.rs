@@ -32,13 +32,12 @@ impl ProcessRecord {
         start_time(self.pid).as_ref() == Some(&self.started)
     }
 
-    /// Opens a pidfd that becomes readable when the process exits. Returns `None` if it has exited
-    /// or no pidfd is available.
+    /// Opens a pidfd that becomes readable when the process exits. Returns `None` if it has exited or no pidfd is
+    /// available.
     pub(super) fn open_pidfd(&self) -> Option<AsyncFd<OwnedFd>> {
         let pid = Pid::from_raw(i32::try_from(self.pid).ok()?)?;
         let pidfd = pidfd_open(pid, PidfdFlags::empty()).ok()?;
-        // Verify after opening: if the PID still belongs to this process, it did when the pidfd was
-        // created.
+        // Verify after opening: if the PID still belongs to this process, it did when the pidfd was created.
         self.is_running().then_some(())?;
         register(pidfd).ok()
     }

@@ -1,5 +1,5 @@
-//! Persistent agent state, stored as one JSON file per record. Files are replaced atomically and
-//! are readable only by the agent.
+//! Persistent agent state, stored as one JSON file per record. Files are replaced atomically and are readable only by
+//! the agent.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -30,8 +30,7 @@ impl<T> fmt::Debug for RecordStore<T> {
 impl<T: Clone + Default + Serialize + DeserializeOwned> RecordStore<T> {
     /// Opens the store and returns the records left in `dir` by a previous agent.
     ///
-    /// If `keep` is set, the store starts with those records. Otherwise it is empty and ignores all
-    /// updates.
+    /// If `keep` is set, the store starts with those records. Otherwise it is empty and ignores all updates.
     pub fn open(dir: &Path, keep: bool) -> io::Result<(Self, BTreeMap<String, T>)> {
         let previous = read_all(dir)?;
         if !keep {
@@ -50,8 +49,7 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> RecordStore<T> {
     /// Updates a record, creating it if needed, and writes it to disk before returning.
     pub fn update(&self, name: &str, change: impl FnOnce(&mut T)) {
         let Some(dir) = &self.dir else { return };
-        // Hold the lock until the file is written, so that an older state cannot overwrite a newer
-        // one.
+        // Hold the lock until the file is written, so that an older state cannot overwrite a newer one.
         let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
         let record = records.entry(name.to_owned()).or_default();
         change(record);
@@ -96,8 +94,8 @@ fn read_all<T: Default + DeserializeOwned>(dir: &Path) -> io::Result<BTreeMap<St
     Ok(records)
 }
 
-/// Writes a record atomically. No `fsync` is needed: after a power failure, neither the recorded
-/// processes nor any supervisor that remembers a generation is left.
+/// Writes a record atomically. No `fsync` is needed: after a power failure, neither the recorded processes nor any
+/// supervisor that remembers a generation is left.
 fn write<T: Serialize>(dir: &Path, name: &str, record: &T) -> io::Result<()> {
     // Temporary files are created with mode 0600.
     let mut file = tempfile::Builder::new().prefix(".new").tempfile_in(dir)?;

@@ -13,8 +13,8 @@ use super::{ManagedProcess, ProcessRecord};
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 impl ProcessMarkers {
-    /// Stops all marked processes that are not in `known`. These exist when a previous agent's
-    /// record was corrupted or never written.
+    /// Stops all marked processes that are not in `known`. These exist when a previous agent's record was corrupted or
+    /// never written.
     pub(crate) async fn stop_strays(&self, known: &[ProcessRecord]) {
         let mut strays = Vec::new();
         for marker in fs::read_dir(&self.0).into_iter().flatten().flatten().map(|entry| entry.path()) {

@@ -38,12 +38,12 @@ impl UidAllocator {
         Self { range, self_exe, state: Mutex::default() }
     }
 
-    /// Returns the UID for the pod's next boot, after killing any process that still runs as it.
-    /// The pod keeps the UID until it is released. Returns `None` if VMMs run as the agent's user.
+    /// Returns the UID for the pod's next boot, after killing any process that still runs as it. The pod keeps the UID
+    /// until it is released. Returns `None` if VMMs run as the agent's user.
     ///
     /// # Errors
-    /// Fails if the range is exhausted, or if processes of the UID's previous holder may have
-    /// survived. In the latter case a retry gets a different UID.
+    /// Fails if the range is exhausted, or if processes of the UID's previous holder may have survived. In the latter
+    /// case a retry gets a different UID.
     pub async fn allocate(&self, pod_uid: &str) -> Result<Option<u32>, UidError> {
         let Some(user) = self.choose(pod_uid)? else { return Ok(None) };
         if let Err(error) = vacate_uid(&self.self_exe, user).await {
@@ -76,8 +76,8 @@ impl UidAllocator {
         self.get(pod_uid).unwrap_or_else(|| nix::unistd::geteuid().as_raw())
     }
 
-    /// Records the UID of a running VMM. Returns `false` if it does not fit the configured range,
-    /// in which case the VMM cannot be adopted.
+    /// Records the UID of a running VMM. Returns `false` if it does not fit the configured range, in which case the VMM
+    /// cannot be adopted.
     pub(crate) fn reserve(&self, pod_uid: &str, user: Option<u32>) -> bool {
         match (self.range, user) {
             (None, None) => true,

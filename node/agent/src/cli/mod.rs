@@ -177,8 +177,7 @@ pub struct RunOptions {
     pub guests: GuestKind,
     /// Root directory of the Unix socket CSI driver
     ///
-    /// For example, /run/aether/uds. If unset, containers cannot be reached through their Unix
-    /// sockets.
+    /// For example, /run/aether/uds. If unset, containers cannot be reached through their Unix sockets.
     #[arg(long, value_name = "DIR")]
     pub uds_root: Option<PathBuf>,
     /// Directory containing nova-init, nova-relay, nova-shim and nova-lab
@@ -186,9 +185,8 @@ pub struct RunOptions {
     pub guest_bin_dir: Option<PathBuf>,
     /// Configuration file of the node's syscall supervisor
     ///
-    /// Enables syscall supervision. A workload then starts only if its image has a signed profile,
-    /// unless the node is in recording mode. The agent writes the syscall supervisor's endpoints
-    /// file.
+    /// Enables syscall supervision. A workload then starts only if its image has a signed profile, unless the node is
+    /// in recording mode. The agent writes the syscall supervisor's endpoints file.
     #[arg(long, value_name = "FILE")]
     pub syscalls: Option<PathBuf>,
     /// Run workloads without an image digest, unsupervised
@@ -202,8 +200,8 @@ pub struct RunOptions {
     pub supervisor_gid: Option<u32>,
     /// Dedicated supervisor for one workload (repeatable)
     ///
-    /// Specifies the user and group that it runs as, and the socket on which it receives its
-    /// endpoints, SVIDs and credentials.
+    /// Specifies the user and group that it runs as, and the socket on which it receives its endpoints, SVIDs and
+    /// credentials.
     #[arg(long, value_name = "WORKLOAD=UID:GID:SOCKET")]
     pub dedicated: Vec<DedicatedInstance>,
     /// SPIRE agent admin socket, used to fetch SVIDs for dedicated pods

@@ -1,11 +1,11 @@
-//! Conformance checker for the control protocol. It acts as the supervisor of a node agent and
-//! reports which rules the agent follows.
+//! Conformance checker for the control protocol. It acts as the supervisor of a node agent and reports which rules the
+//! agent follows.
 //!
-//! The simulator receives the agent's updates, responds as a supervisor would, and passes both to
-//! the checker, which keeps one view of the endpoint table per slot.
+//! The simulator receives the agent's updates, responds as a supervisor would, and passes both to the checker, which
+//! keeps one view of the endpoint table per slot.
 //!
-//! The checker does not create pods. The user places, restarts and removes them during the run, and
-//! any rule that was never exercised is reported as such.
+//! The checker does not create pods. The user places, restarts and removes them during the run, and any rule that was
+//! never exercised is reported as such.
 
 mod check;
 mod options;

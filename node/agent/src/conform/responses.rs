@@ -6,8 +6,7 @@ use nova_proto::control::{Endpoint, EndpointKey, EndpointStatus, Phase, State};
 
 use super::options::Scenario;
 
-/// Simulated duration of SVID issuance, health checks and drains. It exposes agents that do not
-/// wait for the status.
+/// Simulated duration of SVID issuance, health checks and drains. It exposes agents that do not wait for the status.
 const STEP_DELAY: Duration = Duration::from_millis(300);
 
 /// A status, with its delay after the update that triggered it.

@@ -178,8 +178,7 @@ impl Rule {
 pub(super) struct RuleResults(BTreeMap<Rule, Option<String>>);
 
 impl RuleResults {
-    /// Records that `rule` was exercised, with its violation if any. Only the first violation is
-    /// kept.
+    /// Records that `rule` was exercised, with its violation if any. Only the first violation is kept.
     pub(super) fn record(&mut self, rule: Rule, violation: Option<String>) {
         let first_violation = self.0.entry(rule).or_default();
         if first_violation.is_none() {

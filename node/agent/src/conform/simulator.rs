@@ -1,5 +1,4 @@
-//! Simulates supervisors: responds to the agent's updates and runs the next scenario step whenever
-//! the agent is idle.
+//! Simulates supervisors: responds to the agent's updates and runs the next scenario step whenever the agent is idle.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -70,8 +69,7 @@ impl<'a> Simulator<'a> {
         }
     }
 
-    /// Runs until the time limit, or until the result is known. Fails if the first connection
-    /// cannot be made.
+    /// Runs until the time limit, or until the result is known. Fails if the first connection cannot be made.
     pub(super) async fn run(mut self) -> anyhow::Result<Vec<Verdict>> {
         let deadline = self.start + Duration::from_secs(self.options.seconds);
         self.connect(0).await?;

@@ -1,5 +1,4 @@
-//! Tracks the endpoint table sent to one slot across its streams, and checks each update against
-//! the rules.
+//! Tracks the endpoint table sent to one slot across its streams, and checks each update against the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -134,8 +133,7 @@ impl SlotView {
         delta
     }
 
-    /// Applies the first snapshot of a stream. Removals that happened while disconnected are not
-    /// checked.
+    /// Applies the first snapshot of a stream. Removals that happened while disconnected are not checked.
     fn apply_first_snapshot(&mut self, endpoints: &[Endpoint], is_same_table: bool, cx: &mut CheckContext<'_>) {
         let before = std::mem::take(&mut self.pods);
         for endpoint in endpoints {
@@ -160,8 +158,7 @@ impl SlotView {
         }
     }
 
-    /// Checks and applies one endpoint. `is_first` marks a stream's first snapshot, whose history
-    /// cannot be observed.
+    /// Checks and applies one endpoint. `is_first` marks a stream's first snapshot, whose history cannot be observed.
     fn endpoint(&mut self, endpoint: &Endpoint, is_first: bool, cx: &mut CheckContext<'_>, delta: &mut EndpointDelta) {
         let tracked = self.pods.get(&endpoint.pod_uid);
         if tracked.is_some_and(|tracked| tracked.endpoint == *endpoint) {
@@ -243,8 +240,7 @@ impl SlotView {
         if let Some(since) = tracked.draining_since {
             let timeout_ms = tracked.endpoint.drain_timeout_ms.unwrap_or(DRAIN_TIMEOUT_MS);
             let elapsed = cx.at.saturating_sub(since);
-            // Require only half the timeout, since on a busy machine the drain may have been
-            // observed late.
+            // Require only half the timeout, since on a busy machine the drain may have been observed late.
             let timed_out = elapsed >= Duration::from_millis(timeout_ms.into()) / 2;
             let is_done = timed_out || cx.reports.is_drained(&(key.pod_uid.clone(), key.generation));
             let violation =

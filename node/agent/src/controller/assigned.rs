@@ -48,8 +48,7 @@ pub(super) struct AssignmentState {
     policies: Vec<SocketPolicy>,
     /// Last revision received on the current stream.
     revision: Option<u64>,
-    /// The current placements. They survive an invalid later assignment and the loss of a node
-    /// capability.
+    /// The current placements. They survive an invalid later assignment and the loss of a node capability.
     placed: BTreeMap<String, Placement>,
 }
 

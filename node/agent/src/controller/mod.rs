@@ -1,11 +1,9 @@
 //! Client of the `nova.node.v1` API, through which a controller places pods instead of a file.
 //!
-//! The controller streams `Assignments`, which are validated like a placements file and reconciled
-//! into pods. The agent streams back `NodeReport`s with pod states, applied revisions and node
-//! labels.
+//! The controller streams `Assignments`, which are validated like a placements file and reconciled into pods. The agent
+//! streams back `NodeReport`s with pod states, applied revisions and node labels.
 //!
-//! While the controller is unreachable the last assignments stay in effect, even across an agent
-//! restart.
+//! While the controller is unreachable the last assignments stay in effect, even across an agent restart.
 
 mod assigned;
 mod options;

@@ -1,7 +1,6 @@
 //! Maps pod phases and supervisor statuses to the pod states reported to the controller.
 //!
-//! A pod is CREATING until a supervisor confirms that it is serving. FAILED always carries a reason
-//! from a closed set.
+//! A pod is CREATING until a supervisor confirms that it is serving. FAILED always carries a reason from a closed set.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,8 +21,8 @@ const TRANSIENT_REASONS: [&str; 3] = ["ip_in_use", "cid_in_use", "workload_in_us
 /// A failure reason with a human-readable message.
 type FailureDetail = (FailureReason, String);
 
-/// Builds the report for `pod` from the supervisors' statuses in `slots`. `is_late` means that its
-/// start timeout has expired.
+/// Builds the report for `pod` from the supervisors' statuses in `slots`. `is_late` means that its start timeout has
+/// expired.
 pub(super) fn report(pod: &PodStatus, slots: &[SlotEndpointStatus], is_late: bool) -> PodReport {
     let (state, problem) = match pod.phase {
         // Generation 0 has never started.
@@ -52,8 +51,7 @@ fn info_message(pod: &PodStatus) -> String {
     problem.unwrap_or_else(|| pod.reason.clone())
 }
 
-/// Merges rejected assignments into `reports`. An existing pod keeps its state, and any other is
-/// reported as failed.
+/// Merges rejected assignments into `reports`. An existing pod keeps its state, and any other is reported as failed.
 pub(super) fn add_rejected(reports: &mut Vec<PodReport>, rejected: &[RejectedPod]) {
     for RejectedPod { pod_uid, failure, message } in rejected {
         let (reason, message) = (failure.as_str().to_owned(), message.clone());
@@ -67,8 +65,7 @@ pub(super) fn add_rejected(reports: &mut Vec<PodReport>, rejected: &[RejectedPod
     }
 }
 
-/// Returns the failure of a starting pod. Permanent errors count immediately, and others only after
-/// the start timeout.
+/// Returns the failure of a starting pod. Permanent errors count immediately, and others only after the start timeout.
 fn startup_failure(slots: &[SlotEndpointStatus], is_late: bool) -> Option<FailureDetail> {
     let statuses = live_statuses(slots);
     let is_progressing = |status: &&EndpointStatus| {
@@ -154,8 +151,7 @@ impl ReportTracker {
         now.duration_since(start.1) >= start_timeout
     }
 
-    /// Returns the reports that have changed, plus a STOPPED report for each pod that has
-    /// disappeared.
+    /// Returns the reports that have changed, plus a STOPPED report for each pod that has disappeared.
     pub(super) fn changes(&mut self, reports: Vec<PodReport>) -> Vec<PodReport> {
         let mut previous = std::mem::take(&mut self.reports);
         let mut changes = Vec::new();

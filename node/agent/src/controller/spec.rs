@@ -8,8 +8,8 @@ use nova_proto::node::{ContainerSpec, Dependency, PodAssignment, Port, SocketPol
 
 use crate::placement::Placement;
 
-/// Splits `pods` into valid placements and the errors of the others, by pod UID. If two pods
-/// conflict, the first wins. Invalid policies are ignored, so that they fail no pod.
+/// Splits `pods` into valid placements and the errors of the others, by pod UID. If two pods conflict, the first wins.
+/// Invalid policies are ignored, so that they fail no pod.
 pub(super) fn check(
     trust_domain: &str,
     policies: &[SocketPolicy],
@@ -75,8 +75,8 @@ fn pod_spec(pod: PodAssignment) -> PodSpec {
     }
 }
 
-/// An unset target stays 0 and is rejected, because protobuf cannot distinguish an omitted target
-/// from one meant to equal the port.
+/// An unset target stays 0 and is rejected, because protobuf cannot distinguish an omitted target from one meant to
+/// equal the port.
 fn port_spec(Port { name, port, target_port, mode, protocol, target_unix }: Port) -> PortSpec {
     let target_port = (target_port != 0 || target_unix.is_empty()).then_some(target_port.into());
     let (target_unix, protocol) = (present(target_unix), present(protocol));

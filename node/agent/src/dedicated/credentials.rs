@@ -1,5 +1,5 @@
-//! Serves credentials to a dedicated supervisor through the Vault KV v2 API, restricted to those
-//! that the workload's pods list.
+//! Serves credentials to a dedicated supervisor through the Vault KV v2 API, restricted to those that the workload's
+//! pods list.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -55,8 +55,8 @@ impl CredentialService {
         response
     }
 
-    /// Returns whether a pod of the workload lists the credential. Listed names are plain file
-    /// names, so this also rules out path traversal.
+    /// Returns whether a pod of the workload lists the credential. Listed names are plain file names, so this also
+    /// rules out path traversal.
     fn may_read(&self, path: &str) -> bool {
         let [tenant, workload, name] = path.split('/').collect::<Vec<_>>()[..] else { return false };
         let identity = format!("/t/{tenant}/w/{workload}");

@@ -1,5 +1,4 @@
-//! Proxies SPIRE's Delegated Identity API for a dedicated supervisor, restricted to the workload's
-//! pods on this node.
+//! Proxies SPIRE's Delegated Identity API for a dedicated supervisor, restricted to the workload's pods on this node.
 
 use std::path::Path;
 use std::pin::Pin;
@@ -45,8 +44,8 @@ impl IdentityProxy {
         self.spire.clone().ok_or_else(missing)
     }
 
-    /// Returns the pods named by `selectors`. Denies requests that select by PID, or anything other
-    /// than the workload's own pods.
+    /// Returns the pods named by `selectors`. Denies requests that select by PID, or anything other than the workload's
+    /// own pods.
     fn authorize(&self, selectors: &[Selector], pid: i32) -> Result<Vec<String>, Status> {
         let workload_pods = pods_of(&self.table, &self.workload);
         let pod = |selector: &Selector| {

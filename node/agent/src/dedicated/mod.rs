@@ -6,8 +6,8 @@
 //! | SPIRE Delegated Identity | SVIDs of the workload's pods, trust bundles | SPIRE agent |
 //! | Vault KV v2 | credentials listed by those pods | files |
 //!
-//! A dedicated supervisor is not a SPIRE delegate, because a delegate can fetch the SVID of every
-//! pod on the node. The node agent proxies the API instead, restricted to the one workload.
+//! A dedicated supervisor is not a SPIRE delegate, because a delegate can fetch the SVID of every pod on the node. The
+//! node agent proxies the API instead, restricted to the one workload.
 
 mod credentials;
 mod identity;

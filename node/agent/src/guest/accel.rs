@@ -1,5 +1,4 @@
-//! Selects QEMU's accelerator by test-booting a kernel, since `/dev/kvm` can exist and open yet
-//! fail to boot a guest.
+//! Selects QEMU's accelerator by test-booting a kernel, since `/dev/kvm` can exist and open yet fail to boot a guest.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -7,8 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::GuestError;
 
-/// Timeout for the test kernel to panic for lack of a root filesystem. This takes about half a
-/// second on working KVM.
+/// Timeout for the test kernel to panic for lack of a root filesystem. This takes about half a second on working KVM.
 const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The QEMU accelerator.
@@ -33,8 +31,7 @@ impl Accel {
         }
     }
 
-    /// Resolves [`Accel::Auto`] to an accelerator that boots `kernel`. Fails if the kernel is
-    /// unreadable.
+    /// Resolves [`Accel::Auto`] to an accelerator that boots `kernel`. Fails if the kernel is unreadable.
     pub(crate) fn resolve(self, qemu: &Path, kernel: &Path) -> Result<Self, GuestError> {
         if let Err(error) = std::fs::File::open(kernel) {
             let message =
@@ -57,16 +54,16 @@ impl Accel {
     }
 }
 
-/// Returns whether a test boot is worthwhile. Without VMX or SVM, `/dev/kvm` may support only
-/// paravirtualized guests, and an ordinary kernel hangs.
+/// Returns whether a test boot is worthwhile. Without VMX or SVM, `/dev/kvm` may support only paravirtualized guests,
+/// and an ordinary kernel hangs.
 fn may_have_kvm() -> bool {
     let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let flags = cpuinfo.lines().find(|line| line.starts_with("flags")).unwrap_or_default();
     Path::new("/dev/kvm").exists() && flags.split_whitespace().any(|flag| matches!(flag, "vmx" | "svm"))
 }
 
-/// Boots the kernel without a root filesystem. If KVM works, the kernel panics and
-/// `panic=-1 -no-reboot` makes QEMU exit with 0.
+/// Boots the kernel without a root filesystem. If KVM works, the kernel panics and `panic=-1 -no-reboot` makes QEMU
+/// exit with 0.
 fn boots_with_kvm(qemu: &Path, kernel: &Path) -> bool {
     let child = Command::new(qemu)
         .args(["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none", "-m", "128"])

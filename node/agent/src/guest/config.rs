@@ -1,5 +1,5 @@
-//! `guest.json`, the boot configuration of `nova-init`. It contains the boot token, so only the
-//! guest's root user may read it.
+//! `guest.json`, the boot configuration of `nova-init`. It contains the boot token, so only the guest's root user may
+//! read it.
 
 use std::collections::BTreeMap;
 

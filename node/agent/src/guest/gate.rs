@@ -1,8 +1,9 @@
 //! Hides a microVM's hybrid socket until the guest has booted.
 //!
-//! vhost-device-vsock 0.3 polls the transmit queue on every host-side event. If a client connects after QEMU has sent the memory
-//! table but before it has started that queue, the worker thread exits with `IterateQueue`. The process stays alive, but never
-//! serves the guest again. Supervisors probe booting guests, so they must not find the socket until then.
+//! vhost-device-vsock 0.3 polls the transmit queue on every host-side event. If a client connects after QEMU has sent
+//! the memory table but before it has started that queue, the worker thread exits with `IterateQueue`. The process
+//! stays alive, but never serves the guest again. Supervisors probe booting guests, so they must not find the socket
+//! until then.
 //!
 //! The only state is the socket's name, so a restarted agent can finish the job.
 
@@ -22,8 +23,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Only the kernel and nova-init write to the console before [`RELAY_READY`].
 const MAX_CONSOLE_BYTES: u64 = 1 << 20;
 
-/// The public and hidden names of a pod's hybrid socket, and the console log that signals when to
-/// publish it.
+/// The public and hidden names of a pod's hybrid socket, and the console log that signals when to publish it.
 pub(super) struct SocketGate {
     socket: PathBuf,
     hidden: PathBuf,

@@ -1,11 +1,9 @@
 //! Kata Containers guests, whose VMs are started by the container runtime.
 //!
-//! Given a pod's sandbox ID, the agent locates the VM, announces it to the supervisors, pushes the
-//! guest configuration and reports when containers may start. See `docs/kata.md` for the full
-//! sequence.
+//! Given a pod's sandbox ID, the agent locates the VM, announces it to the supervisors, pushes the guest configuration
+//! and reports when containers may start. See `docs/kata.md` for the full sequence.
 //!
-//! A VMM without `AF_VSOCK` uses a hybrid vsock muxer. Its sockets are outside the guest root, so
-//! the agent links them:
+//! A VMM without `AF_VSOCK` uses a hybrid vsock muxer. Its sockets are outside the guest root, so the agent links them:
 //!
 //! ```text
 //! <guest root>/<pod>/v.sock     -->  <muxer's socket>                       supervisors dial
@@ -36,11 +34,9 @@ const SANDBOX_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive failed queries after which a shim is considered dead.
 const MAX_MISSED_POLLS: u32 = 3;
-/// Time allowed for a guest to accept its configuration, on top of the relay and forwarder
-/// readiness timeout.
+/// Time allowed for a guest to accept its configuration, on top of the relay and forwarder readiness timeout.
 const CONFIG_PUSH_TIMEOUT: Duration = Duration::from_secs(30);
-/// `guest.json` keys that only apply when nova-init starts the app. Under Kata the container
-/// runtime starts it.
+/// `guest.json` keys that only apply when nova-init starts the app. Under Kata the container runtime starts it.
 const APP_KEYS: [&str; 7] = ["command", "env", "app_uid", "egress_dir", "hosts_file", "socket_dir", "trust_dir"];
 
 /// Options for Kata Containers pods.
@@ -176,8 +172,7 @@ impl KataGuests {
 }
 
 impl Sandbox {
-    /// Pushes the configuration to the guest. On failure the VM must be destroyed without starting
-    /// any container.
+    /// Pushes the configuration to the guest. On failure the VM must be destroyed without starting any container.
     pub(super) async fn configure(&mut self) -> Result<(), GuestError> {
         let config = std::mem::take(&mut self.config);
         let reason = match push(&self.address, &config, self.timeout).await {

@@ -1,8 +1,8 @@
 //! QEMU microVM guests.
 //!
-//! QEMU runs without a NIC, in a loopback-only network namespace, under a seccomp filter and, if
-//! VMM users are configured, as a per-pod user. Its vsock is served by the kernel or by a similarly
-//! confined `vhost-device-vsock` process.
+//! QEMU runs without a NIC, in a loopback-only network namespace, under a seccomp filter and, if VMM users are
+//! configured, as a per-pod user. Its vsock is served by the kernel or by a similarly confined `vhost-device-vsock`
+//! process.
 //!
 //! ```text
 //! --vsock device   supervisor == <guest root>/<pod>/v.sock ==> vhost-device-vsock == vhost-user ==> QEMU
@@ -21,8 +21,7 @@ use super::{Accel, BootSpec, Guest, GuestError, config_bytes, io_error, wait_for
 use crate::children::ManagedProcess;
 use crate::launch::Launch;
 
-/// Guest CID used with `vhost-device-vsock`. It is private to that process, so all guests can share
-/// it.
+/// Guest CID used with `vhost-device-vsock`. It is private to that process, so all guests can share it.
 const DEVICE_GUEST_CID: u32 = 3;
 /// The kernel's vhost vsock device. Restricted to root because it can reach every guest.
 const VHOST_VSOCK: &str = "/dev/vhost-vsock";
@@ -123,8 +122,8 @@ impl Microvm {
         Ok(Guest { children: [qemu].into_iter().chain(backend).collect(), sandbox: None })
     }
 
-    /// Starts `vhost-device-vsock` between the pod's hybrid socket and `uplink`, which QEMU
-    /// connects to, and gates the hybrid socket.
+    /// Starts `vhost-device-vsock` between the pod's hybrid socket and `uplink`, which QEMU connects to, and gates the
+    /// hybrid socket.
     async fn serve_vsock(
         &self,
         program: &Path,
@@ -157,8 +156,8 @@ impl Microvm {
         }
     }
 
-    /// Returns the QEMU arguments for the vsock device. The kernel device is passed as stdin
-    /// because the VMM user cannot open it.
+    /// Returns the QEMU arguments for the vsock device. The kernel device is passed as stdin because the VMM user
+    /// cannot open it.
     fn vsock_device(&self, cid: Option<u32>, uplink: &Path) -> Vec<String> {
         let bus = match self.options.machine {
             Machine::Microvm => "device",
@@ -200,8 +199,7 @@ impl Microvm {
 
     fn kernel_command_line(&self) -> String {
         let clock = match (self.options.machine, &self.options.accel) {
-            // Under TCG the microvm machine has no reference to calibrate the TSC against, and the
-            // kernel hangs.
+            // Under TCG the microvm machine has no reference to calibrate the TSC against, and the kernel hangs.
             (Machine::Microvm, Accel::Tcg) => "tsc_early_khz=2600000 ",
             _ => "",
         };
@@ -209,16 +207,14 @@ impl Microvm {
     }
 }
 
-/// Copies the kernel to a world-readable path, since VMM users may not have access to the original
-/// directory.
+/// Copies the kernel to a world-readable path, since VMM users may not have access to the original directory.
 fn readable_copy(kernel: &Path, copy: &Path) -> io::Result<PathBuf> {
     fs::copy(kernel, copy)?;
     fs::set_permissions(copy, fs::Permissions::from_mode(0o644))?;
     Ok(copy.to_owned())
 }
 
-/// Creates the console log and transfers it and the initrd, but nothing else in the directory, to
-/// the VMM user.
+/// Creates the console log and transfers it and the initrd, but nothing else in the directory, to the VMM user.
 fn chown_vmm_files(vmm_user: Option<u32>, initrd: &Path, serial: &Path) -> io::Result<()> {
     let _ = fs::remove_file(serial);
     fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(serial)?;

@@ -65,19 +65,17 @@ pub enum GuestError {
 pub struct PodDirs {
     /// `<guest root>/<pod_uid>`, shared with the supervisor. Holds the hybrid socket.
     pub shared: PathBuf,
-    /// `<run dir>/pods/<pod_uid>`, private to the agent. Holds logs, the image segment and
-    /// `guest.json`.
+    /// `<run dir>/pods/<pod_uid>`, private to the agent. Holds logs, the image segment and `guest.json`.
     pub private: PathBuf,
     /// Group of the shared directory.
     pub gid: Option<u32>,
 }
 
 impl PodDirs {
-    /// Creates the directories and removes the previous boot's hybrid socket, leaving the
-    /// supervisor's sockets in place.
+    /// Creates the directories and removes the previous boot's hybrid socket, leaving the supervisor's sockets in
+    /// place.
     ///
-    /// `vmm_user` owns the shared directory and the `vmm` subdirectory, where the VMM creates its
-    /// sockets.
+    /// `vmm_user` owns the shared directory and the `vmm` subdirectory, where the VMM creates its sockets.
     pub fn create(&self, socket_file: &str, vmm_user: Option<u32>) -> Result<(), GuestError> {
         dirs::create(&self.shared, 0o2770, vmm_user, self.gid).map_err(io_error("create", &self.shared))?;
         // Let the VMM's user traverse the directory to reach its own files.
@@ -99,8 +97,8 @@ impl PodDirs {
         self.private.join("serial.log")
     }
 
-    /// Removes both directories, except for logs if `keep_logs` is set. Files that contain the boot
-    /// token are always removed.
+    /// Removes both directories, except for logs if `keep_logs` is set. Files that contain the boot token are always
+    /// removed.
     pub fn remove(&self, keep_logs: bool) {
         let _ = fs::remove_dir_all(&self.shared);
         if !keep_logs {
@@ -193,8 +191,8 @@ impl GuestRuntime {
         process::write_config(boot, &ProcessGuests::guest_env("/nova/link")).map(|()| Guest::default())
     }
 
-    /// Adopts the surviving parts of a guest recorded by a previous agent. The second value
-    /// describes any part that is no longer running.
+    /// Adopts the surviving parts of a guest recorded by a previous agent. The second value describes any part that is
+    /// no longer running.
     pub(crate) async fn adopt(&self, record: &PodRecord) -> (Guest, Option<GuestError>) {
         let sandbox = record.boot.as_ref().and_then(|boot| boot.sandbox.as_deref());
         let (Self::Kata(kata), Some(sandbox)) = (self, sandbox) else { return Guest::adopt(&record.processes) };
@@ -229,8 +227,7 @@ impl GuestRuntime {
         }
     }
 
-    /// Returns whether the agent allocates a CID for each boot, by which supervisors identify the
-    /// guest.
+    /// Returns whether the agent allocates a CID for each boot, by which supervisors identify the guest.
     pub(crate) fn needs_cid(&self) -> bool {
         matches!(self, Self::Microvm(microvm) if *microvm.vsock() == VsockBackend::Kernel)
     }
@@ -248,8 +245,7 @@ impl GuestRuntime {
 }
 
 impl Guest {
-    /// Adopts the surviving processes of a guest. The second value describes a process that has
-    /// exited, if any.
+    /// Adopts the surviving processes of a guest. The second value describes a process that has exited, if any.
     fn adopt(processes: &[ProcessRecord]) -> (Self, Option<GuestError>) {
         let (mut children, mut missing) = (Vec::new(), None);
         // Helpers were started before the guest and must stop after it.
@@ -262,8 +258,8 @@ impl Guest {
         (Self { children, sandbox: None }, missing)
     }
 
-    /// Pushes the configuration to an externally started VM, which supervisors must already know
-    /// about. Does nothing for other guests.
+    /// Pushes the configuration to an externally started VM, which supervisors must already know about. Does nothing
+    /// for other guests.
     ///
     /// On error, nothing may be run in the VM.
     pub(crate) async fn configure(&mut self) -> Result<(), GuestError> {
@@ -278,8 +274,7 @@ impl Guest {
         self.sandbox.as_ref().map(|sandbox| sandbox.id.as_str())
     }
 
-    /// Returns the CID of an externally started VM on kernel vsock. Other guests get theirs from
-    /// [`BootSpec::cid`].
+    /// Returns the CID of an externally started VM on kernel vsock. Other guests get theirs from [`BootSpec::cid`].
     pub fn cid(&self) -> Option<u32> {
         match self.sandbox.as_ref()?.address {
             GuestLocation::Vsock { cid } => Some(cid),
@@ -287,8 +282,7 @@ impl Guest {
         }
     }
 
-    /// Waits for any of the guest's processes to exit and describes the exit. Never resolves if
-    /// there are none.
+    /// Waits for any of the guest's processes to exit and describes the exit. Never resolves if there are none.
     pub(crate) async fn wait_for_exit(&self) -> String {
         if self.children.is_empty() {
             return std::future::pending().await;

@@ -1,14 +1,13 @@
-//! Process guests: nova-init and its children run in private PID, network and mount namespaces
-//! behind the emulated muxer.
+//! Process guests: nova-init and its children run in private PID, network and mount namespaces behind the emulated
+//! muxer.
 //!
 //! ```text
 //! <guest root>/<pod>/v.sock  <-- nova-agent mux -->  <run dir>/pods/<pod>/link  ==  /run/nova/link
 //! in the guest
 //! ```
 //!
-//! The guest has a private `/run`, `/tmp` and `/etc/hosts` and cannot see the directories of the
-//! agent or other pods. Unlike a microVM, this is not a security boundary: the kernel and file
-//! system are shared with the host.
+//! The guest has a private `/run`, `/tmp` and `/etc/hosts` and cannot see the directories of the agent or other pods.
+//! Unlike a microVM, this is not a security boundary: the kernel and file system are shared with the host.
 
 use std::fs;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -34,8 +33,7 @@ pub struct ProcessGuests {
     pub hide: Vec<PathBuf>,
 }
 
-/// Returns whether a TUN device is available for pings. Process guests share the host's kernel and
-/// `/dev`.
+/// Returns whether a TUN device is available for pings. Process guests share the host's kernel and `/dev`.
 fn has_tun() -> bool {
     fs::OpenOptions::new().read(true).write(true).open("/dev/net/tun").is_ok()
 }
@@ -112,8 +110,8 @@ pub(super) fn write_config(boot: &BootSpec<'_>, guest_env: &GuestEnvironment) ->
     file.and_then(|mut file| file.write_all(&bytes)).map_err(io_error("write", &path))
 }
 
-/// Creates the link directory. The relay and the app bind sockets here as different users, so the
-/// sticky bit keeps each from replacing the other's.
+/// Creates the link directory. The relay and the app bind sockets here as different users, so the sticky bit keeps each
+/// from replacing the other's.
 fn create_link_dir(link: &Path) -> Result<(), GuestError> {
     let _ = fs::remove_dir_all(link);
     fs::create_dir_all(link).map_err(io_error("create", link))?;

@@ -1,8 +1,7 @@
-//! VMM confinement: a dedicated user with no access to other pods' files, and a seccomp filter that
-//! blocks syscalls a VMM never needs.
+//! VMM confinement: a dedicated user with no access to other pods' files, and a seccomp filter that blocks syscalls a
+//! VMM never needs.
 //!
-//! Blocking `AF_VSOCK` matters most, since any process that can open it appears as CID 2 to every
-//! guest on the host.
+//! Blocking `AF_VSOCK` matters most, since any process that can open it appears as CID 2 to every guest on the host.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -18,8 +17,7 @@ use super::sys;
 
 const KVM_DEVICE: &str = "/dev/kvm";
 
-/// Builds a command that executes an already open file, since the new user may not have access to
-/// its directory.
+/// Builds a command that executes an already open file, since the new user may not have access to its directory.
 pub(super) fn command(program: &str, file: &File) -> Command {
     let mut command = Command::new(format!("/proc/self/fd/{}", file.as_raw_fd()));
     command.arg0(program);

@@ -1,5 +1,5 @@
-//! The launcher: a hidden subcommand of the agent that sets up a child's namespaces, user and
-//! parent-death signal before running it.
+//! The launcher: a hidden subcommand of the agent that sets up a child's namespaces, user and parent-death signal
+//! before running it.
 //!
 //! ```text
 //! nova-agent --spawn--> launch: PDEATHSIG, net namespace --exec--> muxer
@@ -11,11 +11,11 @@
 //!                          \--spawn--> supervisor (changes user, which clears its own PDEATHSIG)
 //! ```
 //!
-//! The kernel kills every process in a PID namespace when its init exits, so nothing of a process
-//! guest survives even `kill -9` of the agent.
+//! The kernel kills every process in a PID namespace when its init exits, so nothing of a process guest survives even
+//! `kill -9` of the agent.
 //!
-//! A detached child has no parent-death signal. It waits until the agent has recorded it for later
-//! adoption, and exits if the agent dies first.
+//! A detached child has no parent-death signal. It waits until the agent has recorded it for later adoption, and exits
+//! if the agent dies first.
 
 mod confine;
 mod monitor;
@@ -111,8 +111,7 @@ impl Launch {
         Self::new(command, Network::Own)
     }
 
-    /// Describes a supervisor that runs in `namespace` (such as `/run/netns/node`), or in the
-    /// agent's.
+    /// Describes a supervisor that runs in `namespace` (such as `/run/netns/node`), or in the agent's.
     pub fn supervisor(command: Vec<String>, namespace: Option<PathBuf>) -> Self {
         Self::new(command, Network::OfSupervisor(namespace))
     }
@@ -133,8 +132,8 @@ impl Launch {
 
     /// Prevents the child from following symlinks in `dir`.
     ///
-    /// Needed when a child with the agent's privileges uses a directory that a supervisor can write
-    /// to. A planted symlink could otherwise redirect it to privileged sockets.
+    /// Needed when a child with the agent's privileges uses a directory that a supervisor can write to. A planted
+    /// symlink could otherwise redirect it to privileged sockets.
     #[must_use]
     pub fn no_symlinks_in(self, dir: &Path) -> Self {
         Self { without_links: Some(dir.to_owned()), ..self }
@@ -146,8 +145,7 @@ impl Launch {
         Self { mounts: Some(mounts), ..self }
     }
 
-    /// Confines the child as a VMM process: `AF_VSOCK` and unneeded syscalls are blocked, and it
-    /// runs as `user` if set.
+    /// Confines the child as a VMM process: `AF_VSOCK` and unneeded syscalls are blocked, and it runs as `user` if set.
     #[must_use]
     pub fn as_vmm(self, user: Option<u32>) -> Self {
         Self { is_vmm: true, user, ..self }
@@ -159,15 +157,13 @@ impl Launch {
         Self { device: Some(device.to_owned()), ..self }
     }
 
-    /// Lets the child outlive the agent. The caller must send the start signal once the child is
-    /// recorded.
+    /// Lets the child outlive the agent. The caller must send the start signal once the child is recorded.
     #[must_use]
     pub(crate) fn detached(self) -> Self {
         Self { parent: None, ..self }
     }
 
-    /// Returns whether the child outlives the agent. If so, it waits for one byte on stdin before
-    /// starting.
+    /// Returns whether the child outlives the agent. If so, it waits for one byte on stdin before starting.
     pub(crate) fn is_detached(&self) -> bool {
         self.parent.is_none()
     }

@@ -1,5 +1,4 @@
-//! Monitor mode: the launcher stays alive, waits for its child, and stops it on request or when the
-//! agent exits.
+//! Monitor mode: the launcher stays alive, waits for its child, and stops it on request or when the agent exits.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -15,8 +14,8 @@ use nix::unistd::{Pid, alarm, getpid};
 use super::Launch;
 
 impl Launch {
-    /// Spawns the child and waits for it to exit. On SIGTERM or SIGINT, the child gets SIGTERM and
-    /// `timeout` to exit, or is killed immediately if `timeout` is `None`.
+    /// Spawns the child and waits for it to exit. On SIGTERM or SIGINT, the child gets SIGTERM and `timeout` to exit,
+    /// or is killed immediately if `timeout` is `None`.
     pub(super) fn monitor_child(mut self, timeout: Option<Duration>) -> anyhow::Result<ExitCode> {
         self.inner = true;
         self.parent = Some(getpid().as_raw());
@@ -46,8 +45,8 @@ impl Launch {
     }
 }
 
-/// Checks that the parent is alive. PID 1 of a namespace cannot use `getppid` for this, but a reply
-/// after `set_pdeathsig` proves that the signal was armed in time.
+/// Checks that the parent is alive. PID 1 of a namespace cannot use `getppid` for this, but a reply after
+/// `set_pdeathsig` proves that the signal was armed in time.
 fn ping_parent() -> io::Result<()> {
     let mut parent = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     parent.write_all(b"?")?;
@@ -63,8 +62,7 @@ fn reply_to_ping(stream: &mut UnixStream) {
     }
 }
 
-/// Waits for the child to exit. Killing a guest's PID 1 makes the kernel kill the rest of its
-/// namespace.
+/// Waits for the child to exit. Killing a guest's PID 1 makes the kernel kill the rest of its namespace.
 fn wait_for_exit(child: &mut Child, signals: &SigSet, timeout: Option<Duration>) -> anyhow::Result<ExitCode> {
     loop {
         if let Some(status) = child.try_wait()? {

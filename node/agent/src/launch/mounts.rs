@@ -1,5 +1,4 @@
-//! Mount setup for process guests and muxers. All mounts are made in a private mount namespace and
-//! disappear with it.
+//! Mount setup for process guests and muxers. All mounts are made in a private mount namespace and disappear with it.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -25,8 +24,7 @@ pub(super) fn remount_nosymfollow(dir: &Path) -> anyhow::Result<()> {
 }
 
 impl Mounts {
-    /// Sets up the guest's mounts. `/run` is staged elsewhere first, because its sources may be
-    /// under `/run` or `/tmp`.
+    /// Sets up the guest's mounts. `/run` is staged elsewhere first, because its sources may be under `/run` or `/tmp`.
     pub(super) fn apply(&self) -> anyhow::Result<()> {
         mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE).context("cannot make mounts private")?;
         fs::create_dir_all(&self.stage).context("cannot create the staging directory")?;
@@ -50,14 +48,13 @@ impl Mounts {
             tmpfs(dir, "mode=0755,size=4k")?;
         }
         tmpfs(Path::new("/tmp"), "mode=1777")?;
-        // The kernel rejects a new procfs if parts of /proc are masked, as in a container. The old
-        // one will do.
+        // The kernel rejects a new procfs if parts of /proc are masked, as in a container. The old one will do.
         let _ = mount(Some("proc"), "/proc", Some("proc"), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, NONE);
         std::env::set_current_dir("/").context("cannot change directory to /")
     }
 
-    /// Mounts the directory for the app's ingress sockets. As in a microVM, the relay has group
-    /// access and cannot follow symlinks.
+    /// Mounts the directory for the app's ingress sockets. As in a microVM, the relay has group access and cannot
+    /// follow symlinks.
     fn mount_socket_dir(&self, target: &Path) -> anyhow::Result<()> {
         fs::create_dir(target)?;
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC | MS_NOSYMFOLLOW;

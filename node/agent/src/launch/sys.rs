@@ -9,8 +9,8 @@ use nix::libc::{self, c_ulong, c_ushort, sock_filter, sock_fprog};
 /// Size of one BPF instruction in bytes.
 const INSTRUCTION_SIZE: usize = size_of::<sock_filter>();
 
-/// Installs a seccomp filter on the calling thread, inherited across `exec`. Sets `no_new_privs`
-/// first, as the kernel requires.
+/// Installs a seccomp filter on the calling thread, inherited across `exec`. Sets `no_new_privs` first, as the kernel
+/// requires.
 pub(super) fn install_seccomp_filter(program: &[u8]) -> io::Result<()> {
     nix::sys::prctl::set_no_new_privs()?;
     let (chunks, _) = program.as_chunks::<INSTRUCTION_SIZE>();
@@ -25,8 +25,8 @@ pub(super) fn install_seccomp_filter(program: &[u8]) -> io::Result<()> {
     let program =
         sock_fprog { len: c_ushort::try_from(instructions.len()).unwrap_or(0), filter: instructions.as_mut_ptr() };
     let no_flags: c_ulong = 0;
-    // SAFETY: `program` points to at least `len` instructions in `instructions`, which outlives the
-    // call. The kernel copies them and keeps no pointer.
+    // SAFETY: `program` points to at least `len` instructions in `instructions`, which outlives the call. The kernel
+    // copies them and keeps no pointer.
     let result =
         unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, no_flags, ptr::from_ref(&program)) };
     if result < 0 { Err(Errno::last().into()) } else { Ok(()) }

@@ -1,8 +1,7 @@
 //! Kills all processes of a UID before it is reassigned to another VMM or supervisor.
 //!
-//! An attacker that compromised the previous owner may have left processes behind. UID-based checks
-//! could not distinguish them from the new owner, so they could read its image and receive its
-//! keys.
+//! An attacker that compromised the previous owner may have left processes behind. UID-based checks could not
+//! distinguish them from the new owner, so they could read its image and receive its keys.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -70,8 +69,7 @@ pub fn kill_user_processes(user: u32) -> anyhow::Result<()> {
     set_capabilities(None, caps).context("cannot drop CAP_KILL")?;
     let (root, uid) = (Uid::from_raw(0), Uid::from_raw(user));
     setresuid(uid, uid, root).with_context(|| format!("cannot switch to user {user}: run nova-agent as root"))?;
-    // The kernel signals all processes atomically with respect to fork. Finding none is not an
-    // error.
+    // The kernel signals all processes atomically with respect to fork. Finding none is not an error.
     let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
     setresuid(root, root, root).context("cannot switch back to root")?;
     while has_processes(user) {

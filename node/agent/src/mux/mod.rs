@@ -1,14 +1,13 @@
-//! Emulated hybrid vsock muxer for process guests. It reproduces the limitations of
-//! vhost-device-vsock 0.3.0.
+//! Emulated hybrid vsock muxer for process guests. It reproduces the limitations of vhost-device-vsock 0.3.0.
 //!
 //! ```text
 //! supervisor --CONNECT p--> <pod dir>/v.sock --mux--> <guest dir>/guest_<p>          relay listens
 //! relay ----------------> <guest dir>/host_<p> --mux--> <pod dir>/v.sock_<p>         supervisor listens
 //! ```
 //!
-//! Like the real muxer, it does **not** propagate half-close. EOF from either side closes the whole
-//! connection: data sent before the EOF is delivered, and later data from the other side is lost.
-//! Connecting to a port without a listener yields EOF with no reply.
+//! Like the real muxer, it does **not** propagate half-close. EOF from either side closes the whole connection: data
+//! sent before the EOF is delivered, and later data from the other side is lost. Connecting to a port without a
+//! listener yields EOF with no reply.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -48,8 +47,8 @@ impl Mux {
         let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
         let mut tasks = tokio::task::JoinSet::new();
         for port in &mux.host_ports {
-            // The socket is world-writable because the relay runs as another user. The directory is
-            // private to the guest.
+            // The socket is world-writable because the relay runs as another user. The directory is private to the
+            // guest.
             let listener = listen_in_guest(&mux.guest.join(format!("host_{port}")))?;
             let target = PathBuf::from(format!("{}_{port}", mux.socket.display()));
             tasks.spawn(accept(listener, Arc::clone(&permits), move |stream| {

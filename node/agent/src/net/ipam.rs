@@ -1,7 +1,7 @@
 //! IP address management.
 //!
-//! An address belongs to one pod at a time. After release it enters a cooldown, so that retries
-//! meant for the old workload cannot reach a new one. Leases are persisted across agent restarts.
+//! An address belongs to one pod at a time. After release it enters a cooldown, so that retries meant for the old
+//! workload cannot reach a new one. Leases are persisted across agent restarts.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -42,8 +42,8 @@ struct LeaseRecord {
 }
 
 impl LeaseRecord {
-    /// Returns the remaining cooldown. A lease that was still held gets the full cooldown, since
-    /// its pod may have exited at any time while the agent was down.
+    /// Returns the remaining cooldown. A lease that was still held gets the full cooldown, since its pod may have
+    /// exited at any time while the agent was down.
     fn remaining_cooldown(&self, cooldown: Duration) -> Duration {
         let time_until = |until: u64| Duration::from_millis(until.saturating_sub(now_ms()));
         // Clamp in case the clock was set back.
@@ -52,8 +52,8 @@ impl LeaseRecord {
 }
 
 impl Ipam {
-    /// Opens the lease table persisted in `dir`. Addresses leased by a previous agent process are
-    /// also subject to `cooldown`.
+    /// Opens the lease table persisted in `dir`. Addresses leased by a previous agent process are also subject to
+    /// `cooldown`.
     pub fn open(cooldown: Duration, dir: &Path) -> io::Result<Self> {
         let (records, stored) = RecordStore::<LeaseRecord>::open(dir, true)?;
         let mut leases = BTreeMap::new();

@@ -1,7 +1,7 @@
 //! Manages local routes for workload addresses when the supervisor has `routes = "external"`.
 //!
-//! A route exists from the time a supervisor holds the pod's SVID until the endpoint is removed.
-//! With `routes = "managed"`, the supervisor's route helper does this instead.
+//! A route exists from the time a supervisor holds the pod's SVID until the endpoint is removed. With
+//! `routes = "managed"`, the supervisor's route helper does this instead.
 
 use std::fs::File;
 use std::io;
@@ -24,9 +24,8 @@ const LOOPBACK_IFINDEX: u32 = 1;
 pub enum Routes {
     /// The supervisor manages routes.
     Managed,
-    /// The agent manages routes in the shared supervisor's network namespace (a file such as
-    /// `/run/netns/node`, or the agent's own if `None`). A dedicated supervisor with its own
-    /// network uses that namespace instead.
+    /// The agent manages routes in the shared supervisor's network namespace (a file such as `/run/netns/node`, or the
+    /// agent's own if `None`). A dedicated supervisor with its own network uses that namespace instead.
     External(Option<PathBuf>),
 }
 
@@ -42,8 +41,8 @@ pub enum RouteError {
 }
 
 impl Routes {
-    /// Adds `local <ip>/32 dev lo table local` in `network`, or in the shared supervisor's
-    /// namespace. Returns whether a route was added. An existing route is left in place.
+    /// Adds `local <ip>/32 dev lo table local` in `network`, or in the shared supervisor's namespace. Returns whether a
+    /// route was added. An existing route is left in place.
     ///
     /// # Errors
     /// Fails if the namespace cannot be entered or the kernel rejects the route.

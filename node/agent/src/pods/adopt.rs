@@ -1,8 +1,7 @@
 //! Recovers the placements and running guests of a previous agent process.
 //!
-//! An adopted guest keeps its generation, boot token, address and route, so supervisors observe no
-//! change. Later removals and changes drain it as usual. A guest that cannot be adopted is stopped
-//! and the reason is logged.
+//! An adopted guest keeps its generation, boot token, address and route, so supervisors observe no change. Later
+//! removals and changes drain it as usual. A guest that cannot be adopted is stopped and the reason is logged.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -46,8 +45,8 @@ pub(crate) fn adoptable_addresses(records: &BTreeMap<String, PodRecord>) -> impl
 impl Node {
     /// Adopts the guests in `records` and returns the desired state of each pod.
     ///
-    /// Must complete before the first supervisor connects, because a snapshot removes every
-    /// endpoint that it does not list.
+    /// Must complete before the first supervisor connects, because a snapshot removes every endpoint that it does not
+    /// list.
     pub(crate) async fn adopt_all(&self, records: BTreeMap<String, PodRecord>) -> Vec<DesiredState> {
         let pod_processes = records.values().flat_map(|record| record.processes.iter().cloned());
         let known: Vec<ProcessRecord> = pod_processes.chain(self.supervisors.orphan_processes()).collect();
@@ -92,8 +91,8 @@ impl Node {
         pods
     }
 
-    /// Describes the link between a pod's guest and its supervisor, including the supervisor's
-    /// network. The format must stay readable by other agent versions.
+    /// Describes the link between a pod's guest and its supervisor, including the supervisor's network. The format must
+    /// stay readable by other agent versions.
     pub(super) fn link_record(&self, placement: &Placement) -> Value {
         let ports = self.link_ports(placement);
         let mut link =
@@ -106,8 +105,8 @@ impl Node {
         link
     }
 
-    /// Checks that a recorded boot can be adopted. Returns its placement, boot token and last
-    /// published state, or the reason why not.
+    /// Checks that a recorded boot can be adopted. Returns its placement, boot token and last published state, or the
+    /// reason why not.
     fn check_adoptable(&self, pod_uid: &str, record: &PodRecord) -> Result<(Placement, BootToken, State), String> {
         let Some(boot) = &record.boot else { return Err("guest had not started or was about to stop".into()) };
         let token = boot.token.as_deref().ok_or("previous agent ran without --keep")?;
@@ -141,8 +140,8 @@ impl Node {
         if let Some(syscalls) = &self.syscalls {
             syscalls.register_adopted(placement, generation, &token.0, &backend);
         }
-        // Its supervisors are still serving it but have not reconnected yet. An external dedicated
-        // supervisor has at least slot 0.
+        // Its supervisors are still serving it but have not reconnected yet. An external dedicated supervisor has at
+        // least slot 0.
         let slots = if placement.dedicated { 1 } else { self.ports.host.len() };
         let dedicated = placement.dedicated_workload().map(ToString::to_string).unwrap_or_default();
         for slot in (0..2).take(slots) {
@@ -155,8 +154,7 @@ impl Node {
         self.adopted().insert(pod_uid, adopted);
     }
 
-    /// Stops a guest that cannot be adopted and releases its node resources. Its address is already
-    /// in cooldown.
+    /// Stops a guest that cannot be adopted and releases its node resources. Its address is already in cooldown.
     async fn abandon(&self, pod_uid: String, record: PodRecord, guest: Guest, reason: String) {
         let placement = record.boot.as_ref().and_then(|boot| Placement::deserialize(&boot.placement).ok());
         if let Some((flows, placement)) = self.flows.as_ref().zip(placement)

@@ -47,8 +47,8 @@ impl DesiredState {
         self.goal == Goal::AsPlaced && self.placement.endpoint.state != State::Draining
     }
 
-    /// Restores the state persisted by a previous agent process. Returns `None` if the pod was
-    /// being removed or the record is invalid.
+    /// Restores the state persisted by a previous agent process. Returns `None` if the pod was being removed or the
+    /// record is invalid.
     pub(super) fn from_record(pod_uid: &str, placed: Option<&DesiredPlacement>) -> Option<Self> {
         let DesiredPlacement { placement, is_drained } = placed?;
         match Placement::deserialize(placement) {

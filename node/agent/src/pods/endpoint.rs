@@ -1,5 +1,5 @@
-//! Converts a placement to the control protocol's `Endpoint` message. Zero and absent values select
-//! the supervisor's default.
+//! Converts a placement to the control protocol's `Endpoint` message. Zero and absent values select the supervisor's
+//! default.
 
 use nix::unistd::{getegid, geteuid};
 use nova_model::{Backend, Dependency, HealthCheck, HealthPlan, Limits, Port, PortTarget, Protocol, TrustedProxy};
@@ -11,8 +11,8 @@ use serde_json::Value;
 use crate::delivery::SocketStatus;
 use crate::placement::Placement;
 
-/// Builds the endpoint message for one boot of `placement`. The app is reached through its host
-/// `socket` if it has one, and through `backend` otherwise.
+/// Builds the endpoint message for one boot of `placement`. The app is reached through its host `socket` if it has one,
+/// and through `backend` otherwise.
 pub(super) fn endpoint(
     placement: &Placement,
     generation: u64,
@@ -24,8 +24,8 @@ pub(super) fn endpoint(
     let endpoint = &placement.endpoint;
     let file = socket.and_then(SocketStatus::file);
     let backend = file.map_or_else(|| wire_backend(backend), |file| WireBackend::Uds(UdsCarrier { file }));
-    // A container without a usable socket falls back to a relay. Omit its request, or supervisors
-    // would treat it as a guest asking for an unsupported delivery.
+    // A container without a usable socket falls back to a relay. Omit its request, or supervisors would treat it as a
+    // guest asking for an unsupported delivery.
     let requested = socket.filter(|socket| socket.path.is_some() || !placement.is_container());
     control::Endpoint {
         workload_id: endpoint.workload.id.to_string(),

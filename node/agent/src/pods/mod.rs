@@ -78,8 +78,8 @@ pub struct Node {
 impl Node {
     fn dirs(&self, placement: &Placement) -> PodDirs {
         let pod_uid = placement.pod_uid();
-        // Access to a guest's socket is access to its relay, so a dedicated pod's directory is
-        // restricted to its own supervisor's group.
+        // Access to a guest's socket is access to its relay, so a dedicated pod's directory is restricted to its own
+        // supervisor's group.
         let gid = match placement.dedicated_workload() {
             Some(workload) => match self.dedicated.iter().find(|instance| instance.workload == *workload) {
                 Some(instance) => Some(instance.gid),
@@ -142,8 +142,7 @@ impl Node {
         self.generations.lock().unwrap_or_else(PoisonError::into_inner).get(pod_uid).copied().unwrap_or(0)
     }
 
-    /// Allocates a generation that is at least `min` and greater than all of the pod's earlier
-    /// ones.
+    /// Allocates a generation that is at least `min` and greater than all of the pod's earlier ones.
     fn next_generation(&self, pod_uid: &str, min: u64) -> u64 {
         let mut generations = self.generations.lock().unwrap_or_else(PoisonError::into_inner);
         let next = generations.get(pod_uid).map_or(min, |last| min.max(last + 1));
@@ -181,8 +180,7 @@ impl Pods {
         persisted.into_iter().for_each(|desired| self.start(desired));
     }
 
-    /// Reconciles the node's pods with `placements`: starts new pods, updates changed ones and
-    /// drains missing ones.
+    /// Reconciles the node's pods with `placements`: starts new pods, updates changed ones and drains missing ones.
     pub(crate) fn reconcile(&mut self, placements: Vec<Placement>) {
         self.handles.retain(|_, handle| !handle.task.is_finished());
         let placed: BTreeSet<&str> = placements.iter().map(Placement::pod_uid).collect();
@@ -227,8 +225,7 @@ impl Pods {
         }
     }
 
-    /// Drains a pod and stops its guest. It stays stopped until it is restarted or its placement
-    /// changes.
+    /// Drains a pod and stops its guest. It stays stopped until it is restarted or its placement changes.
     pub fn drain(&self, pod_uid: &str) -> Result<watch::Receiver<PodStatus>, UnknownPodError> {
         let handle = self.handle(pod_uid)?;
         self.set_desired(handle, |desired| desired.goal = Goal::Stopped);
@@ -262,8 +259,8 @@ impl Pods {
 
     /// Stops all pods. Their placements stay persisted for the next agent process.
     ///
-    /// If `graceful`, the pods drain in the background and the result is empty. Otherwise they are
-    /// killed and their tasks are returned.
+    /// If `graceful`, the pods drain in the background and the result is empty. Otherwise they are killed and their
+    /// tasks are returned.
     pub(crate) fn stop_all(&mut self, graceful: bool) -> Vec<JoinHandle<()>> {
         for handle in self.handles.values() {
             handle.update(|desired| desired.goal = if graceful { Goal::Removed } else { Goal::Killed });

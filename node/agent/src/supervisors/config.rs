@@ -1,9 +1,8 @@
-//! Renders a dedicated supervisor's configuration from the operator's template and per-instance
-//! settings.
+//! Renders a dedicated supervisor's configuration from the operator's template and per-instance settings.
 //!
-//! It is deliberately not derived from the shared supervisor's configuration, which references the
-//! certificates, credentials and CAs of other workloads. A supervisor for third-party code gets
-//! only the settings that the operator wrote for it.
+//! It is deliberately not derived from the shared supervisor's configuration, which references the certificates,
+//! credentials and CAs of other workloads. A supervisor for third-party code gets only the settings that the operator
+//! wrote for it.
 
 use std::net::Ipv4Addr;
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! Ownership transfer for a dedicated supervisor's logs and store.
 //!
-//! They pass to the workload's next supervisor regardless of its UID, and never to another process
-//! that is assigned the old UID.
+//! They pass to the workload's next supervisor regardless of its UID, and never to another process that is assigned the
+//! old UID.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -18,8 +18,8 @@ pub(super) fn owner(path: &Path) -> Option<u32> {
     fs::symlink_metadata(path).ok().map(|meta| meta.uid())
 }
 
-/// Reclaims the private directories under `dir` that `user` owns, so that the UID's next holder
-/// cannot access them. The user must have no running processes.
+/// Reclaims the private directories under `dir` that `user` owns, so that the UID's next holder cannot access them. The
+/// user must have no running processes.
 pub(super) fn reclaim(dir: &Path, user: u32) -> io::Result<()> {
     let dirs = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path().join(PRIVATE_DIR));
     dirs.filter(|private_dir| owner(private_dir) == Some(user)).try_for_each(|private_dir| lock_down(&private_dir))
@@ -36,8 +36,7 @@ pub(super) fn hand_over(private_dir: &Path, uid: u32, gid: u32) -> io::Result<()
     let previous_uid = owner(private_dir).unwrap_or(uid);
     if previous_uid != uid {
         if previous_uid != agent_uid() {
-            // A surviving process of the old owner could redirect the recursive chown out of the
-            // directory.
+            // A surviving process of the old owner could redirect the recursive chown out of the directory.
             let remedy =
                 format!("stop all processes of user {previous_uid}, then run `chown root {}`", private_dir.display());
             return Err(io::Error::other(remedy));
@@ -47,8 +46,8 @@ pub(super) fn hand_over(private_dir: &Path, uid: u32, gid: u32) -> io::Result<()
     dirs::create(private_dir, 0o700, Some(uid), Some(gid))
 }
 
-/// Changes ownership recursively without following symlinks. Files with multiple hard links are
-/// skipped, since another link may belong to a different user.
+/// Changes ownership recursively without following symlinks. Files with multiple hard links are skipped, since another
+/// link may belong to a different user.
 fn chown_recursive(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
     // Lock the directory first, so that a subdirectory cannot be swapped for a symlink mid-walk.
     lock_down(dir)?;

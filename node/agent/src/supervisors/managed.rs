@@ -37,8 +37,8 @@ pub struct SupervisorLauncher {
 }
 
 impl SupervisorLauncher {
-    /// Kills any processes left under an exited supervisor's dedicated UID. They could still hold
-    /// its keys and addresses.
+    /// Kills any processes left under an exited supervisor's dedicated UID. They could still hold its keys and
+    /// addresses.
     pub(super) async fn kill_leftovers(&self, name: &str, user: Option<u32>) {
         let Some(user) = user else { return };
         if let Err(error) = vacate_uid(&self.self_exe, user).await {
@@ -74,8 +74,8 @@ pub(super) struct ManagedSupervisor {
 }
 
 impl ManagedSupervisor {
-    /// Adopts `orphan` if its configuration path and network match, and starts a new process
-    /// otherwise. `user` is the supervisor's dedicated UID, if any.
+    /// Adopts `orphan` if its configuration path and network match, and starts a new process otherwise. `user` is the
+    /// supervisor's dedicated UID, if any.
     pub(super) fn new(
         launcher: &Arc<SupervisorLauncher>,
         name: String,

@@ -1,8 +1,8 @@
-//! Supervisors managed by the agent: the shared instances, and one per dedicated workload. A
-//! supervisor that exits is restarted with backoff.
+//! Supervisors managed by the agent: the shared instances, and one per dedicated workload. A supervisor that exits is
+//! restarted with backoff.
 //!
-//! `--supervisor` fills a shared slot for the lifetime of the agent. `--dedicated-config` runs one
-//! supervisor per workload, from before its first pod starts until its last pod is gone:
+//! `--supervisor` fills a shared slot for the lifetime of the agent. `--dedicated-config` runs one supervisor per
+//! workload, from before its first pod starts until its last pod is gone:
 //!
 //! | Path | Contents |
 //! |---|---|
@@ -70,8 +70,7 @@ pub struct Supervisors {
 }
 
 impl Supervisors {
-    /// Creates the manager without starting anything. `orphans` are the records of a previous agent
-    /// process.
+    /// Creates the manager without starting anything. `orphans` are the records of a previous agent process.
     pub fn new(
         launcher: SupervisorLauncher,
         configs: Vec<PathBuf>,
@@ -101,8 +100,7 @@ impl Supervisors {
         lock(&self.shared).extend(running);
     }
 
-    /// Returns whether the agent starts supervisors for dedicated workloads that have no external
-    /// one.
+    /// Returns whether the agent starts supervisors for dedicated workloads that have no external one.
     pub(crate) fn manages_dedicated(&self) -> bool {
         self.dedicated.is_some()
     }
@@ -112,8 +110,7 @@ impl Supervisors {
         self.dedicated.as_ref()?.lookup(workload)
     }
 
-    /// Returns the dedicated network of a workload's supervisor, or `None` if it uses the shared
-    /// one.
+    /// Returns the dedicated network of a workload's supervisor, or `None` if it uses the shared one.
     pub(crate) fn network_of(&self, workload: &WorkloadId) -> Option<DedicatedNetwork> {
         self.dedicated.as_ref()?.network_of(workload)
     }
@@ -124,8 +121,8 @@ impl Supervisors {
         dedicated.network_of(&dedicated.assigned_workload(pod_uid)?)
     }
 
-    /// Assigns `pod_uid` to the supervisor of `workload`, starting it if necessary, and stops
-    /// supervisors that no pod needs any longer.
+    /// Assigns `pod_uid` to the supervisor of `workload`, starting it if necessary, and stops supervisors that no pod
+    /// needs any longer.
     ///
     /// # Errors
     /// Returns the cause and a remedy if the supervisor cannot be started.
@@ -136,15 +133,14 @@ impl Supervisors {
             dedicated.reassign(pod_uid, None).await;
             return Ok(());
         };
-        // Exclusive, because a starting supervisor may reuse the directory or UID of a stopping
-        // one.
+        // Exclusive, because a starting supervisor may reuse the directory or UID of a stopping one.
         let _exclusive_guard = dedicated.lifecycle_lock.write().await;
         dedicated.reassign(pod_uid, Some(workload)).await;
         dedicated.ensure_running(workload, &self.launcher, || self.take_orphan(workload.as_str())).await
     }
 
-    /// Stops orphaned supervisors that are no longer needed. One whose workload still has pods
-    /// keeps serving them, even if it cannot be adopted yet.
+    /// Stops orphaned supervisors that are no longer needed. One whose workload still has pods keeps serving them, even
+    /// if it cannot be adopted yet.
     pub(crate) async fn stop_orphans(&self) {
         if lock(&self.orphans).is_empty() {
             return;
@@ -198,8 +194,7 @@ impl Supervisors {
     }
 }
 
-/// Returns the network addresses of adoptable supervisors, given that dedicated addresses start at
-/// `first`.
+/// Returns the network addresses of adoptable supervisors, given that dedicated addresses start at `first`.
 pub(crate) fn adoptable_networks(
     orphans: &BTreeMap<String, SupervisorRecord>,
     first: Option<Ipv4Addr>,

@@ -11,8 +11,7 @@ use toml::Table;
 
 use crate::children::IdRange;
 
-/// Default first port of dedicated supervisors, well clear of the defaults of the shared and
-/// syscall supervisors.
+/// Default first port of dedicated supervisors, well clear of the defaults of the shared and syscall supervisors.
 const DEFAULT_DEDICATED_PORT: u32 = 15_100;
 
 /// Options for managed supervisors.
@@ -20,8 +19,8 @@ const DEFAULT_DEDICATED_PORT: u32 = 15_100;
 pub struct SupervisorOptions {
     /// Run a shared supervisor with this configuration
     ///
-    /// The supervisor is restarted when it exits. Pass the option twice to fill both slots. If
-    /// omitted, supervisors are managed externally.
+    /// The supervisor is restarted when it exits. Pass the option twice to fill both slots. If omitted, supervisors are
+    /// managed externally.
     #[arg(long, value_name = "FILE")]
     pub supervisor: Vec<PathBuf>,
     /// Supervisor binary [default: `nova-supervisor` next to the agent]
@@ -39,8 +38,8 @@ pub struct SupervisorOptions {
     pub dedicated_dir: Option<PathBuf>,
     /// UID and GID range for dedicated supervisors, one ID each
     ///
-    /// Any other process running under one of these UIDs is killed. If omitted, they run as the
-    /// agent's user, which is suitable only for labs.
+    /// Any other process running under one of these UIDs is killed. If omitted, they run as the agent's user, which is
+    /// suitable only for labs.
     #[arg(long, value_name = "FIRST-LAST", requires = "dedicated_config")]
     pub dedicated_users: Option<IdRange>,
     /// First guest link port for dedicated supervisors (two each)
@@ -63,8 +62,8 @@ impl SupervisorOptions {
         Ok(())
     }
 
-    /// Defaults the trust domain to that of the supervisor configuration. Call this only once, so
-    /// that a later edit of the file cannot change every pod's identity.
+    /// Defaults the trust domain to that of the supervisor configuration. Call this only once, so that a later edit of
+    /// the file cannot change every pod's identity.
     pub(crate) fn resolve_trust_domain(&mut self) {
         let configured = || {
             let file = self.supervisor.first().or(self.dedicated_config.as_ref())?;

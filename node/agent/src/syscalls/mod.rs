@@ -1,7 +1,7 @@
 //! Integration with the node's syscall supervisor.
 //!
-//! The agent publishes its guests in the syscall supervisor's endpoints file and does not boot a
-//! guest whose app would be denied. Shared settings are read from the supervisor's configuration.
+//! The agent publishes its guests in the syscall supervisor's endpoints file and does not boot a guest whose app would
+//! be denied. Shared settings are read from the supervisor's configuration.
 
 mod profile_cache;
 mod ready;
@@ -73,8 +73,7 @@ impl SyscallIntegration {
         Ok(syscalls)
     }
 
-    /// Loads the supervisor's configuration, leaving the existing endpoints file in place until the
-    /// next update.
+    /// Loads the supervisor's configuration, leaving the existing endpoints file in place until the next update.
     pub fn open(config: &Path, optional: bool) -> Result<Self, SyscallError> {
         let port = Config::load(config)?.port();
         let approved = ProfileCache::default();
@@ -89,8 +88,7 @@ impl SyscallIntegration {
     /// Checks that a pod may start and registers this boot with the supervisor.
     ///
     /// # Errors
-    /// Fails, with a remedy, if the workload has no approved profile or the endpoints file cannot
-    /// be written.
+    /// Fails, with a remedy, if the workload has no approved profile or the endpoints file cannot be written.
     pub(crate) fn admit(
         &self,
         placement: &Placement,
@@ -143,8 +141,7 @@ impl SyscallIntegration {
         Ok(Config::load(&self.config)?)
     }
 
-    /// Checks for a usable profile, evaluating profiles, serials and revocations the same way as
-    /// the supervisor.
+    /// Checks for a usable profile, evaluating profiles, serials and revocations the same way as the supervisor.
     fn check_profile(&self, config: &Config, endpoint: &Endpoint<()>, image: &ImageDigest) -> Result<(), SyscallError> {
         let Workload { id, tenant, .. } = &endpoint.workload;
         let (profiles, diagnostics) = self.approved.get(&self.config, config);
@@ -171,8 +168,7 @@ impl SyscallIntegration {
     /// Updates the entries and atomically rewrites the endpoints file.
     fn update(&self, change: impl FnOnce(&mut BTreeMap<String, Value>)) -> Result<(), SyscallError> {
         let Config { endpoints: path, run_as, .. } = self.config()?;
-        // Hold the lock until the file is written, so that a stale state cannot overwrite a newer
-        // one.
+        // Hold the lock until the file is written, so that a stale state cannot overwrite a newer one.
         let mut rows = self.rows.lock().unwrap_or_else(PoisonError::into_inner);
         change(&mut rows);
         // JSON is valid YAML.

@@ -1,5 +1,4 @@
-//! Caches the node's syscall profiles, so that each is verified when its file changes and not on
-//! every pod start.
+//! Caches the node's syscall profiles, so that each is verified when its file changes and not on every pod start.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,11 +12,10 @@ use nova_syscall_supervisor::{Config, ProfileStore};
 pub(super) struct ProfileCache(Mutex<Option<(FileVersions, Arc<ProfileStore>)>>);
 
 impl ProfileCache {
-    /// Returns the active profiles and any errors in their files. `path` is the file that `config`
-    /// was loaded from.
+    /// Returns the active profiles and any errors in their files. `path` is the file that `config` was loaded from.
     pub(super) fn get(&self, path: &Path, config: &Config) -> (Arc<ProfileStore>, Vec<String>) {
-        // `Profiles` reads these files only once, so rebuild it when they change. The supervisor
-        // updates the serials file whenever it sees new profiles.
+        // `Profiles` reads these files only once, so rebuild it when they change. The supervisor updates the serials
+        // file whenever it sees new profiles.
         let versions = file_watch::versions([path.to_owned()].into_iter().chain(config.profiles.serials.clone()));
         // Hold the lock while loading, so that concurrent pod starts do not repeat the work.
         let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,8 +1,7 @@
 //! The endpoint table: the state published to supervisors and their acknowledgements.
 //!
-//! The table does no I/O, and each session is a bounded channel. A session receives a snapshot on
-//! joining, then deltas with increasing revisions. A session that falls behind is closed and
-//! receives a new snapshot when it reconnects.
+//! The table does no I/O, and each session is a bounded channel. A session receives a snapshot on joining, then deltas
+//! with increasing revisions. A session that falls behind is closed and receives a new snapshot when it reconnects.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -95,8 +94,8 @@ impl EndpointTable {
     pub fn upsert(&self, endpoint: Endpoint) {
         let mut inner = self.lock();
         if endpoint.state() == State::Draining {
-            // A slot that rejected an update still serves the previous version. Only a rejection of
-            // this update shows that it holds no connections.
+            // A slot that rejected an update still serves the previous version. Only a rejection of this update shows
+            // that it holds no connections.
             inner.acks.retain(|(uid, _), status| *uid != endpoint.pod_uid || status.phase() != Phase::Rejected);
         }
         let previous = inner.endpoints.insert(endpoint.pod_uid.clone(), endpoint.clone());
@@ -126,8 +125,7 @@ impl EndpointTable {
         true
     }
 
-    /// Starts a session, replacing any existing one for the same slot. The first update is a
-    /// snapshot.
+    /// Starts a session, replacing any existing one for the same slot. The first update is a snapshot.
     pub fn join(&self, hello: Hello) -> (SessionId, mpsc::Receiver<EndpointUpdate>) {
         let key = SlotKey { dedicated: hello.dedicated_workload, slot: hello.slot };
         let (updates, receiver) = mpsc::channel(SESSION_QUEUE_LEN);
@@ -164,8 +162,7 @@ impl EndpointTable {
         self.notify();
     }
 
-    /// Records a session's status for an endpoint. Statuses for unknown endpoints or other
-    /// generations are ignored.
+    /// Records a session's status for an endpoint. Statuses for unknown endpoints or other generations are ignored.
     pub(crate) fn acknowledge(&self, id: SessionId, status: EndpointStatus) {
         let mut inner = self.lock();
         let Some(key) = inner.sessions.get(&id).map(|session| session.key.clone()) else { return };
@@ -191,8 +188,7 @@ impl EndpointTable {
         self.notify();
     }
 
-    /// Returns the endpoints of one workload's supervisors, or of the shared supervisor if
-    /// `dedicated` is empty.
+    /// Returns the endpoints of one workload's supervisors, or of the shared supervisor if `dedicated` is empty.
     pub(crate) fn endpoints_for(&self, dedicated: &str) -> Vec<Endpoint> {
         self.lock().visible_to(&SlotKey { dedicated: dedicated.to_owned(), slot: 0 })
     }
@@ -278,8 +274,8 @@ impl Inner {
         u32::try_from(count).unwrap_or(u32::MAX)
     }
 
-    /// Sends the new live slot count, in an otherwise unchanged snapshot, to all sessions that
-    /// serve the same endpoints as `key`.
+    /// Sends the new live slot count, in an otherwise unchanged snapshot, to all sessions that serve the same endpoints
+    /// as `key`.
     fn publish_slot_count(&mut self, key: &SlotKey) {
         self.revision += 1;
         let peers = self.sessions.iter().filter(|(_, session)| session.key.dedicated == key.dedicated);
@@ -326,8 +322,8 @@ impl SlotEndpointStatus {
     }
 }
 
-/// Returns whether a slot may see an endpoint. A dedicated instance sees only its own workload, and
-/// the shared one sees no dedicated workloads.
+/// Returns whether a slot may see an endpoint. A dedicated instance sees only its own workload, and the shared one sees
+/// no dedicated workloads.
 fn is_visible(key: &SlotKey, endpoint: &Endpoint) -> bool {
     if endpoint.isolation == "dedicated" { key.dedicated == endpoint.workload_id } else { key.dedicated.is_empty() }
 }

@@ -17,16 +17,15 @@ use super::socket_file::Inode;
 
 /// Maximum number of listeners per pod. The volume's remaining inodes are left to the app.
 const MAX_LISTENERS_PER_POD: usize = 24;
-/// Time after its last request at which a listener is closed, so that the app gets an error instead
-/// of hanging. Supervisors repeat the request every few seconds while they are accepting.
+/// Time after its last request at which a listener is closed, so that the app gets an error instead of hanging.
+/// Supervisors repeat the request every few seconds while they are accepting.
 const LISTENER_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Listeners {
     by_name: Mutex<HashMap<(PodUid, SocketFile), Listener>>,
-    /// Owner and last request time of each socket by inode, to recognize renamed sockets that could
-    /// not be marked. Replaced sockets stay listed because supervisors briefly keep accepting on
-    /// them.
+    /// Owner and last request time of each socket by inode, to recognize renamed sockets that could not be marked.
+    /// Replaced sockets stay listed because supervisors briefly keep accepting on them.
     issued: Mutex<HashMap<Inode, (PodUid, Instant)>>,
 }
 
@@ -38,8 +37,7 @@ struct Listener {
 }
 
 impl Listeners {
-    /// Returns the listener for `file`, binding a new one if there is none or the app has removed
-    /// or replaced it.
+    /// Returns the listener for `file`, binding a new one if there is none or the app has removed or replaced it.
     pub(super) fn get_or_bind(
         &self,
         dir: BorrowedFd<'_>,

@@ -1,5 +1,5 @@
-//! The socket broker, which opens sockets in pod directories for unprivileged supervisors. The
-//! protocol is [`nova_proto::broker`].
+//! The socket broker, which opens sockets in pod directories for unprivileged supervisors. The protocol is
+//! [`nova_proto::broker`].
 //!
 //! ```text
 //! supervisor --request--> serve: check peer UID --> Broker::handle: check that the directory is a
@@ -10,13 +10,13 @@
 //!                                                     to every requester
 //! ```
 //!
-//! Unix sockets have no `SO_REUSEPORT`, so two supervisors can accept on one path only by sharing a
-//! listener. The broker keeps the listener open while it is being requested, so clients wait in its
-//! backlog when no supervisor is running.
+//! Unix sockets have no `SO_REUSEPORT`, so two supervisors can accept on one path only by sharing a listener. The
+//! broker keeps the listener open while it is being requested, so clients wait in its backlog when no supervisor is
+//! running.
 //!
-//! The broker keeps no state across restarts. Supervisors keep accepting on the listeners they hold
-//! and repeat their requests every few seconds. A new broker then rebinds the path and hands out
-//! the new listener, and the supervisors finish serving the old one's backlog.
+//! The broker keeps no state across restarts. Supervisors keep accepting on the listeners they hold and repeat their
+//! requests every few seconds. A new broker then rebinds the path and hands out the new listener, and the supervisors
+//! finish serving the old one's backlog.
 
 mod client_ids;
 mod listeners;
@@ -48,8 +48,8 @@ pub struct Broker {
 }
 
 impl Broker {
-    /// Creates a broker for the pod directories under `root`. Only the UIDs in `supervisors` may
-    /// send requests. Apps see its connections as coming from `client`.
+    /// Creates a broker for the pod directories under `root`. Only the UIDs in `supervisors` may send requests. Apps
+    /// see its connections as coming from `client`.
     pub fn new(root: PathBuf, supervisors: Vec<u32>, client: ClientIds) -> Self {
         Self { root, supervisors, client, listeners: Listeners::default() }
     }
@@ -57,8 +57,7 @@ impl Broker {
     /// Opens the requested socket without blocking.
     ///
     /// # Errors
-    /// Fails if the file name is not allowed, the directory is not a driver volume, or the socket
-    /// cannot be opened.
+    /// Fails if the file name is not allowed, the directory is not a driver volume, or the socket cannot be opened.
     pub fn handle(&self, request: &BrokerRequest) -> Result<OwnedFd, BrokerError> {
         let BrokerRequest { operation, pod, file } = request;
         // For dial requests, `find_in` rejects forbidden names.
@@ -72,8 +71,8 @@ impl Broker {
         match operation {
             BrokerOperation::Dial => {
                 let socket_fd = pod_socket::find_in(dir.as_fd(), file)?;
-                // An app could rename its egress socket to the ingress name. Clients would then
-                // make outbound calls with its identity, possibly in a loop.
+                // An app could rename its egress socket to the ingress name. Clients would then make outbound calls
+                // with its identity, possibly in a loop.
                 if self.listeners.is_broker_socket(pod, socket_fd.as_fd()) {
                     return Err(BrokerError::NotASocket);
                 }

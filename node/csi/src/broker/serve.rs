@@ -1,8 +1,8 @@
 //! Serves the broker socket, with one request and one response per connection.
 //!
-//! Handling a request takes microseconds and never blocks, so only idle connections can accumulate.
-//! At the connection limit, the oldest one is evicted. A supervisor sends its request immediately
-//! after connecting, so other clients cannot starve it.
+//! Handling a request takes microseconds and never blocks, so only idle connections can accumulate. At the connection
+//! limit, the oldest one is evicted. A supervisor sends its request immediately after connecting, so other clients
+//! cannot starve it.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice};
@@ -47,8 +47,7 @@ pub async fn serve(socket: &BrokerSocket, broker: Arc<Broker>) -> io::Result<()>
                     // A client that disconnects or stays silent gets no response.
                     let _ = timeout(REQUEST_TIMEOUT, handle_connection(&broker, client)).await;
                 });
-                // Serve pending requests before accepting more, or a burst of clients would evict
-                // each other.
+                // Serve pending requests before accepting more, or a burst of clients would evict each other.
                 yield_now().await;
             }
             _ = prune_timer.tick() => broker.prune(),

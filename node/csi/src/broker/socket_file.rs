@@ -1,12 +1,12 @@
-//! Binds a listener in a pod's directory. The app can write to that directory, so any entry may be
-//! replaced at any time.
+//! Binds a listener in a pod's directory. The app can write to that directory, so any entry may be replaced at any
+//! time.
 //!
-//! The socket is bound and given its mode in a private subdirectory, then renamed into position.
-//! Clients therefore always find either the old socket or the fully initialized new one, and
-//! `rename(2)` replaces a symlink without following it.
+//! The socket is bound and given its mode in a private subdirectory, then renamed into position. Clients therefore
+//! always find either the old socket or the fully initialized new one, and `rename(2)` replaces a symlink without
+//! following it.
 //!
-//! The socket is also marked with an extended attribute. The app can rename it but cannot remove
-//! the mark, which survives a broker restart.
+//! The socket is also marked with an extended attribute. The app can rename it but cannot remove the mark, which
+//! survives a broker restart.
 
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -27,8 +27,7 @@ const BACKLOG: i32 = 4096;
 const SOCKET_MODE: u32 = 0o660;
 /// Name of the socket in the staging directory.
 const STAGING_NAME: &str = "s";
-/// Extended attribute that marks the broker's sockets. Only root on the host can read or change
-/// `trusted.*` attributes.
+/// Extended attribute that marks the broker's sockets. Only root on the host can read or change `trusted.*` attributes.
 const MARKER_XATTR: &str = "trusted.nova.call";
 
 /// A file's device and inode number.
@@ -96,17 +95,15 @@ fn open_staging_dir(dir: BorrowedFd<'_>, staging_name: &str) -> rustix::io::Resu
 }
 
 fn bind_staged(staging: &OwnedFd) -> rustix::io::Result<(OwnedFd, Inode)> {
-    // `O_NONBLOCK` is shared by all holders, and none may block in accept(2) after another took the
-    // connection.
+    // `O_NONBLOCK` is shared by all holders, and none may block in accept(2) after another took the connection.
     let socket = unix_socket(SocketType::STREAM)?;
     let path = format!("/proc/self/fd/{}/{STAGING_NAME}", staging.as_raw_fd());
     bind(&socket, &SocketAddrUnix::new(&path)?)?;
     match lsetxattr(&path, MARKER_XATTR, &[], XattrFlags::empty()) {
-        // The kernel lacks xattr support, or the driver is only root in a user namespace.
-        // `Listeners` then tracks the socket by inode for a while.
+        // The kernel lacks xattr support, or the driver is only root in a user namespace. `Listeners` then tracks the
+        // socket by inode for a while.
         Ok(()) | Err(Errno::OPNOTSUPP | Errno::PERM) => {}
-        // This includes a volume that the app has filled up, because an unmarked socket could be
-        // dialled.
+        // This includes a volume that the app has filled up, because an unmarked socket could be dialled.
         Err(error) => return Err(error),
     }
     chmodat(staging, STAGING_NAME, Mode::from_raw_mode(SOCKET_MODE), AtFlags::empty())?;

@@ -23,8 +23,7 @@ fn never_dials_egress_socket_in_full_dir() {
     };
     let file = |number: usize| dir.join(number.to_string());
     let full = (0..100).find(|number| File::create(file(*number)).is_err()).unwrap();
-    // With too few free inodes, the broker must fail rather than create a socket that it cannot
-    // recognize later.
+    // With too few free inodes, the broker must fail rather than create a socket that it cannot recognize later.
     let first = broker();
     let _listener = (0..full).find_map(|number| {
         fs::remove_file(file(number)).unwrap();

@@ -111,8 +111,7 @@ impl TestNode {
         kill(Pid::from_raw(child.id().try_into().unwrap()), signal).unwrap();
     }
 
-    /// Waits for the driver to exit. Polls asynchronously so that the test's gRPC connections can
-    /// close gracefully.
+    /// Waits for the driver to exit. Polls asynchronously so that the test's gRPC connections can close gracefully.
     pub(crate) async fn wait_for_exit(&mut self) -> ExitStatus {
         let mut child = self.child.take().unwrap();
         let exit = async {

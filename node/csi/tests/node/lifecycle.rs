@@ -175,8 +175,7 @@ async fn replaces_only_stale_sockets() {
     assert!(!node.csi_socket().exists());
 }
 
-/// During plugin discovery the kubelet sends the socket path as `:authority`, which is not a valid
-/// host.
+/// During plugin discovery the kubelet sends the socket path as `:authority`, which is not a valid host.
 #[test]
 fn accepts_any_authority() {
     let node = TestNode::start();
@@ -189,8 +188,8 @@ fn accepts_any_authority() {
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 
-/// Sends a raw HTTP/2 request with this `:authority` and returns the type of the first response
-/// frame. gRPC clients cannot send all of these values.
+/// Sends a raw HTTP/2 request with this `:authority` and returns the type of the first response frame. gRPC clients
+/// cannot send all of these values.
 fn first_response_frame(node: &TestNode, authority: Option<&str>) -> u8 {
     let mut fields = vec![
         (":method", "POST"),

@@ -41,8 +41,8 @@ fn runs_on_every_node_without_api_access() {
     assert_eq!(pod["priorityClassName"], "system-node-critical");
     assert_eq!(pod["tolerations"], json!([{"operator": "Exists"}]));
     let [container] = &pod["containers"].as_array().unwrap()[..] else { panic!("more than one container") };
-    // No capabilities are dropped: most runtimes ignore that for privileged containers, and on the
-    // others the driver could not mount.
+    // No capabilities are dropped: most runtimes ignore that for privileged containers, and on the others the driver
+    // could not mount.
     assert_eq!(container["securityContext"], json!({"privileged": true, "readOnlyRootFilesystem": true}));
     assert_eq!(container["terminationMessagePolicy"], "FallbackToLogsOnError");
     assert_eq!(container["livenessProbe"]["exec"]["command"], json!(["nova-uds-csi", "--probe"]));

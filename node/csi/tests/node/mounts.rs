@@ -151,8 +151,7 @@ async fn unpublishes_busy_or_lost_volume() {
     assert!(node.log().contains("volume is still in use"), "{}", node.log());
     drop(open_files);
 
-    // Simulate a reboot: the kubelet still tracks the volume, but its mounts and directory are
-    // gone.
+    // Simulate a reboot: the kubelet still tracks the volume, but its mounts and directory are gone.
     driver.node_publish_volume(node.publish_request(POD_A, "uds", FS_GROUP)).await.unwrap();
     for path in [&target, &dir] {
         umount2(path, MntFlags::empty()).unwrap();

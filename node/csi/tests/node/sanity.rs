@@ -16,8 +16,7 @@ fn passes_csi_sanity() {
         .arg(format!("--csi.mountdir={}", node.path("mount").display()))
         .arg(format!("--csi.stagingdir={}", node.path("staging").display()))
         .args(["--ginkgo.no-color", "--ginkgo.focus=Identity Service|Node Service"])
-        // This case needs a controller-provisioned volume, and the driver supports only inline
-        // volumes.
+        // This case needs a controller-provisioned volume, and the driver supports only inline volumes.
         .arg("--ginkgo.skip=should remove target path")
         .output()
         .unwrap();

@@ -1,5 +1,4 @@
-//! Delegates to an IPAM plugin. As the CNI specification requires, it receives the same environment
-//! and configuration.
+//! Delegates to an IPAM plugin. As the CNI specification requires, it receives the same environment and configuration.
 
 use std::ffi::OsStr;
 use std::io::{self, Write};

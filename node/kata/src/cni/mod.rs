@@ -5,9 +5,8 @@
 //!                   <------- address  <------- address
 //! ```
 //!
-//! The runtime reports the address as the pod IP. The guest assigns it to `lo`, and the node's
-//! supervisor accepts connections for it. Since the pod's network namespace contains only `lo`,
-//! Kata gives the VM no network device.
+//! The runtime reports the address as the pod IP. The guest assigns it to `lo`, and the node's supervisor accepts
+//! connections for it. Since the pod's network namespace contains only `lo`, Kata gives the VM no network device.
 
 mod error;
 mod ipam;
@@ -104,8 +103,7 @@ impl CniArgs {
     }
 }
 
-/// Executes a CNI command. `configuration` is the plugin's stdin, and the returned value belongs on
-/// stdout.
+/// Executes a CNI command. `configuration` is the plugin's stdin, and the returned value belongs on stdout.
 ///
 /// # Errors
 /// The caller must print the error to stdout too, and exit with a non-zero status.
@@ -149,15 +147,14 @@ fn add(network: &NetworkConfig, ipam: &IpamPlugin<'_>) -> Result<Value, CniError
     }
     let allocated = ipam.call("ADD")?;
     build_result(&allocated, &network.version).map_err(|cause| {
-        // The runtime never learns of this address, so release it here. A failure would recur on
-        // the runtime's DEL.
+        // The runtime never learns of this address, so release it here. A failure would recur on the runtime's DEL.
         let _ = ipam.call("DEL");
         CniError::new(ErrorCode::Ipam, "the IPAM plugin returned no usable address").with_details(cause)
     })
 }
 
-/// Builds the CNI result from an IPAM result. It lists no interfaces, so the runtime attributes the
-/// addresses to the pod.
+/// Builds the CNI result from an IPAM result. It lists no interfaces, so the runtime attributes the addresses to the
+/// pod.
 fn build_result(allocated: &[u8], version: &str) -> Result<Value, String> {
     let IpamResult { ips } = serde_json::from_slice(allocated).map_err(|error| error.to_string())?;
     let mut addresses = Vec::new();

@@ -71,8 +71,7 @@ fn deployment_uses_valid_arguments() {
     assert!(output.status.success(), "{output:?}");
 }
 
-/// Without its image the webhook never responds and, because it fails open, appears to approve
-/// everything.
+/// Without its image the webhook never responds and, because it fails open, appears to approve everything.
 #[test]
 fn documents_each_image_build() {
     let root = workspace_root();

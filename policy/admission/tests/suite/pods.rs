@@ -140,8 +140,8 @@ fn ignores_unmanaged_and_terminating_pods() {
     let mut terminating = invalid;
     terminating["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z".into();
     assert_eq!(rejection(&webhook, &terminating), None, "a terminating pod must remain updatable for cleanup");
-    // A service's policy applies to pods without the annotation. The webhook cannot tell which
-    // those are, so the node validates them.
+    // A service's policy applies to pods without the annotation. The webhook cannot tell which those are, so the node
+    // validates them.
     let mut unannotated = pod_with("/spec/volumes", json!([{"name": "tmp", "emptyDir": {}}]));
     unannotated["metadata"]["annotations"] = json!({});
     assert_eq!(rejection(&webhook, &unannotated), None);

@@ -82,8 +82,8 @@ impl Webhook {
         Ok(stream)
     }
 
-    /// Sends a request and returns the response status and body. Fails if the served certificate
-    /// differs from the one on disk.
+    /// Sends a request and returns the response status and body. Fails if the served certificate differs from the one
+    /// on disk.
     pub(crate) fn try_request(&self, method: &str, path: &str, body: &str) -> std::io::Result<(u16, String)> {
         let mut stream = self.connect()?;
         let length = body.len();

@@ -15,8 +15,7 @@ use nova_proto::ids::WorkloadId;
 
 use super::{EXIT_REJECTED, files, sources, time};
 
-/// The largest integer that is exact in JSON parsers that use doubles. Far above any timestamp in
-/// milliseconds.
+/// The largest integer that is exact in JSON parsers that use doubles. Far above any timestamp in milliseconds.
 const MAX_SERIAL: u64 = (1 << 53) - 1;
 
 #[derive(Subcommand)]
@@ -76,8 +75,7 @@ pub(super) struct BuildArgs {
     only: Option<WorkloadId>,
     /// Serial number, or `auto`
     ///
-    /// `auto` uses the current time in milliseconds, but always exceeds the serial of the bundle
-    /// being replaced.
+    /// `auto` uses the current time in milliseconds, but always exceeds the serial of the bundle being replaced.
     #[arg(long, default_value = "auto")]
     serial: String,
     /// Policy engine that the node evaluates the bundle with

@@ -23,8 +23,8 @@ pub(super) struct DecideArgs {
     input: Option<String>,
     /// Query to evaluate instead of --input
     ///
-    /// For example "x -> service-a GET /v1/orders" or "x -> api.example.com:443". Use x@ADDRESS if
-    /// rules depend on the source address.
+    /// For example "x -> service-a GET /v1/orders" or "x -> api.example.com:443". Use x@ADDRESS if rules depend on the
+    /// source address.
     #[arg(long)]
     pair: Option<String>,
     /// Print JSON
@@ -68,8 +68,7 @@ pub(super) fn decide(args: &DecideArgs) -> anyhow::Result<ExitCode> {
     Ok(exit_code(decisions.iter().all(|decision| decision.allow)))
 }
 
-/// Explains a query at each of its ends that the bundle covers. It is allowed only if every end
-/// allows it.
+/// Explains a query at each of its ends that the bundle covers. It is allowed only if every end allows it.
 pub(super) fn explain(args: &DecideArgs) -> anyhow::Result<ExitCode> {
     let (policy, inputs) = args.load()?;
     let explanations: Vec<_> = inputs.iter().map(|input| nova_engine::explain::explain(&policy, input)).collect();

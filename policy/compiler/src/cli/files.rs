@@ -37,8 +37,7 @@ pub(super) fn is_stdio(path: &Path) -> bool {
     path == Path::new("-")
 }
 
-/// Writes to stdout if `path` is `-`, streams to a pipe or device, and otherwise replaces the file
-/// atomically.
+/// Writes to stdout if `path` is `-`, streams to a pipe or device, and otherwise replaces the file atomically.
 pub(super) fn write(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     if is_stdio(path) {
         let mut out = std::io::stdout().lock();
@@ -50,8 +49,7 @@ pub(super) fn write(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     }
 }
 
-/// Like [`write`], but with mode 0600. Only regular files are accepted, since a stream cannot
-/// restrict its readers.
+/// Like [`write`], but with mode 0600. Only regular files are accepted, since a stream cannot restrict its readers.
 pub(super) fn write_secret(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     let display_path = path.display();
     anyhow::ensure!(!is_stdio(path), "refusing to write a private key to standard output: specify a file");
@@ -65,8 +63,7 @@ pub(super) fn write_secret(path: &Path, content: &[u8]) -> anyhow::Result<()> {
 
 /// The kind of destination that an output path refers to.
 enum OutputTarget {
-    /// A regular file or a new path. Symlinks are resolved so that their target is replaced, not
-    /// the link.
+    /// A regular file or a new path. Symlinks are resolved so that their target is replaced, not the link.
     File(PathBuf),
     /// A pipe or character device. Replacing it would break processes that have it open.
     Stream,

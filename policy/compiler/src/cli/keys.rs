@@ -75,8 +75,7 @@ pub(super) fn run(args: &KeygenArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns `true` if both paths refer to the same file, following symlinks. The file does not have
-/// to exist.
+/// Returns `true` if both paths refer to the same file, following symlinks. The file does not have to exist.
 fn same_file(a: &Path, b: &Path) -> bool {
     let resolve = |path: &Path| {
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));

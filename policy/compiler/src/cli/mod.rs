@@ -73,8 +73,7 @@ enum Command {
     Explain(decide::DecideArgs),
     /// Compare a bundle with the live one and list changes to approve
     ///
-    /// Exits with 0 if the bundle may be published, 3 if it is held for approval, and 2 if it is
-    /// rejected.
+    /// Exits with 0 if the bundle may be published, 3 if it is held for approval, and 2 if it is rejected.
     Review(review::ReviewArgs),
     /// Approve the changes held by a review
     ///

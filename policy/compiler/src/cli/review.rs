@@ -219,8 +219,7 @@ impl ChangeArgs {
     }
 }
 
-/// Verifies a bundle against its own scope, since a review may be for any node. Skips verification
-/// if `keys` is `None`.
+/// Verifies a bundle against its own scope, since a review may be for any node. Skips verification if `keys` is `None`.
 fn load_bundle(
     bytes: &[u8],
     keys: Option<&VerifyKeys>,
@@ -233,8 +232,8 @@ fn load_bundle(
     verify(bytes, &options)
 }
 
-/// Reads the `--in-use` file. An empty file is rejected: it is usually a rotated log, and would
-/// make every grant look unused and safe to remove.
+/// Reads the `--in-use` file. An empty file is rejected: it is usually a rotated log, and would make every grant look
+/// unused and safe to remove.
 fn read_in_use(path: &Path) -> anyhow::Result<InUse> {
     let (text, name) = (files::read_text(path)?, path.display());
     anyhow::ensure!(

@@ -31,8 +31,8 @@ pub(super) struct SourceArgs {
 #[error("expected the supervisor's node.id: 1 to 253 characters of a-z 0-9 - .")]
 pub(super) struct InvalidNodeIdError;
 
-/// Validates a node ID with the same syntax as the supervisor's `node.id`. No supervisor would
-/// request a bundle for any other name.
+/// Validates a node ID with the same syntax as the supervisor's `node.id`. No supervisor would request a bundle for any
+/// other name.
 pub(super) fn parse_node_id(text: &str) -> Result<String, InvalidNodeIdError> {
     let is_valid_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.');
     let is_valid = (1..=253).contains(&text.len()) && text.bytes().all(is_valid_byte);
@@ -40,8 +40,7 @@ pub(super) fn parse_node_id(text: &str) -> Result<String, InvalidNodeIdError> {
 }
 
 impl SourceArgs {
-    /// Compiles for `node`, warning if it has no workloads, which usually means that the name is
-    /// misspelled.
+    /// Compiles for `node`, warning if it has no workloads, which usually means that the name is misspelled.
     pub(super) fn compile_for(&self, node: &str) -> anyhow::Result<Result<NodeData, Report>> {
         let compiled = self.compile(node)?;
         if compiled.as_ref().is_ok_and(|data| data.workloads.is_empty()) {

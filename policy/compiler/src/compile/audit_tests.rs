@@ -1,5 +1,4 @@
-//! Checks that audit mode never overrides an enforcing rule, for every combination of rules on one
-//! pair.
+//! Checks that audit mode never overrides an enforcing rule, for every combination of rules on one pair.
 
 use nova_engine::decision::DecisionReason;
 use nova_engine::engine::Evaluator;

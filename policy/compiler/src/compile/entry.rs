@@ -26,8 +26,7 @@ pub(super) fn workload_entry(workload: &Workload) -> WorkloadEntry {
     }
 }
 
-/// Sorts each list by key and merges entries with equal keys. Rules under one key stay in rank
-/// order.
+/// Sorts each list by key and merges entries with equal keys. Rules under one key stay in rank order.
 pub(super) fn sort(data: &mut NodeData) {
     for egress in data.egress.values_mut() {
         merge(&mut egress.suffix, |entry| (entry.suffix.clone(), entry.port), |entry| &mut entry.rules);

@@ -1,7 +1,7 @@
 //! Compiles rules and workloads into per-node policy data.
 //!
-//! Each rule produces both the caller's egress entry and the callee's ingress entry, so the two
-//! sides of a call cannot drift apart.
+//! Each rule produces both the caller's egress entry and the callee's ingress entry, so the two sides of a call cannot
+//! drift apart.
 
 mod emit;
 mod entry;
@@ -22,8 +22,7 @@ use crate::rules::{self, PemLoader, RuleSet};
 /// Compiler options.
 #[derive(Debug, Clone, Default)]
 pub struct CompileOptions {
-    /// Target node ID. Only its workloads get entries; endpoints without a node belong to every
-    /// node.
+    /// Target node ID. Only its workloads get entries; endpoints without a node belong to every node.
     pub node: String,
     /// Lab mode, which allows loopback destinations.
     pub lab: bool,

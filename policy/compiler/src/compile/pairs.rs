@@ -40,11 +40,11 @@ const TLS_INDEX: usize = 1;
 /// For each of [`SHARED_SETTINGS`], the first rule of a pair that sets it.
 type FirstRules<'a> = [Option<&'a Rule>; SHARED_SETTINGS.len()];
 
-/// Reports rules with the same source and external destination that differ in credential, TLS mode,
-/// CA, proxy or request type.
+/// Reports rules with the same source and external destination that differ in credential, TLS mode, CA, proxy or
+/// request type.
 ///
-/// Each rule is compared only with the first one that has the setting, which keeps the check linear
-/// in the number of rules.
+/// Each rule is compared only with the first one that has the setting, which keeps the check linear in the number of
+/// rules.
 pub(super) fn check(file: &str, resolved: &[Resolved<'_>], report: &mut Report) {
     let mut by_pair: BTreeMap<(&str, &str, u16), FirstRules<'_>> = BTreeMap::new();
     for current in resolved {
@@ -68,11 +68,9 @@ pub(super) fn check(file: &str, resolved: &[Resolved<'_>], report: &mut Report) 
     check_wildcard_overlap(file, &by_pair, report);
 }
 
-/// Reports rules that disagree on TLS interception when one's wildcard covers the other's
-/// destination.
+/// Reports rules that disagree on TLS interception when one's wildcard covers the other's destination.
 ///
-/// The request path would select the granting rule, so the app could not know whether its TLS is
-/// intercepted.
+/// The request path would select the granting rule, so the app could not know whether its TLS is intercepted.
 fn check_wildcard_overlap(file: &str, by_pair: &BTreeMap<(&str, &str, u16), FirstRules<'_>>, report: &mut Report) {
     for ((source, name, port), first_rules) in by_pair {
         let Some(rule) = first_rules[TLS_INDEX] else { continue };

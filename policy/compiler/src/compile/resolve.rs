@@ -7,11 +7,10 @@ use nova_model::{Port, Table, Workload};
 
 use crate::rules::{Destination, PeerPattern, Rule, RuleSet, Source, incompatibility, is_foreign_uri};
 
-/// Maximum number of (caller, callee) pairs across all rules. Selectors multiply, and each pair
-/// becomes a bundle entry.
+/// Maximum number of (caller, callee) pairs across all rules. Selectors multiply, and each pair becomes a bundle entry.
 const MAX_PAIRS: usize = 2_000_000;
-/// Approximate limit on the total size of those entries. A rule with a thousand paths, copied into
-/// each entry, would exhaust memory, and nodes reject bundles over 64 MiB anyway.
+/// Approximate limit on the total size of those entries. A rule with a thousand paths, copied into each entry, would
+/// exhaust memory, and nodes reject bundles over 64 MiB anyway.
 const MAX_COMPILED_BYTES: usize = 2 << 30;
 
 /// Estimated fixed size of an entry, and overhead per string in it.

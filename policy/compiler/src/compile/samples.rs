@@ -16,8 +16,7 @@ use nova_proto::ids::SpiffeId;
 #[derive(Default)]
 struct SampleInputs {
     all: Vec<Input>,
-    /// The most expensive input and its cost. A node that evaluates it in time can evaluate any
-    /// input in time.
+    /// The most expensive input and its cost. A node that evaluates it in time can evaluate any input in time.
     costliest: Option<(usize, Input)>,
 }
 
@@ -125,8 +124,7 @@ fn add_ingress_inputs(target: &str, name: &str, port: &IngressPort, data: &NodeD
     inputs.all.push(connect(&Peer::Anonymous));
 }
 
-/// Adds inputs for all three phases of a pair and, per rule, one matching request and one that
-/// violates each condition.
+/// Adds inputs for all three phases of a pair and, per rule, one matching request and one that violates each condition.
 fn add_variants(connect: &Input, rules: &[RuleEntry], inputs: &mut SampleInputs) {
     let Ok(unmatched_path) = CanonicalPath::parse(b"/no/rule/names/this;x") else { return };
     let matching_input = |rule: &RuleEntry| {
@@ -157,8 +155,8 @@ fn add_variants(connect: &Input, rules: &[RuleEntry], inputs: &mut SampleInputs)
 
 /// Finds the request that is most expensive to evaluate for a pair.
 ///
-/// Returns its cost, a rule that has its method, and the number of segments in its path. Cost is
-/// measured in segment comparisons, plus 2 per pattern and 10 per rule.
+/// Returns its cost, a rule that has its method, and the number of segments in its path. Cost is measured in segment
+/// comparisons, plus 2 per pattern and 10 per rule.
 fn costliest_request(rules: &[RuleEntry]) -> Option<(usize, &RuleEntry, usize)> {
     let mut costs: BTreeMap<(&StringSet, usize), (usize, &RuleEntry)> = BTreeMap::new();
     for rule in rules {

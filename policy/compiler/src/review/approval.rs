@@ -1,8 +1,7 @@
-//! Bundle approvals: a detached JWS, made with a key from the approvers file, over one specific
-//! change.
+//! Bundle approvals: a detached JWS, made with a key from the approvers file, over one specific change.
 //!
-//! The payload is rebuilt from the bundles being compared and never taken from the approval file.
-//! The file's other fields only serve to explain a mismatch.
+//! The payload is rebuilt from the bundles being compared and never taken from the approval file. The file's other
+//! fields only serve to explain a mismatch.
 
 use nova_bundle::detached::DetachedSignature;
 use nova_bundle::{BundleError, DetachedError, SigningKey, VerifyKeys, detached, extract_token};
@@ -143,8 +142,7 @@ impl<'a> SignedPayload<'a> {
 /// Signs an approval of the change in `comparison`. `next` is the next bundle's file contents.
 ///
 /// # Errors
-/// Fails if the change needs no approval, if the key is neither ES256 nor EdDSA, or if it signed
-/// the bundle itself.
+/// Fails if the change needs no approval, if the key is neither ES256 nor EdDSA, or if it signed the bundle itself.
 pub fn approve(
     comparison: &Comparison,
     next: &[u8],

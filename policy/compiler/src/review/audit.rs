@@ -1,5 +1,5 @@
-//! Reviews changes to audit mode. A pair allows would-be denials only if all of its rules do,
-//! including those of covering patterns.
+//! Reviews changes to audit mode. A pair allows would-be denials only if all of its rules do, including those of
+//! covering patterns.
 
 use nova_engine::risk::{RiskKind, RiskSet};
 
@@ -59,8 +59,7 @@ fn compare_rules(label: &str, before: Option<&Pair>, after: &Pair, risks: &mut R
     }
 }
 
-/// Returns the risk, with before and after descriptions, if the set of callers whose would-be
-/// denials pass has changed.
+/// Returns the risk, with before and after descriptions, if the set of callers whose would-be denials pass has changed.
 fn enforcement_change(before: &[&Grant], after: &[&Grant]) -> Option<(RiskKind, &'static str, &'static str)> {
     let describe = |passes: (bool, bool)| match passes {
         (true, _) => "would-be denials pass",
@@ -75,8 +74,8 @@ fn enforcement_change(before: &[&Grant], after: &[&Grant]) -> Option<(RiskKind, 
     }
 }
 
-/// Returns whether would-be denials pass for all callers, and whether they pass for callers that no
-/// conditional rule applies to.
+/// Returns whether would-be denials pass for all callers, and whether they pass for callers that no conditional rule
+/// applies to.
 fn audit_coverage(rules: &[&Grant]) -> (bool, bool) {
     let all = rules.iter().all(|rule| rule.is_audit_only());
     let some = rules.iter().any(|rule| rule.is_audit_only());

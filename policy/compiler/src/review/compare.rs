@@ -98,8 +98,7 @@ fn review_new_pair(scope: &DataPath, label: &str, pair: &Pair, names: &DisplayNa
     }
 }
 
-/// Reports rules that grant more than the pair's live rules do together, or under looser
-/// conditions.
+/// Reports rules that grant more than the pair's live rules do together, or under looser conditions.
 fn review_existing_pair(label: &str, rules: &[Grant], live_rules: &[&Grant], risks: &mut RiskSet) {
     for rule in rules {
         review_credential(label, rule, live_rules, risks);
@@ -108,8 +107,7 @@ fn review_existing_pair(label: &str, rules: &[Grant], live_rules: &[&Grant], ris
         if widenings.is_empty() && !as_open.is_empty() {
             continue;
         }
-        // If a live rule grants the same requests under a stricter condition, report the condition
-        // instead.
+        // If a live rule grants the same requests under a stricter condition, report the condition instead.
         let same = live_rules.iter().find(|live| live.id == rule.id && find_widenings(rule, &[live]).is_empty());
         let stricter = same.or_else(|| live_rules.iter().find(|live| find_widenings(rule, &[live]).is_empty()));
         let nearest = stricter.or_else(|| live_rules.first().filter(|_| as_open.is_empty()));
@@ -161,8 +159,7 @@ fn find_widenings(rule: &Grant, live_rules: &[&Grant]) -> Vec<(RiskKind, String,
     widenings
 }
 
-/// Reports rules whose grant no longer exists under any ID. A narrowed rule does not count as
-/// removed.
+/// Reports rules whose grant no longer exists under any ID. A narrowed rule does not count as removed.
 fn review_removals(label: &str, rules: &[Grant], remaining: &[&Grant], risks: &mut RiskSet) {
     for rule in rules {
         let narrowed = remaining.iter().any(|next| next.id == rule.id && (!rule.l4 || next.l4));

@@ -8,8 +8,8 @@ pub(super) fn covers(outer: (&PairKey, &Matcher), inner: (&PairKey, &Matcher)) -
     outer.0 == inner.0 || (list_group(outer.0) == list_group(inner.0) && outer.1.covers(inner.1))
 }
 
-/// Groups the lists whose entries can contain each other. Different CAs never overlap, and neither
-/// do URIs and DNS names.
+/// Groups the lists whose entries can contain each other. Different CAs never overlap, and neither do URIs and DNS
+/// names.
 fn list_group(key: &PairKey) -> (&str, &str) {
     let part = |index: usize| key.list.get(index).map(String::as_str).unwrap_or_default();
     match (part(0), part(2)) {

@@ -52,8 +52,7 @@ pub(super) struct Pair {
     pub(super) rules: Vec<Grant>,
 }
 
-/// The dial targets of all rules for one source and destination, with every value that each field
-/// takes.
+/// The dial targets of all rules for one source and destination, with every value that each field takes.
 #[derive(Default)]
 pub(super) struct MergedTarget {
     pub(super) fields: BTreeMap<String, BTreeSet<String>>,
@@ -138,8 +137,7 @@ fn walk(path: &mut DataPath, value: &Json, flat: &mut FlatData) {
     }
 }
 
-/// Splits a path into its scope (`nova/egress/<source>` or `nova/ingress/<target>/<port>`) and the
-/// remainder.
+/// Splits a path into its scope (`nova/egress/<source>` or `nova/ingress/<target>/<port>`) and the remainder.
 fn split_scope(path: &[String]) -> Option<(&[String], &[String])> {
     let length = match path {
         [root, table, ..] if root == "nova" && table == "egress" => 3,
@@ -149,8 +147,8 @@ fn split_scope(path: &[String]) -> Option<(&[String], &[String])> {
     path.split_at_checked(length)
 }
 
-/// Flattens a list within a scope, which holds either the rules of one pair or entries with their
-/// own rules. Anything else becomes a leaf.
+/// Flattens a list within a scope, which holds either the rules of one pair or entries with their own rules. Anything
+/// else becomes a leaf.
 fn flatten_list(path: &DataPath, items: &[Json], flat: &mut FlatData) {
     let Some((scope, list)) = split_scope(path) else { return };
     for item in items {

@@ -69,8 +69,7 @@ impl Grant {
                 None => return false,
             },
             ("prefix", Json::Array(values)) => match parse_strings(values) {
-                // The compiler never emits a prefix that ends mid-segment, and it could not be
-                // compared correctly.
+                // The compiler never emits a prefix that ends mid-segment, and it could not be compared correctly.
                 Some(strings) if strings.iter().all(|text| text.starts_with('/') && text.ends_with('/')) => {
                     self.paths.extend(strings.into_iter().map(CompiledPattern::Prefix));
                 }
@@ -96,8 +95,7 @@ impl Grant {
         self.l4 || self.methods.contains("*") || self.methods.contains(name)
     }
 
-    /// Returns whether the rule allows every ambiguity in `path` and matches all of its other
-    /// interpretations.
+    /// Returns whether the rule allows every ambiguity in `path` and matches all of its other interpretations.
     pub(super) fn allows_ambiguities_in(&self, path: &str) -> bool {
         let alternates = CanonicalPath::parse(path.as_bytes()).ok().and_then(|path| path.alternates().cloned());
         Ambiguity::all_in(path).all(|ambiguity| self.other_fields.contains_key(ambiguity.option()))
@@ -112,8 +110,7 @@ impl Grant {
         self.l4 || self.paths.iter().any(|own| own.covers(path))
     }
 
-    /// Returns whether this rule has no condition that `other` lacks, and all of its extra
-    /// permissions.
+    /// Returns whether this rule has no condition that `other` lacks, and all of its extra permissions.
     pub(super) fn is_as_open_as(&self, other: &Self) -> bool {
         let names: BTreeSet<&String> = self.other_fields.keys().chain(other.other_fields.keys()).collect();
         names.into_iter().all(|name| self.is_as_open_in(name, other))
@@ -131,8 +128,8 @@ impl Grant {
         }
     }
 
-    /// Returns whether this rule's `field` allows a request that needs `value`, or that does not
-    /// involve the field if `None`.
+    /// Returns whether this rule's `field` allows a request that needs `value`, or that does not involve the field if
+    /// `None`.
     pub(super) fn allows_field_value(&self, field: &ReviewField, value: Option<&str>) -> bool {
         let covers =
             |own: &String, value| find_field(field.name).is_some_and(|(condition, _)| condition.covers(own, value));
@@ -161,8 +158,7 @@ impl Grant {
         widening.map(|(name, value)| (risk_kind(name), format!("{name}: {value}")))
     }
 
-    /// Returns whether the rule allows would-be denials, provided that all other rules of the pair
-    /// do.
+    /// Returns whether the rule allows would-be denials, provided that all other rules of the pair do.
     pub(super) fn is_audit_only(&self) -> bool {
         self.audit && self.credential.is_empty() && !self.has_condition_in(ConditionScope::Supervisor)
     }

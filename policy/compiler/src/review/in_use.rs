@@ -42,8 +42,7 @@ impl InUse {
     /// Truncated records, as left by killed processes, are counted and skipped.
     ///
     /// # Errors
-    /// Fails on the first unrecognized line, if all lines are truncated, or if there are too many
-    /// distinct calls.
+    /// Fails on the first unrecognized line, if all lines are truncated, or if there are too many distinct calls.
     pub fn parse(text: &str) -> Result<Self, InUseError> {
         let mut in_use = Self::default();
         let lines = text.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty());
@@ -91,8 +90,7 @@ impl InUse {
         names: &DisplayNames,
         risks: &mut RiskSet,
     ) {
-        // If the live bundle has another schema and cannot be loaded, rely on the recorded
-        // verdicts.
+        // If the live bundle has another schema and cannot be loaded, rely on the recorded verdicts.
         let live = Policy::load(live.clone()).ok();
         let (mut before, mut after) = (Evaluator::new(), Evaluator::new());
         for input in self.calls.values() {
@@ -114,8 +112,7 @@ impl InUse {
     }
 }
 
-/// Returns the input of an audit record if it was allowed. The outer `None` means that the record
-/// is invalid.
+/// Returns the input of an audit record if it was allowed. The outer `None` means that the record is invalid.
 fn allowed_input(record: &Value) -> Option<Option<Input>> {
     let is_allowed = ["allow", "would_deny"].contains(&record["verdict"].as_str()?);
     let input = Input::from_audit_record(record).ok()?;

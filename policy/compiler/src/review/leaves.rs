@@ -1,5 +1,5 @@
-//! Compares all data other than rules: workload identities, labels and ports, CAs, credential
-//! definitions and the schema version.
+//! Compares all data other than rules: workload identities, labels and ports, CAs, credential definitions and the
+//! schema version.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,8 +25,7 @@ pub(super) fn compare(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
                 compare_workload_field(live, next, name, field, (before, after), risks)
             }
             ["nova", "credentials", name, ..] => {
-                // An unused definition grants nothing, and a rule that uses a new one is reported
-                // separately.
+                // An unused definition grants nothing, and a rule that uses a new one is reported separately.
                 let in_both = [live, next].iter().all(|side| has_prefix(side, &["nova", "credentials", name]));
                 if in_both {
                     report_change(RiskKind::CredentialDefinition, &parts[2..], before, after, risks);
@@ -103,8 +102,7 @@ fn fingerprints(side: Option<&Json>) -> BTreeSet<String> {
         .collect()
 }
 
-/// Reports new workloads whose SPIFFE ID does not follow from tenant and name, and IDs that become
-/// shared.
+/// Reports new workloads whose SPIFFE ID does not follow from tenant and name, and IDs that become shared.
 fn check_identities(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
     let domain = next.leaves.get(&data_path(&["nova", "trust_domain"])).map(Json::to_plain).unwrap_or_default();
     let identities = workload_identities(next);

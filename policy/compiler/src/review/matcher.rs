@@ -103,8 +103,7 @@ impl Matcher {
     }
 }
 
-/// Returns the scope's direction followed by the list's path, which together identify the kind of
-/// list.
+/// Returns the scope's direction followed by the list's path, which together identify the kind of list.
 fn list_kind<'a>(scope: &'a [String], list: &'a [String]) -> Vec<&'a str> {
     let direction = scope.get(1).map(String::as_str).unwrap_or_default();
     std::iter::once(direction).chain(list.iter().map(String::as_str)).collect()

@@ -1,17 +1,16 @@
-//! Change review: finds where a new bundle allows more than the live one, or revokes access that is
-//! in use.
+//! Change review: finds where a new bundle allows more than the live one, or revokes access that is in use.
 //!
 //! ```text
 //!   live --flatten--> pairs, targets, leaves --+             +-- no risks -------------> publish
 //!                                              +--compare--> |
 //!   next --flatten--> pairs, targets, leaves --+             +-- held --> approval ----> publish
 //! ```
-//! The comparison covers the grants of each pair, traffic allowed by audit mode, dial targets, the
-//! settings of the winning rule, all data other than rules, and recently used access.
+//! The comparison covers the grants of each pair, traffic allowed by audit mode, dial targets, the settings of the
+//! winning rule, all data other than rules, and recently used access.
 //!
-//! It works on compiled data rather than rule text, so indirect changes (a label, a port, the
-//! contents of a CA file) are caught too. The data is read as untyped JSON, so fields unknown to
-//! this build are also compared, and any unclassified difference is a risk.
+//! It works on compiled data rather than rule text, so indirect changes (a label, a port, the contents of a CA file)
+//! are caught too. The data is read as untyped JSON, so fields unknown to this build are also compared, and any
+//! unclassified difference is a risk.
 
 mod approval;
 mod audit;
@@ -117,8 +116,8 @@ impl Comparison {
 /// Compares the grants of two bundles. Without `in_use`, every rule counts as used.
 ///
 /// # Errors
-/// Fails unless both bundles are for the same node, `next` has the higher serial, and `next` loads
-/// and passes its self-test.
+/// Fails unless both bundles are for the same node, `next` has the higher serial, and `next` loads and passes its
+/// self-test.
 pub fn compare(
     live: &VerifiedBundle,
     next: &VerifiedBundle,
@@ -163,8 +162,7 @@ fn summarize(bundle: &VerifiedBundle, label: &'static str) -> Result<BundleSumma
     Ok(BundleSummary { revision: manifest.revision.clone(), serial, sha256: bundle.sha256().to_owned() })
 }
 
-/// Reports changes to the Rego, the manifest and all other files except the test vectors, which
-/// grant nothing.
+/// Reports changes to the Rego, the manifest and all other files except the test vectors, which grant nothing.
 fn compare_files(live: &VerifiedBundle, next: &VerifiedBundle, risks: &mut nova_engine::risk::RiskSet) {
     let file_hashes = |bundle: &VerifiedBundle| {
         let modules = bundle.modules().iter().map(|(name, text)| (name.clone(), hash(text.as_bytes())));

@@ -8,8 +8,7 @@ use nova_engine::path::pattern::segments_match;
 const SAMPLE_SEGMENT: &str = "nova-sample";
 /// Variants of the placeholder for each ambiguity.
 const AMBIGUOUS_SEGMENTS: [&str; 3] = ["nova%2Fsample", "nova%253Asample", "nova//sample"];
-/// Number of lengths beyond the shortest to try for a shared path, since segment patterns depend on
-/// length.
+/// Number of lengths beyond the shortest to try for a shared path, since segment patterns depend on length.
 const MAX_LENGTHS: usize = 8;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,8 +55,7 @@ impl CompiledPattern {
 
     /// Returns sample paths that match both patterns, or none if they are disjoint.
     ///
-    /// There is one for each relevant length, plus ambiguous variants where both patterns allow
-    /// them.
+    /// There is one for each relevant length, plus ambiguous variants where both patterns allow them.
     pub(super) fn shared_paths(&self, other: &Self) -> BTreeSet<String> {
         let plain = self.unambiguous_shared_paths(other);
         let ambiguous = AMBIGUOUS_SEGMENTS

@@ -1,11 +1,10 @@
 //! Detects changes in the winning rule for requests that both bundles allow.
 //!
-//! The lowest rank wins, so adding, removing, widening or moving a rule can change the credential
-//! and target of requests that other rules grant. This also holds for renamed rules and across
-//! overlapping host patterns.
+//! The lowest rank wins, so adding, removing, widening or moving a rule can change the credential and target of
+//! requests that other rules grant. This also holds for renamed rules and across overlapping host patterns.
 //!
-//! Both bundles are evaluated against the same sample requests: for each destination, one per
-//! combination of attributes that its rules distinguish.
+//! Both bundles are evaluated against the same sample requests: for each destination, one per combination of attributes
+//! that its rules distinguish.
 
 use std::collections::BTreeSet;
 
@@ -21,8 +20,7 @@ use super::grant::{Grant, GrantTarget, join};
 use super::pattern::CompiledPattern;
 use super::targets::risk_kind;
 
-/// Maximum number of path patterns, or of attribute combinations, that are sampled for one
-/// destination.
+/// Maximum number of path patterns, or of attribute combinations, that are sampled for one destination.
 const MAX_PATTERNS: usize = 128;
 /// A method matched only by rules that allow every method.
 const UNLISTED_METHOD: &str = "NOVA-SAMPLE";
@@ -36,8 +34,8 @@ struct Sample<'a> {
     attributes: &'a Attributes,
 }
 
-/// One value for each of the [`distinguishing_members`]: a value that admits the request, or `None`
-/// if the request lacks the attribute.
+/// One value for each of the [`distinguishing_members`]: a value that admits the request, or `None` if the request
+/// lacks the attribute.
 type Attributes = Vec<(&'static ReviewField, Option<String>)>;
 
 /// Returns the condition members that can distinguish requests with the same method and path.
@@ -109,11 +107,10 @@ fn compare_destination(pair_name: &str, old: &[&Grant], new: &[&Grant], findings
     }
 }
 
-/// Returns every combination of the values that the rules require or grant, other than methods and
-/// paths.
+/// Returns every combination of the values that the rules require or grant, other than methods and paths.
 ///
-/// A widening member distinguishes requests even if no rule names it, because rules without an
-/// `http` block grant it implicitly.
+/// A widening member distinguishes requests even if no rule names it, because rules without an `http` block grant it
+/// implicitly.
 fn attribute_combinations(old: &[&Grant], new: &[&Grant]) -> Vec<Attributes> {
     let mut combinations = vec![Attributes::new()];
     for member in distinguishing_members() {
@@ -135,8 +132,7 @@ fn attribute_combinations(old: &[&Grant], new: &[&Grant]) -> Vec<Attributes> {
     combinations
 }
 
-/// Splits a set into singleton sets, since a request has only one of its values. Returns any other
-/// value unchanged.
+/// Splits a set into singleton sets, since a request has only one of its values. Returns any other value unchanged.
 fn singletons(value: &str) -> Vec<String> {
     match serde_json::from_str::<StringSet>(value) {
         Ok(set) => set.keys().map(|value| serde_json::json!({value: true}).to_string()).collect(),

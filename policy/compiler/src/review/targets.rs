@@ -1,5 +1,4 @@
-//! Compares dial targets: a destination's TLS mode, CA, route, identity, port and allowed private
-//! addresses.
+//! Compares dial targets: a destination's TLS mode, CA, route, identity, port and allowed private addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,8 +66,7 @@ fn compare_fields(label: &str, before: &MergedTarget, after: &MergedTarget, risk
         |name: &String| DESTINATION_FIELDS.contains(&name.as_str()) && !before.fields.contains_key(name);
     for name in names.into_iter().filter(|name| !is_new_identifier(name)) {
         let (old, new) = (before.fields.get(name).unwrap_or(&empty), after.fields.get(name).unwrap_or(&empty));
-        // Dropping one of several values is harmless. A new value, or removal of the whole field,
-        // is a change.
+        // Dropping one of several values is harmless. A new value, or removal of the whole field, is a change.
         if new.is_subset(old) && new.is_empty() == old.is_empty() {
             continue;
         }

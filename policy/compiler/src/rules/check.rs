@@ -8,8 +8,7 @@ use nova_model::yaml::Reader;
 
 use super::{Destination, ExternalCa, HostPattern, Rule, RuleSet, Source, UriPattern};
 
-/// Ranges that no rule may open, because they reach the node itself, a cloud metadata service or
-/// many hosts at once.
+/// Ranges that no rule may open, because they reach the node itself, a cloud metadata service or many hosts at once.
 const FORBIDDEN_RANGES: [(&str, &str); 20] = [
     ("0.0.0.0/8", "unspecified"),
     ("169.254.0.0/16", "link-local and metadata"),
@@ -32,8 +31,7 @@ const FORBIDDEN_RANGES: [(&str, &str); 20] = [
     ("64:ff9b:1::/48", "local NAT64, which embeds an IPv4 address"),
     ("2001::/32", "Teredo, which embeds an IPv4 address"),
 ];
-/// IPv6 ranges that embed an IPv4 address and route to it, each with the bit offset of that
-/// address.
+/// IPv6 ranges that embed an IPv4 address and route to it, each with the bit offset of that address.
 const IPV4_EMBEDDING_RANGES: [(&str, u8); 3] = [("::/96", 96), ("64:ff9b::/96", 96), ("2002::/16", 16)];
 const LOOPBACK: [&str; 2] = ["127.0.0.0/8", "::1/128"];
 
@@ -74,8 +72,7 @@ pub(super) fn rule(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet, lab: boo
     check_credential(reader, rule, set);
 }
 
-/// Returns whether `uri` lies outside `trust_domain`. An external CA must never authenticate our
-/// own identities.
+/// Returns whether `uri` lies outside `trust_domain`. An external CA must never authenticate our own identities.
 pub(crate) fn is_foreign_uri(uri: &UriPattern, trust_domain: &str) -> bool {
     let text = match uri {
         UriPattern::Exact(id) => id.as_str(),

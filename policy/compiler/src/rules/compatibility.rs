@@ -1,5 +1,5 @@
-//! The table of caller kinds and request blocks that each port mode and protocol supports. A test
-//! keeps the documentation in sync with it.
+//! The table of caller kinds and request blocks that each port mode and protocol supports. A test keeps the
+//! documentation in sync with it.
 
 use nova_model::{Mode, Protocol};
 

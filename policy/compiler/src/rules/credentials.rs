@@ -1,5 +1,5 @@
-//! Parses the `credentials` section, which declares how each credential is injected and into
-//! requests to which hosts. Secret values never appear in a rules file.
+//! Parses the `credentials` section, which declares how each credential is injected and into requests to which hosts.
+//! Secret values never appear in a rules file.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! The rules file. Each rule allows a caller to reach a destination, and compiles to both an egress
-//! and an ingress entry.
+//! The rules file. Each rule allows a caller to reach a destination, and compiles to both an egress and an ingress
+//! entry.
 
 mod check;
 mod compatibility;
@@ -83,8 +83,7 @@ pub enum Source {
     },
     /// Any client in this address range. Only valid on ports without client certificates.
     Range(IpNet),
-    /// Any client that presents a matching token from this issuer. Only valid on ports without
-    /// client certificates.
+    /// Any client that presents a matching token from this issuer. Only valid on ports without client certificates.
     Token(String),
 }
 
@@ -161,8 +160,7 @@ pub enum UriPattern {
     Prefix(String),
 }
 
-/// A CA outside our trust domain. It is shipped in the bundle so that a rule and its CA change
-/// atomically.
+/// A CA outside our trust domain. It is shipped in the bundle so that a rule and its CA change atomically.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExternalCa {
     /// The name that rules reference.

@@ -84,8 +84,7 @@ fn plain_name(text: &str) -> Option<String> {
     is_plain_name(text).then(|| text.to_owned())
 }
 
-/// Parses an exact host name or a `*.` wildcard. Rejects names of the node, metadata services and
-/// workloads.
+/// Parses an exact host name or a `*.` wildcard. Rejects names of the node, metadata services and workloads.
 pub(super) fn parse_host_pattern(text: &str) -> Result<HostPattern, HostPatternError> {
     let (name, wildcard) = match text.strip_prefix("*.") {
         Some(name) => (name, true),

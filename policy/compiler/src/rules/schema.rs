@@ -1,5 +1,5 @@
-//! The JSON Schema of rules files, for editors. Combines the skeleton in `schema.json` with the
-//! keys that each condition defines.
+//! The JSON Schema of rules files, for editors. Combines the skeleton in `schema.json` with the keys that each
+//! condition defines.
 
 use nova_engine::condition::Block;
 use serde_json::Value as Json;

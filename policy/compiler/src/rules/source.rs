@@ -10,8 +10,7 @@ use super::{PeerPattern, Source, UriPattern};
 /// Valid keys of `from`, in addition to those that conditions define.
 const KEYS: [&str; 6] = ["workload", "labels", "external_ca", "uri", "dns", "cn"];
 
-/// Returns the caller, and stores any further conditions on it in `rule`. Returns `None` if any
-/// part is invalid.
+/// Returns the caller, and stores any further conditions on it in `rule`. Returns `None` if any part is invalid.
 pub(super) fn read(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Option<Source> {
     let map = Block::From.map(reader, node, &KEYS)?;
     for key in ["uri", "dns", "cn"] {
@@ -72,8 +71,7 @@ fn read_external(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<
     Some(Source::External { ca: ca?, name: name? })
 }
 
-/// Parses a common name. Wildcards are rejected because common names are free text with no
-/// hierarchy of ownership.
+/// Parses a common name. Wildcards are rejected because common names are free text with no hierarchy of ownership.
 fn parse_common_name(text: &str) -> Result<String, &'static str> {
     if text.contains('*') {
         return Err("common names are matched exactly: '*' is not allowed");

@@ -1,5 +1,5 @@
-//! Cases that the published test vectors do not cover: rollback, expiry, duplicate members, and key
-//! and algorithm confusion.
+//! Cases that the published test vectors do not cover: rollback, expiry, duplicate members, and key and algorithm
+//! confusion.
 
 use std::collections::BTreeMap;
 
@@ -67,8 +67,7 @@ fn verifies_only_with_matching_key() {
         assert_eq!((verified.manifest().serial(), verified.expires()), (Some(7), Some(1_800_000_100)));
         assert_eq!(verified.data_json(), "{\"nova\":{\"n\":1.0,\"u\":\"\\u2028\"}}");
         for other in &pairs {
-            // A different key type under the same ID. The algorithm must come from the key, not the
-            // token.
+            // A different key type under the same ID. The algorithm must come from the key, not the token.
             let mut keys = VerifyKeys::default();
             keys.insert("k1", other.algorithm, &other.public_pem);
             let same = other.algorithm == pair.algorithm;
@@ -149,8 +148,7 @@ fn detects_bit_flips_and_truncation() {
     for index in 0..bundle.len() {
         let mut changed = bundle.clone();
         changed[index] ^= 1;
-        // Some gzip header fields do not affect the contents. Anything that still verifies must be
-        // identical.
+        // Some gzip header fields do not affect the contents. Anything that still verifies must be identical.
         if let Ok(reverified) = verify(&changed, &base) {
             assert_eq!(
                 (reverified.data_json(), reverified.manifest()),

@@ -1,5 +1,4 @@
-//! Property tests over random rule sets: the engine agrees with `explain`, and egress agrees with
-//! ingress.
+//! Property tests over random rule sets: the engine agrees with `explain`, and egress agrees with ingress.
 
 use std::fmt::Write;
 

@@ -1,5 +1,5 @@
-//! Malicious policies compiled by the real OPA. Evaluation must be aborted with a denial, and the
-//! next decision must get a fresh engine instance.
+//! Malicious policies compiled by the real OPA. Evaluation must be aborted with a denial, and the next decision must
+//! get a fresh engine instance.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,8 @@ use nova_policy::publish::EngineKind;
 use super::fixtures::{NOW, Signer, compile_node_data};
 use super::process;
 
-/// A single module for all attacks, selected by `input.source`, because compiling a module takes
-/// seconds in a debug build.
+/// A single module for all attacks, selected by `input.source`, because compiling a module takes seconds in a debug
+/// build.
 const MALICIOUS_POLICY: &str = r#"package nova.authz
 
 import rego.v1
@@ -66,8 +66,8 @@ fn load(files: &BTreeMap<String, Vec<u8>>) -> Result<Policy, nova_engine::engine
     signer.load(&signer.sign(files, "node-1"), "node-1")
 }
 
-/// Asserts that every attack is denied within the budget, repeatedly, without affecting another
-/// policy on the same thread.
+/// Asserts that every attack is denied within the budget, repeatedly, without affecting another policy on the same
+/// thread.
 fn assert_denies_attacks(policy: &Policy, healthy: &Policy) {
     let input_from = |source: &str| {
         let text = format!(

@@ -1,5 +1,5 @@
-//! Bundle interoperability: the real OPA verifies, runs and inspects our bundles, and we verify and
-//! run the bundles it builds.
+//! Bundle interoperability: the real OPA verifies, runs and inspects our bundles, and we verify and run the bundles it
+//! builds.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,5 +1,4 @@
-//! Runs the decision vectors on every engine and on the real OPA, comparing every field of the
-//! decision.
+//! Runs the decision vectors on every engine and on the real OPA, comparing every field of the decision.
 
 use std::collections::BTreeSet;
 
@@ -25,8 +24,7 @@ struct Suite {
 struct Case {
     name: String,
     input: Value,
-    /// Expected decision. `allow` and `audit` are derived from the reason; `rule` and `credential`
-    /// default to empty.
+    /// Expected decision. `allow` and `audit` are derived from the reason; `rule` and `credential` default to empty.
     want: Expected,
 }
 
@@ -115,8 +113,8 @@ fn opa_matches_decision_vectors() {
     }
 }
 
-/// Returns the ids of the rules in the document `nova/authz/<path>`, as evaluated by OPA.
-/// `candidates` is a set; the other documents are maps keyed by rank.
+/// Returns the ids of the rules in the document `nova/authz/<path>`, as evaluated by OPA. `candidates` is a set; the
+/// other documents are maps keyed by rank.
 fn rules_at(server: &process::OpaServer, path: &str, input: &Value) -> BTreeSet<String> {
     let result: Option<Value> = server.client().query_path(&format!("nova/authz/{path}"), input).unwrap();
     let id = |rule: &Value| rule["id"].as_str().unwrap().to_owned();

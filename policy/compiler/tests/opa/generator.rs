@@ -1,6 +1,6 @@
-//! Differential test over random rule sets (overlapping ranges, suffixes and prefixes, every caller
-//! and condition type) and hostile peers. regorus, Wasm, the reference evaluator behind `explain`
-//! and the real OPA must agree on every input.
+//! Differential test over random rule sets (overlapping ranges, suffixes and prefixes, every caller and condition type)
+//! and hostile peers. regorus, Wasm, the reference evaluator behind `explain` and the real OPA must agree on every
+//! input.
 
 use std::time::{Duration, Instant};
 
@@ -42,8 +42,7 @@ impl Random {
     }
 }
 
-/// Compares the engines on `inputs` random inputs. `other` is an additional engine that decides
-/// each rule set's batch.
+/// Compares the engines on `inputs` random inputs. `other` is an additional engine that decides each rule set's batch.
 fn compare(mut other: impl FnMut(&TestPolicies, &[Input]) -> Vec<Decision>, inputs: usize, seed: u64) {
     let mut random = Random(seed);
     let workloads = workloads();

@@ -1,5 +1,5 @@
-//! Differential tests against the real OPA: decisions from every engine, bundle interoperability
-//! and malicious policies.
+//! Differential tests against the real OPA: decisions from every engine, bundle interoperability and malicious
+//! policies.
 
 mod budget;
 mod bundles;

@@ -28,8 +28,8 @@ const HOSTS: [&str; 21] = [
     "b.via.example.com",
     "rpc.example.com",
 ];
-/// Peer URIs, including lookalikes. Each is combined with one of `CAS`: the cluster CA, a partner
-/// CA or a CA that no rule names.
+/// Peer URIs, including lookalikes. Each is combined with one of `CAS`: the cluster CA, a partner CA or a CA that no
+/// rule names.
 const PEERS: [&str; 8] = [
     "spiffe://n/t/t/w/w0",
     "spiffe://n/t/t/w/w1",

@@ -1,15 +1,13 @@
-//! Rule conditions: the constraints and extra permissions of a rule, apart from its source and
-//! destination.
+//! Rule conditions: the constraints and extra permissions of a rule, apart from its source and destination.
 //!
 //! ```text
 //!   rules file --read--> RuleEntry --holds, checks--> reference evaluator, explain
 //!       |                    |  +--satisfy, variations--> bundle test vectors
 //!      keys --> schema       +--fields--> review
 //! ```
-//! Each condition is one module that implements all of the above. The rest of the crate iterates
-//! over [`ALL`] and never names a condition. To add one, write the module, list it in [`ALL`], add
-//! its fields to [`RuleEntry`] and mirror it in the Rego policy. Property tests check that the two
-//! agree.
+//! Each condition is one module that implements all of the above. The rest of the crate iterates over [`ALL`] and never
+//! names a condition. To add one, write the module, list it in [`ALL`], add its fields to [`RuleEntry`] and mirror it
+//! in the Rego policy. Property tests check that the two agree.
 
 mod icmp;
 mod methods;
@@ -54,11 +52,9 @@ pub const ALL: [&dyn Condition; 7] = [
 pub struct RuleEntry {
     /// Rule ID from the rules file.
     pub id: String,
-    /// Position in the rules file, unique within the bundle. The matching rule with the lowest rank
-    /// wins.
+    /// Position in the rules file, unique within the bundle. The matching rule with the lowest rank wins.
     pub rank: u32,
-    /// Set if the rule has no `http` block. It then matches every request and also allows opaque
-    /// streams.
+    /// Set if the rule has no `http` block. It then matches every request and also allows opaque streams.
     #[serde(skip_serializing_if = "Not::not")]
     pub l4: bool,
     /// Allowed HTTP methods, or `*` for all.
@@ -76,8 +72,7 @@ pub struct RuleEntry {
     /// Segment patterns that match the start of a longer path.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub segs_prefix: Vec<Vec<String>>,
-    /// Whether paths with an encoded slash can match. If unset, they never do, regardless of the
-    /// path patterns.
+    /// Whether paths with an encoded slash can match. If unset, they never do, regardless of the path patterns.
     #[serde(skip_serializing_if = "Not::not")]
     pub encoded_slash: bool,
     /// Whether double-encoded paths can match.
@@ -86,12 +81,11 @@ pub struct RuleEntry {
     /// Whether paths with empty segments can match.
     #[serde(skip_serializing_if = "Not::not")]
     pub empty_segments: bool,
-    /// Whether the upstream treats paths as opaque keys, so that paths accepted only by
-    /// `CanonicalPath::literal` can match.
+    /// Whether the upstream treats paths as opaque keys, so that paths accepted only by `CanonicalPath::literal` can
+    /// match.
     #[serde(skip_serializing_if = "Not::not")]
     pub literal_paths: bool,
-    /// Audit mode: mismatching requests are logged but allowed, unless another rule of the pair
-    /// enforces.
+    /// Audit mode: mismatching requests are logged but allowed, unless another rule of the pair enforces.
     #[serde(skip_serializing_if = "Not::not")]
     pub audit: bool,
     /// Name of the credential to inject, or empty for none.
@@ -109,8 +103,7 @@ pub struct RuleEntry {
     /// Allowed ICMP types and rate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub icmp: Option<IcmpEntry>,
-    /// Required supervisor features. The rule grants nothing unless the input's `can` lists all of
-    /// them.
+    /// Required supervisor features. The rule grants nothing unless the input's `can` lists all of them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub needs: Vec<String>,
 }
@@ -127,8 +120,7 @@ pub trait Condition: Sync {
 
     /// Parses the condition's keys into the rule. Called even if none of them is present.
     ///
-    /// Returns `None` if a key is invalid, because silently dropping a condition would widen the
-    /// rule.
+    /// Returns `None` if a key is invalid, because silently dropping a condition would widen the rule.
     fn read(&self, _reader: &mut Reader<'_>, _map: &Map<'_>, _rule: &mut RuleEntry) -> Option<()> {
         Some(())
     }
@@ -144,8 +136,7 @@ pub trait Condition: Sync {
     /// Returns whether `input` satisfies the condition. Always true if the rule does not set it.
     fn holds(&self, rule: &RuleEntry, input: &Input) -> bool;
 
-    /// Returns the comparisons behind `holds` for `explain`, or none if the condition does not
-    /// apply to `input`.
+    /// Returns the comparisons behind `holds` for `explain`, or none if the condition does not apply to `input`.
     fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check>;
 
     /// Returns a condition-specific denial reason for an input that no rule of the pair accepts.
@@ -158,14 +149,12 @@ pub trait Condition: Sync {
         None
     }
 
-    /// Returns the [`RuleEntry`] fields that a review can compare. A change to any other field
-    /// counts as a risk.
+    /// Returns the [`RuleEntry`] fields that a review can compare. A change to any other field counts as a risk.
     fn fields(&self) -> &'static [ReviewField] {
         &[]
     }
 
-    /// Returns whether the JSON field value `own` allows everything that `other` does. The default
-    /// is set inclusion.
+    /// Returns whether the JSON field value `own` allows everything that `other` does. The default is set inclusion.
     fn covers(&self, own: &str, other: &str) -> bool {
         let read = |text| serde_json::from_str::<StringSet>(text).ok();
         read(own).zip(read(other)).is_some_and(|(own, other)| other.keys().all(|value| set_contains(&own, value)))
@@ -222,8 +211,7 @@ pub enum DestinationKind {
 pub enum ConditionScope {
     /// On mismatch, the rule does not belong to this source and destination pair.
     Pair,
-    /// On mismatch, the rule does not match the request. Not checked for connections or opaque
-    /// streams.
+    /// On mismatch, the rule does not match the request. Not checked for connections or opaque streams.
     Request,
     /// On mismatch, the rule grants nothing but still belongs to the pair.
     Supervisor,

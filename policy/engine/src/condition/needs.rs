@@ -1,5 +1,4 @@
-//! Supervisor features that a rule requires. They are derived from its destination, so there is no
-//! key for them.
+//! Supervisor features that a rule requires. They are derived from its destination, so there is no key for them.
 
 use super::{Check, Condition, ConditionScope, FieldEffect, ReviewField, RuleEntry, join};
 use crate::input::Input;

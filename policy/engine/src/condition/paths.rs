@@ -1,5 +1,4 @@
-//! The `http.paths` condition, and the options that allow paths which servers interpret
-//! inconsistently.
+//! The `http.paths` condition, and the options that allow paths which servers interpret inconsistently.
 
 use nova_model::yaml::{Map, Node, Reader};
 use serde_json::json;
@@ -83,8 +82,7 @@ impl Condition for Paths {
         if rule.literal_paths {
             (rule.encoded_slash, rule.encoded_percent, rule.empty_segments) = (true, true, true);
         }
-        // If a flag was invalid, `encoded_slash` is unknown. Assume it is set to avoid follow-on
-        // diagnostics.
+        // If a flag was invalid, `encoded_slash` is unknown. Assume it is set to avoid follow-on diagnostics.
         let encoded_slash = rule.encoded_slash || !valid;
         match map.get("paths") {
             Some(list) => valid &= read_paths(reader, list, encoded_slash, rule),
@@ -120,8 +118,8 @@ impl Condition for Paths {
         path_checks.chain(ambiguity_checks).collect()
     }
 
-    /// If no rule accepts the path, reports an ambiguity that no rule allows, or else its first
-    /// ambiguity. This takes precedence over other mismatches.
+    /// If no rule accepts the path, reports an ambiguity that no rule allows, or else its first ambiguity. This takes
+    /// precedence over other mismatches.
     fn denial_reason(&self, rules: &[&RuleEntry], input: &Input) -> Option<DecisionReason> {
         let path = input.path()?;
         if rules.iter().any(|rule| rule.allows_ambiguities_in(path)) {
@@ -148,8 +146,8 @@ impl Condition for Paths {
         }
     }
 
-    /// Emits ambiguous paths only for rules that allow them, because older nodes can parse neither
-    /// such inputs nor such rules.
+    /// Emits ambiguous paths only for rules that allow them, because older nodes can parse neither such inputs nor such
+    /// rules.
     fn variations(&self, rule: &RuleEntry, matching: &Input) -> Vec<Input> {
         let accepted = AMBIGUOUS_SEGMENTS.into_iter().filter(|(ambiguity, _)| rule.allows_ambiguity(*ambiguity));
         let accepted = accepted.filter_map(|(_, text)| sample_path(rule, text));
@@ -202,14 +200,12 @@ impl RuleEntry {
         }
     }
 
-    /// Returns whether the rule allows every ambiguity in `path`. Rules without an `http` block
-    /// allow none.
+    /// Returns whether the rule allows every ambiguity in `path`. Rules without an `http` block allow none.
     fn allows_ambiguities_in(&self, path: &str) -> bool {
         Ambiguity::all_in(path).all(|ambiguity| self.allows_ambiguity(ambiguity))
     }
 
-    /// Returns whether a pattern matches `path`, ignoring ambiguities. Rules without an `http`
-    /// block match every path.
+    /// Returns whether a pattern matches `path`, ignoring ambiguities. Rules without an `http` block match every path.
     fn matches_path(&self, path: Option<&str>) -> bool {
         let covered = |path: &str| {
             set_contains(&self.exact, path)

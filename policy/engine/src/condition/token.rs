@@ -177,8 +177,7 @@ fn read_claims(reader: &mut Reader<'_>, node: &Node) -> Option<BTreeMap<String, 
     Some(claims)
 }
 
-/// Accepts printable ASCII. Rejects `*`, which looks like a wildcard but would be compared
-/// literally.
+/// Accepts printable ASCII. Rejects `*`, which looks like a wildcard but would be compared literally.
 fn parse_literal(text: &str) -> Result<String, &'static str> {
     let valid = (1..=256).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic());
     if text.contains('*') {

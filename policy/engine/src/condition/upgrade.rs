@@ -1,5 +1,4 @@
-//! The `upgrade` condition: protocols that a request may switch to. Traffic after the upgrade is
-//! not inspected.
+//! The `upgrade` condition: protocols that a request may switch to. Traffic after the upgrade is not inspected.
 
 use nova_model::yaml::{Map, Reader};
 use serde_json::json;

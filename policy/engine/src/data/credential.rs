@@ -72,8 +72,7 @@ pub enum BodyKind {
     Text,
 }
 
-/// Framing and routing headers. Injecting a credential into one would change the meaning of the
-/// message.
+/// Framing and routing headers. Injecting a credential into one would change the meaning of the message.
 const FORBIDDEN_HEADERS: [&str; 14] = [
     "connection",
     "content-length",
@@ -92,8 +91,7 @@ const FORBIDDEN_HEADERS: [&str; 14] = [
 ];
 
 impl CredentialForm {
-    /// Returns whether a credential may be injected into the header `name`, which must be
-    /// lowercase.
+    /// Returns whether a credential may be injected into the header `name`, which must be lowercase.
     pub fn is_allowed_header(name: &str) -> bool {
         !FORBIDDEN_HEADERS.contains(&name) && !name.starts_with("x-nova-")
     }

@@ -1,8 +1,7 @@
 //! The compiled rules of one node, read by Rego as `data.nova` and directly by the supervisor.
 //!
-//! All maps are ordered so that serialization is deterministic. A rule is the same object wherever
-//! it appears, and its rank is unique within the bundle, so overlapping lists resolve to one winner
-//! instead of a conflict.
+//! All maps are ordered so that serialization is deterministic. A rule is the same object wherever it appears, and its
+//! rank is unique within the bundle, so overlapping lists resolve to one winner instead of a conflict.
 
 mod credential;
 mod pairs;
@@ -51,8 +50,7 @@ pub struct NodeData {
     /// Hex SHA-256 digests of revoked syscall profiles.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub revoked_profiles: BTreeSet<String>,
-    /// The workload that this data is restricted to, for a dedicated supervisor, or `None` for the
-    /// whole node.
+    /// The workload that this data is restricted to, for a dedicated supervisor, or `None` for the whole node.
     ///
     /// Stored in the bundle manifest, because older releases reject unknown fields in the data.
     #[serde(skip)]
@@ -60,8 +58,7 @@ pub struct NodeData {
 }
 
 impl NodeData {
-    /// Restricts the data to one workload's rules and the credentials they reference, for a
-    /// dedicated supervisor.
+    /// Restricts the data to one workload's rules and the credentials they reference, for a dedicated supervisor.
     #[must_use]
     pub fn restrict_to(mut self, workload: &str) -> Self {
         self.egress.retain(|source, _| source == workload);

@@ -46,8 +46,7 @@ pub enum EgressTarget {
         /// Private address ranges that the name may resolve to.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         addresses: Vec<IpNet>,
-        /// Whether the supervisor terminates TLS initiated by the app. `tls` still governs the
-        /// upstream side.
+        /// Whether the supervisor terminates TLS initiated by the app. `tls` still governs the upstream side.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         intercept: bool,
         /// Whether the app's TLS may omit SNI. If present, SNI must still match the host.
@@ -89,8 +88,8 @@ impl EgressTarget {
 
     /// Returns whether a connection made for `self` remains valid under `next`.
     ///
-    /// The name or pattern that matched is irrelevant, and the allowed addresses may grow. All
-    /// other fields must be equal, including any added in the future.
+    /// The name or pattern that matched is irrelevant, and the allowed addresses may grow. All other fields must be
+    /// equal, including any added in the future.
     pub fn is_preserved_by(&self, next: &Self) -> bool {
         let mut next = next.clone();
         match (self, &mut next) {

@@ -22,8 +22,7 @@ impl Evaluator {
         Self::default()
     }
 
-    /// Evaluates `input`. An engine failure or invalid result is a denial with
-    /// [`DecisionReason::EngineError`].
+    /// Evaluates `input`. An engine failure or invalid result is a denial with [`DecisionReason::EngineError`].
     pub fn decide(&mut self, policy: &Policy, input: &Input) -> Decision {
         let result = self.run(policy, |instance| instance.decide(input));
         let decision = result.and_then(Decision::validate_engine_output);
@@ -31,8 +30,7 @@ impl Evaluator {
         reference::enforce_condition_denials(decision, policy.data(), input)
     }
 
-    /// Evaluates arbitrary JSON and returns the raw result, or `None` on failure. Used to compare
-    /// engines.
+    /// Evaluates arbitrary JSON and returns the raw result, or `None` on failure. Used to compare engines.
     pub fn evaluate_raw(&mut self, policy: &Policy, input: &serde_json::Value) -> Option<serde_json::Value> {
         self.run(policy, |instance| instance.evaluate_raw(input))
     }

@@ -1,5 +1,5 @@
-//! Policy evaluation. A [`Policy`] is shared by all threads, and each thread has its own
-//! [`Evaluator`]. Any result other than an object with `allow == true` is a denial.
+//! Policy evaluation. A [`Policy`] is shared by all threads, and each thread has its own [`Evaluator`]. Any result
+//! other than an object with `allow == true` is a denial.
 //!
 //! ```text
 //! VerifiedBundle --Policy::load--> Policy (data + Engine) --instantiate--> EngineInstance per thread
@@ -7,8 +7,8 @@
 //!   with policy.wasm:  WasmEngine  compiled by OPA, run by wasmtime (feature `wasm`)
 //!   otherwise:         RegoEngine  compiled and run by regorus
 //! ```
-//! The bundle selects the engine, and includes test vectors with which each node checks that
-//! engine's decisions. A build without the selected engine rejects the bundle.
+//! The bundle selects the engine, and includes test vectors with which each node checks that engine's decisions. A
+//! build without the selected engine rejects the bundle.
 
 mod evaluator;
 mod rego;
@@ -35,8 +35,8 @@ use crate::input::Input;
 
 /// Time limit for one decision, after which it is denied.
 ///
-/// Loops hit the engines' instruction limits much earlier, so this only catches slow individual
-/// instructions. It is generous enough that a descheduled thread does not cause a denial.
+/// Loops hit the engines' instruction limits much earlier, so this only catches slow individual instructions. It is
+/// generous enough that a descheduled thread does not cause a denial.
 const EVALUATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of idle engine instances in the pool.
 const MAX_IDLE_INSTANCES: usize = 256;
@@ -66,8 +66,7 @@ pub trait Engine: Send + Sync {
     fn instantiate(&self) -> Result<Box<dyn EngineInstance>, LoadError>;
 }
 
-/// Per-thread evaluation state. Methods return `None` on failure, after which the instance is
-/// discarded.
+/// Per-thread evaluation state. Methods return `None` on failure, after which the instance is discarded.
 pub trait EngineInstance: Send {
     /// Evaluates `input` and parses the result as a decision.
     fn decide(&mut self, input: &Input) -> Option<Decision>;
@@ -76,8 +75,7 @@ pub trait EngineInstance: Send {
     fn evaluate_raw(&mut self, input: &serde_json::Value) -> Option<serde_json::Value>;
 }
 
-/// An engine and its idle instances. Instances are pooled because those that copy the data are slow
-/// to create.
+/// An engine and its idle instances. Instances are pooled because those that copy the data are slow to create.
 struct InstancePool {
     engine: Box<dyn Engine>,
     idle: Mutex<Vec<Box<dyn EngineInstance>>>,
@@ -179,8 +177,7 @@ impl Policy {
     /// A bundle compiled without an explicit trust domain adopts the node's.
     ///
     /// # Errors
-    /// Also returns [`LoadError::TrustDomain`] if the bundle was compiled for a different trust
-    /// domain.
+    /// Also returns [`LoadError::TrustDomain`] if the bundle was compiled for a different trust domain.
     pub fn load_for_trust_domain(bundle: VerifiedBundle, trust_domain: &str) -> Result<Self, LoadError> {
         let serial = bundle.manifest().serial().ok_or(LoadError::Metadata("serial"))?;
         let expires = bundle.expires().ok_or(LoadError::Metadata("expires"))?;
@@ -207,8 +204,7 @@ impl Policy {
         Ok(policy)
     }
 
-    /// Returns the same policy backed by `engine`, without validating it. Intended for conformance
-    /// tests.
+    /// Returns the same policy backed by `engine`, without validating it. Intended for conformance tests.
     pub fn with_engine(&self, engine: impl Engine + 'static) -> Self {
         Self { loaded: Arc::clone(&self.loaded), pool: Arc::new(InstancePool::new(Box::new(engine))) }
     }
@@ -218,8 +214,8 @@ impl Policy {
         self.pool.engine.name()
     }
 
-    /// Fills the pool with up to `threads` idle instances, so that a thread's first decision does
-    /// not have to create one.
+    /// Fills the pool with up to `threads` idle instances, so that a thread's first decision does not have to create
+    /// one.
     ///
     /// Each Wasm instance holds a copy of the data, and takes about 100 ms to create for 6 MB.
     ///
@@ -248,8 +244,7 @@ impl Policy {
     /// Runs the bundle's test vectors on this node's engine and returns their count.
     ///
     /// # Errors
-    /// Returns [`LoadError::SelfTest`] or [`LoadError::SelfTestEngineError`] for the first vector
-    /// that fails.
+    /// Returns [`LoadError::SelfTest`] or [`LoadError::SelfTestEngineError`] for the first vector that fails.
     pub fn self_test(&self) -> Result<usize, LoadError> {
         let mut evaluator = Evaluator::new();
         for vector in &self.loaded.vectors {
@@ -315,8 +310,8 @@ impl Policy {
         rule.icmp.as_ref().filter(|icmp| icmp.types.contains_key(kind)).map(|icmp| icmp.rate_per_s)
     }
 
-    /// Returns all rules of `source` with a target for `host` and `port`. Used in the connect
-    /// phase, before a rule has been selected.
+    /// Returns all rules of `source` with a target for `host` and `port`. Used in the connect phase, before a rule has
+    /// been selected.
     pub fn egress_targets<'p>(
         &'p self,
         source: &str,
@@ -331,8 +326,7 @@ impl Policy {
 
     /// Translates an input recorded by a node into this bundle's trust domain.
     ///
-    /// A bundle compiled without a trust domain uses a placeholder, which is substituted only when
-    /// a node loads it.
+    /// A bundle compiled without a trust domain uses a placeholder, which is substituted only when a node loads it.
     pub fn to_bundle_domain(&self, input: &Input) -> Input {
         let input = input.clone();
         if self.loaded.data.trust_domain == DEV_TRUST_DOMAIN {
@@ -380,8 +374,7 @@ struct SchemaOnly {
 
 fn read_data(text: &str) -> Result<NodeData, LoadError> {
     let to_error = |error: serde_json::Error| LoadError::Data(error.to_string());
-    // Check the version first, since a newer schema would otherwise fail with a confusing unknown
-    // field error.
+    // Check the version first, since a newer schema would otherwise fail with a confusing unknown field error.
     let schema = serde_json::from_str::<SchemaRoot>(text).map_err(to_error)?.nova.schema;
     if schema != SCHEMA {
         return Err(LoadError::Schema(schema));

@@ -18,8 +18,8 @@ use crate::input::{Direction, Input, Phase};
 const ENTRY_POINT: &str = "data.nova.authz.decision";
 /// Instruction limit for one decision (about 20 ms), after which it is denied.
 ///
-/// Most decisions need a few hundred. Each rule of the pair adds about 100, and each pattern of the
-/// same length as the path adds 20, plus 10 per segment.
+/// Most decisions need a few hundred. Each rule of the pair adds about 100, and each pattern of the same length as the
+/// path adds 20, plus 10 per segment.
 const MAX_INSTRUCTIONS: usize = 200_000;
 /// Instructions between timeout checks. Most decisions finish before the first check.
 const TIME_CHECK_INSTRUCTIONS: u32 = 2_000;
@@ -83,8 +83,7 @@ impl EngineInstance for RegoInstance {
     }
 }
 
-/// Field names and constant values of inputs and results, interned per thread so that decisions do
-/// not allocate them.
+/// Field names and constant values of inputs and results, interned per thread so that decisions do not allocate them.
 struct InternedStrings {
     /// Names of the string fields, in the order of `Input::STRING_FIELDS`.
     string_fields: [Value; Input::STRING_FIELDS.len()],

@@ -1,5 +1,4 @@
-//! Lists the lookup paths to each rule of a workload, with the checks that an input must pass along
-//! each one.
+//! Lists the lookup paths to each rule of a workload, with the checks that an input must pass along each one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,7 +1,6 @@
 //! The input to a policy decision.
 //!
-//! `explain` and `replay` read and print its JSON form. Audit records use the encoding in the
-//! `recorded` module.
+//! `explain` and `replay` read and print its JSON form. Audit records use the encoding in the `recorded` module.
 
 mod check;
 mod recorded;
@@ -22,8 +21,7 @@ use nova_model::host::Host;
 
 use crate::path::{AlternatePaths, CanonicalPath};
 
-/// The `peer_ca` value for peers verified by the node's own trust bundle. External CAs may not use
-/// this name.
+/// The `peer_ca` value for peers verified by the node's own trust bundle. External CAs may not use this name.
 pub const LOCAL_CA: &str = "spiffe";
 
 /// Returns whether `name` denotes the local CA: [`LOCAL_CA`] or empty.
@@ -95,8 +93,7 @@ pub enum Peer {
 #[serde(try_from = "Fields")]
 pub struct Input(Fields);
 
-/// The unvalidated fields of an [`Input`]. A new string field must also be added to
-/// [`Input::string_fields`].
+/// The unvalidated fields of an [`Input`]. A new string field must also be added to [`Input::string_fields`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Fields {
@@ -221,8 +218,7 @@ impl Input {
         Self::ingress_connect(target, port, peer, source_ip).request(method, path)
     }
 
-    /// Creates an input for an ICMP message from `source` to `address`. The only supported `kind`
-    /// is `echo`.
+    /// Creates an input for an ICMP message from `source` to `address`. The only supported `kind` is `echo`.
     pub fn egress_icmp(source: impl Into<Arc<str>>, address: IpAddr, kind: impl Into<Arc<str>>) -> Self {
         Self(Fields {
             source: Some(source.into()),
@@ -272,8 +268,7 @@ impl Input {
         self
     }
 
-    /// Adds the protocol that the request asks to upgrade to. Has no effect outside the request
-    /// phase.
+    /// Adds the protocol that the request asks to upgrade to. Has no effect outside the request phase.
     #[must_use]
     pub fn with_upgrade(self, protocol: impl Into<Arc<str>>) -> Self {
         let protocol = Some(protocol.into()).filter(|protocol| !protocol.is_empty());
@@ -290,8 +285,7 @@ impl Input {
         }
     }
 
-    /// Declares the supervisor's optional features. Rules that require an undeclared feature grant
-    /// nothing.
+    /// Declares the supervisor's optional features. Rules that require an undeclared feature grant nothing.
     #[must_use]
     pub fn with_features(self, features: impl IntoIterator<Item = Arc<str>>) -> Self {
         self.modify(|fields| fields.can = check::sorted_names(features))
@@ -367,8 +361,7 @@ impl Input {
         "upgrade",
     ];
 
-    /// Returns the string fields. See [`Input::dest_port`] and [`Input::structured_fields`] for the
-    /// rest.
+    /// Returns the string fields. See [`Input::dest_port`] and [`Input::structured_fields`] for the rest.
     pub(crate) fn string_fields(&self) -> [Option<&Arc<str>>; 13] {
         [
             self.0.source.as_ref(),

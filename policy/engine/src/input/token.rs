@@ -5,8 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// The issuer, subject and claims of a token whose signature, audience and validity period have
-/// been verified.
+/// The issuer, subject and claims of a token whose signature, audience and validity period have been verified.
 ///
 /// Claims that no rule references may be omitted.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -1,19 +1,16 @@
 //! Complexity limits that are checked before Rego is passed to the regorus parser.
 //!
-//! The parser backtracks over the first element of every bracket, trying it once as a
-//! comprehension, so a token nested in twenty brackets is parsed a million times. Walking the
-//! syntax tree also uses a stack frame for each operator in a chain. Even a signed bundle must not
-//! be able to hang a thread or crash the process while it is being loaded.
+//! The parser backtracks over the first element of every bracket, trying it once as a comprehension, so a token nested
+//! in twenty brackets is parsed a million times. Walking the syntax tree also uses a stack frame for each operator in a
+//! chain. Even a signed bundle must not be able to hang a thread or crash the process while it is being loaded.
 
 /// Maximum total size of a bundle's Rego, in bytes.
 const MAX_BYTES: usize = 1024 * 1024;
 /// Maximum total token reads, assuming that every enclosing bracket doubles the reads of a token.
 const MAX_READS: u64 = 1 << 19;
-/// Cap on the nesting depth used as a shift amount. A single token at this depth already exceeds
-/// [`MAX_READS`].
+/// Cap on the nesting depth used as a shift amount. A single token at this depth already exceeds [`MAX_READS`].
 const MAX_COUNTED_DEPTH: usize = 40;
-/// Maximum number of operators and reference steps in one expression, including those of its
-/// enclosing expressions.
+/// Maximum number of operators and reference steps in one expression, including those of its enclosing expressions.
 const MAX_CHAIN: usize = 64;
 /// Maximum number of consecutive minus signs.
 const MAX_SIGNS: usize = 8;

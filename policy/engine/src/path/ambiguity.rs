@@ -1,7 +1,6 @@
 //! Constructs in canonical paths that servers interpret inconsistently.
 //!
-//! A path with one of them only matches rules that opt in, and only if they match every
-//! interpretation.
+//! A path with one of them only matches rules that opt in, and only if they match every interpretation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,8 +25,7 @@ pub enum Ambiguity {
 
 /// The other interpretations of a path, keyed by [`Ambiguity::option`].
 ///
-/// An encoded slash has no entry, because parsing rejects paths in which it could affect more than
-/// its own segment.
+/// An encoded slash has no entry, because parsing rejects paths in which it could affect more than its own segment.
 pub type AlternatePaths = BTreeMap<&'static str, Vec<String>>;
 
 impl Ambiguity {
@@ -83,8 +81,7 @@ pub(super) fn find_alternates(path: &str) -> Result<Option<Arc<AlternatePaths>>,
     Ok((!alternates.is_empty()).then(|| Arc::new(alternates)))
 }
 
-/// Expects normalized input, because the digits of the inner escape may themselves have been
-/// encoded.
+/// Expects normalized input, because the digits of the inner escape may themselves have been encoded.
 fn is_double_encoded(path: &str) -> bool {
     path.match_indices("%25").any(|(offset, _)| hex_pair(&path.as_bytes()[offset + 3..]).is_some())
 }

@@ -1,16 +1,14 @@
-//! Request path canonicalization. Policy evaluates the canonical form, and exactly those bytes are
-//! forwarded.
+//! Request path canonicalization. Policy evaluates the canonical form, and exactly those bytes are forwarded.
 //!
-//! Paths that servers could interpret differently are rejected, not repaired. Only the spelling is
-//! normalized: unreserved characters are percent-decoded, other escapes get uppercase hex digits,
-//! characters that clients commonly leave unescaped are encoded, and `.` segments are removed.
+//! Paths that servers could interpret differently are rejected, not repaired. Only the spelling is normalized:
+//! unreserved characters are percent-decoded, other escapes get uppercase hex digits, characters that clients commonly
+//! leave unescaped are encoded, and `.` segments are removed.
 //!
-//! Three [`Ambiguity`] kinds are preserved: `%2F`, double encoding and empty segments. Such a path
-//! must pass this module's checks in every interpretation, and only matches rules that opt in.
+//! Three [`Ambiguity`] kinds are preserved: `%2F`, double encoding and empty segments. Such a path must pass this
+//! module's checks in every interpretation, and only matches rules that opt in.
 //!
-//! Object stores are the exception: they treat the path as an opaque key.
-//! [`CanonicalPath::literal`] keeps such a path intact, and only a rule with `literal_paths`
-//! matches it.
+//! Object stores are the exception: they treat the path as an opaque key. [`CanonicalPath::literal`] keeps such a path
+//! intact, and only a rule with `literal_paths` matches it.
 
 mod ambiguity;
 mod error_position;
@@ -23,8 +21,7 @@ use thiserror::Error;
 pub use self::ambiguity::{AlternatePaths, Ambiguity};
 use self::ambiguity::{ESCAPED_SLASH, find_alternates};
 
-/// Maximum path length in bytes, both before and after canonicalization. Common servers use the
-/// same limit.
+/// Maximum path length in bytes, both before and after canonicalization. Common servers use the same limit.
 pub const MAX_PATH_LEN: usize = 8 * 1024;
 /// Maximum query length in bytes. The query is forwarded but never matched.
 pub const MAX_QUERY_LEN: usize = 32 * 1024;
@@ -62,16 +59,14 @@ pub enum PathError {
     /// The path contains `%5C`, which only some servers treat as a separator.
     #[error("the path has a percent-encoded backslash")]
     EscapedSeparator,
-    /// Decoding the path a second time would yield a dot segment, separator, control character or
-    /// further escape.
+    /// Decoding the path a second time would yield a dot segment, separator, control character or further escape.
     #[error("the path has unsafe double percent-encoding")]
     DoubleEscape,
-    /// The path has an overlong UTF-8 sequence, which servers that skip validation may decode as
-    /// ASCII.
+    /// The path has an overlong UTF-8 sequence, which servers that skip validation may decode as ASCII.
     #[error("the path has an overlong UTF-8 sequence")]
     OverlongEscape,
-    /// The path has a `..` segment in any encoding, or has `.` or `..` before `;` or spaces or next
-    /// to an encoded slash.
+    /// The path has a `..` segment in any encoding, or has `.` or `..` before `;` or spaces or next to an encoded
+    /// slash.
     #[error("the path has a dot segment")]
     DotSegment,
     /// An encoded slash has an empty segment on one side, which some servers merge.
@@ -100,8 +95,7 @@ impl PathError {
     }
 }
 
-/// A request path that is unambiguous or whose interpretations are all known, together with its
-/// query.
+/// A request path that is unambiguous or whose interpretations are all known, together with its query.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct CanonicalPath {
     text: String,
@@ -113,8 +107,7 @@ impl CanonicalPath {
     /// Parses a request target in origin form (`/path?query`).
     ///
     /// # Errors
-    /// Returns a [`PathError`] if the target is malformed or too long, or if servers could disagree
-    /// on its meaning.
+    /// Returns a [`PathError`] if the target is malformed or too long, or if servers could disagree on its meaning.
     pub fn parse(target: &[u8]) -> Result<Self, PathError> {
         let (path, query) = match target.iter().position(|byte| *byte == b'?') {
             Some(offset) => (&target[..offset], Some(&target[offset + 1..])),
@@ -130,8 +123,8 @@ impl CanonicalPath {
         Ok(Self { text, path_len, alternates })
     }
 
-    /// Parses a target for a server that neither resolves dot segments nor decodes twice. Only the spelling of escapes is
-    /// normalized. Returns `None` if the target is invalid even so, or if [`Self::parse`] yields the same path.
+    /// Parses a target for a server that neither resolves dot segments nor decodes twice. Only the spelling of escapes
+    /// is normalized. Returns `None` if the target is invalid even so, or if [`Self::parse`] yields the same path.
     pub fn literal(target: &[u8]) -> Option<Self> {
         let mut parts = target.splitn(2, |byte| *byte == b'?');
         let path = parts.next()?;
@@ -151,8 +144,7 @@ impl CanonicalPath {
         Some(Self { text, path_len, alternates: Some(Arc::new(alternates)) })
     }
 
-    /// Returns the asterisk-form target of `OPTIONS *`, which only matches rules that list `*`
-    /// explicitly.
+    /// Returns the asterisk-form target of `OPTIONS *`, which only matches rules that list `*` explicitly.
     ///
     /// The caller must check that the method is OPTIONS.
     pub fn asterisk() -> Self {
@@ -279,8 +271,8 @@ fn check_segments(path: &str) -> Result<(), PathError> {
 
 /// Checks segments with encoded slashes treated as separators.
 ///
-/// No piece may be empty, not even the last one or after stripping its parameters: a server that
-/// strips parameters first would see `//` where others do not.
+/// No piece may be empty, not even the last one or after stripping its parameters: a server that strips parameters
+/// first would see `//` where others do not.
 fn check_encoded_slashes(path: &str) -> Result<(), PathError> {
     let segments = path[1..].split('/').filter(|segment| segment.contains(ESCAPED_SLASH));
     for name in segments.flat_map(|segment| segment.split(ESCAPED_SLASH)).map(segment_name) {
@@ -294,8 +286,7 @@ fn check_encoded_slashes(path: &str) -> Result<(), PathError> {
     Ok(())
 }
 
-/// Returns a segment without its parameters and trailing spaces, which some servers strip before
-/// resolving dots.
+/// Returns a segment without its parameters and trailing spaces, which some servers strip before resolving dots.
 ///
 /// `%3B` counts as `;`, for servers that decode first.
 fn segment_name(segment: &str) -> &str {
@@ -324,8 +315,7 @@ fn is_path_byte(byte: u8) -> bool {
     byte.is_ascii_graphic() && !b"\\<>".contains(&byte)
 }
 
-/// Returns whether clients commonly leave `byte` unescaped. All servers treat these bytes like
-/// their escapes.
+/// Returns whether clients commonly leave `byte` unescaped. All servers treat these bytes like their escapes.
 fn is_commonly_unescaped(byte: u8) -> bool {
     b"\"^`{|}".contains(&byte)
 }

@@ -1,7 +1,7 @@
 //! Path patterns in rules.
 //!
-//! To keep all engines in agreement there are only three forms: an exact path, a trailing `/**`,
-//! and `*` for one whole segment.
+//! To keep all engines in agreement there are only three forms: an exact path, a trailing `/**`, and `*` for one whole
+//! segment.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -15,8 +15,8 @@ pub enum PathPattern {
     Exact(String),
     /// Matches any path under this prefix, which ends in `/`.
     Prefix(String),
-    /// Matches paths with the same number of segments. `*` matches one non-empty segment without
-    /// `;`. An encoded slash is part of its segment.
+    /// Matches paths with the same number of segments. `*` matches one non-empty segment without `;`. An encoded slash
+    /// is part of its segment.
     Segments(Vec<String>),
     /// Like `Segments`, but requires at least one further segment.
     SegmentsPrefix(Vec<String>),
@@ -66,8 +66,7 @@ impl PathPattern {
         })
     }
 
-    /// Returns whether the pattern contains an encoded slash, and so can only match in a rule with
-    /// `encoded_slash`.
+    /// Returns whether the pattern contains an encoded slash, and so can only match in a rule with `encoded_slash`.
     pub(crate) fn has_escaped_slash(&self) -> bool {
         match self {
             Self::Exact(text) | Self::Prefix(text) => Ambiguity::EscapedSlash.is_in(text),
@@ -88,8 +87,8 @@ impl PathPattern {
     }
 }
 
-/// Matches `path` segment by segment. With `is_prefix`, at least one segment must follow the
-/// pattern. The target `*` has no segments and never matches.
+/// Matches `path` segment by segment. With `is_prefix`, at least one segment must follow the pattern. The target `*`
+/// has no segments and never matches.
 pub fn segments_match(pattern: &[String], path: &str, is_prefix: bool) -> bool {
     let Some(inner) = path.strip_prefix('/') else { return false };
     let parts: Vec<&str> = inner.split('/').collect();
@@ -98,8 +97,7 @@ pub fn segments_match(pattern: &[String], path: &str, is_prefix: bool) -> bool {
         && pattern.iter().zip(&parts).all(|(want, got)| want == got || (want == "*" && is_plain_segment(got)))
 }
 
-/// Returns whether `*` may match `segment`. It never matches path parameters, which some servers
-/// strip.
+/// Returns whether `*` may match `segment`. It never matches path parameters, which some servers strip.
 fn is_plain_segment(segment: &str) -> bool {
     !segment.is_empty() && !segment.contains(';') && !segment.contains("%3B")
 }

@@ -1,5 +1,4 @@
-//! Tests for path rejection and normalization, and property tests that no backend can escape a
-//! matched prefix.
+//! Tests for path rejection and normalization, and property tests that no backend can escape a matched prefix.
 
 use proptest::prelude::*;
 
@@ -171,8 +170,7 @@ fn lists_alternates_of_ambiguous_paths() {
     }
 }
 
-/// Models a lenient server that decodes, strips parameters, treats `\` as `/`, resolves dots and
-/// merges slashes.
+/// Models a lenient server that decodes, strips parameters, treats `\` as `/`, resolves dots and merges slashes.
 fn naive_backend(path: &str, decodes: usize, strip: bool, backslash: bool, merge: bool) -> String {
     let mut bytes = path.as_bytes().to_vec();
     for _ in 0..decodes {

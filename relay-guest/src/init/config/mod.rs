@@ -82,8 +82,7 @@ pub struct GuestConfig {
     /// Kernel modules, loaded in this order.
     #[serde(default)]
     pub modules: Vec<PathBuf>,
-    /// Whether `nova-init` is PID 1 of a microVM. If so, it mounts filesystems, loads modules and
-    /// powers off on exit.
+    /// Whether `nova-init` is PID 1 of a microVM. If so, it mounts filesystems, loads modules and powers off on exit.
     #[serde(default)]
     pub is_guest_init: bool,
     /// UID and GID of the relay. Unset in rootless process guests, which cannot switch users.
@@ -92,12 +91,10 @@ pub struct GuestConfig {
     /// UID and GID of the app.
     #[serde(default)]
     pub app_uid: Option<u32>,
-    /// The app's command line. If empty, `nova-init` runs in service mode and another program
-    /// starts the containers.
+    /// The app's command line. If empty, `nova-init` runs in service mode and another program starts the containers.
     #[serde(default)]
     pub command: Vec<String>,
-    /// Action when the relay exits in service mode. By default a VM powers off and a process guest
-    /// exits.
+    /// Action when the relay exits in service mode. By default a VM powers off and a process guest exits.
     #[serde(default)]
     pub on_exit: Option<ExitAction>,
     /// Extra environment variables for the app. These override the built-in ones.
@@ -181,8 +178,7 @@ impl GuestConfig {
         self.command.is_empty()
     }
 
-    /// Returns whether `nova-init` is in service mode and powers off the machine when the relay
-    /// exits.
+    /// Returns whether `nova-init` is in service mode and powers off the machine when the relay exits.
     pub fn powers_off(&self) -> bool {
         let default_action =
             if matches!(self.link, HostLink::Vsock { .. }) { ExitAction::PowerOff } else { ExitAction::Exit };

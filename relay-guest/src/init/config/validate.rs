@@ -14,8 +14,8 @@ impl GuestConfig {
     /// Validates every field and reports all errors together.
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         let mut diagnostics = Diagnostics::default();
-        // This also applies when another program is PID 1. An app running as root in a VM could
-        // change kernel settings and use them to kill the relay and the forwarder.
+        // This also applies when another program is PID 1. An app running as root in a VM could change kernel settings
+        // and use them to kill the relay and the forwarder.
         let is_vm = matches!(self.link, HostLink::Vsock { .. });
         let needs_users = self.is_guest_init || is_vm && (self.syscalls || self.is_service());
         diagnostics
@@ -93,8 +93,8 @@ impl GuestConfig {
         }
     }
 
-    /// Checks that `dir` and `socket_dir` are not nested. The app owns `socket_dir`, so it could
-    /// replace entries of `dir` in either case.
+    /// Checks that `dir` and `socket_dir` are not nested. The app owns `socket_dir`, so it could replace entries of
+    /// `dir` in either case.
     fn check_disjoint(&self, field: &str, dir: &Path, diagnostics: &mut Diagnostics) {
         let sockets = &self.socket_dir;
         for (name, dir) in [(field, dir), ("socket_dir", sockets)] {

@@ -1,7 +1,7 @@
 //! Installs the supervisor's TLS interception CAs for the app.
 //!
-//! The CAs are fetched before the app starts and kept up to date for programs that start later.
-//! These files are written to `trust_dir`:
+//! The CAs are fetched before the app starts and kept up to date for programs that start later. These files are written
+//! to `trust_dir`:
 //!
 //! | File | Contents | Used by |
 //! |---|---|---|
@@ -10,8 +10,8 @@
 //! | `truststore.p12` | image roots and CAs | Java |
 //! | `system.pem` | mounted over the image's bundle | GnuTLS and others |
 //!
-//! If the supervisor intercepts nothing when the app starts, no files are written and no variables
-//! are set. In a microVM the directory is a separate mount that is read-only except during updates.
+//! If the supervisor intercepts nothing when the app starts, no files are written and no variables are set. In a
+//! microVM the directory is a separate mount that is read-only except during updates.
 
 mod dir;
 mod store;
@@ -41,8 +41,8 @@ const SYSTEM_BUNDLE_PATHS: [&str; 6] = [
     "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
     "/etc/ssl/cert.pem",
 ];
-/// Maximum number of bytes read from the image's CA bundle. The trust directory's tmpfs is sized
-/// for the files derived from it.
+/// Maximum number of bytes read from the image's CA bundle. The trust directory's tmpfs is sized for the files derived
+/// from it.
 const MAX_ROOTS_SIZE: u64 = 4 << 20;
 const PEM_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const PEM_END: &str = "-----END CERTIFICATE-----";
@@ -68,11 +68,9 @@ const BUNDLE_VARIABLES: [&str; 14] = [
 /// Variables that add to a program's root certificates.
 const CA_VARIABLES: [&str; 2] = ["NODE_EXTRA_CA_CERTS", "DENO_CERT"];
 
-/// Timeout for the first response. A running supervisor instance responds immediately, even if it
-/// has no CA.
+/// Timeout for the first response. A running supervisor instance responds immediately, even if it has no CA.
 const FIRST_UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time to wait for further instances after the first response. Short, because most nodes run only
-/// one.
+/// Time to wait for further instances after the first response. Short, because most nodes run only one.
 const OTHER_INSTANCES_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The trust files installed for the app.
@@ -83,9 +81,8 @@ pub struct TrustFiles {
 
 /// Fetches the interception CAs and installs them in `trust_dir`.
 ///
-/// The first result is `None` if there is no CA or no supervisor responded in time, in which case
-/// the app starts without one. The second applies later updates, and is `None` only if `trust_dir`
-/// is unset.
+/// The first result is `None` if there is no CA or no supervisor responded in time, in which case the app starts
+/// without one. The second applies later updates, and is `None` only if `trust_dir` is unset.
 pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<TrustFiles>, Option<TrustRefresher>)> {
     let Some(dir) = &config.trust_dir else { return Ok((None, None)) };
     let mut refresher =
@@ -119,11 +116,10 @@ pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<TrustFiles>, Op
 #[derive(Debug)]
 pub struct TrustRefresher {
     subscription: CaSubscription,
-    /// Latest PEM from each supervisor instance, by port. An entry is kept while its instance is
-    /// down, since no other party holds its keys.
+    /// Latest PEM from each supervisor instance, by port. An entry is kept while its instance is down, since no other
+    /// party holds its keys.
     latest: BTreeMap<u32, String>,
-    /// `None` if the app started without a CA, in which case no environment variable points to the
-    /// files.
+    /// `None` if the app started without a CA, in which case no environment variable points to the files.
     trust_dir: Option<TrustDir>,
 }
 
@@ -198,8 +194,8 @@ fn image_roots(config: &GuestConfig) -> Option<Vec<u8>> {
     configured.into_iter().chain(SYSTEM_BUNDLE_PATHS.map(PathBuf::from)).find_map(|path| read_certificates(&path))
 }
 
-/// Returns only the certificates in a PEM file. Everything else is dropped, because the file is
-/// read as root and the result is world-readable.
+/// Returns only the certificates in a PEM file. Everything else is dropped, because the file is read as root and the
+/// result is world-readable.
 fn read_certificates(path: &Path) -> Option<Vec<u8>> {
     // Reading a device might never finish.
     fs::metadata(path).ok().filter(fs::Metadata::is_file)?;

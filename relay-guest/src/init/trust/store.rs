@@ -1,8 +1,7 @@
 //! Encodes a Java trust store in PKCS#12 format (RFC 7292).
 //!
-//! The store has no password, encryption or MAC, since its contents are public and the directory is
-//! read-only. The DER is written by hand because PKCS#12 crates pull in ciphers that the guest does
-//! not need.
+//! The store has no password, encryption or MAC, since its contents are public and the directory is read-only. The DER
+//! is written by hand because PKCS#12 crates pull in ciphers that the guest does not need.
 
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;

@@ -1,5 +1,4 @@
-//! Subscribes to the interception CAs of each supervisor instance, reconnecting when an instance
-//! restarts.
+//! Subscribes to the interception CAs of each supervisor instance, reconnecting when an instance restarts.
 //!
 //! Every instance has its own CAs unless a shared intermediate signs them all.
 
@@ -19,8 +18,8 @@ use crate::relay::slots::SupervisorSlots;
 
 /// Timeout for the first update on a connection, and for completing any update once it has started.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Initial and maximum reconnect delay. The maximum is low because intercepted requests through a
-/// restarted instance fail until its CA has been fetched.
+/// Initial and maximum reconnect delay. The maximum is low because intercepted requests through a restarted instance
+/// fail until its CA has been fetched.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 
 /// CA updates from all supervisor instances, with one task per instance.

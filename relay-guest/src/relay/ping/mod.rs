@@ -1,11 +1,9 @@
 //! Relays the app's pings, which the guest kernel routes to a TUN device.
 //!
-//! Only the destination, identifier and sequence number of an echo request go to the supervisor.
-//! The payload stays in the guest and is copied into the echo reply once the supervisor reports
-//! one.
+//! Only the destination, identifier and sequence number of an echo request go to the supervisor. The payload stays in
+//! the guest and is copied into the echo reply once the supervisor reports one.
 //!
-//! Any packet other than an unfragmented IPv4 echo request from the workload address is dropped and
-//! counted.
+//! Any packet other than an unfragmented IPv4 echo request from the workload address is dropped and counted.
 
 pub mod packet;
 mod pending;
@@ -30,8 +28,7 @@ use super::stream::Stream;
 
 /// Name of the TUN device.
 pub(crate) const DEVICE: &str = "tun0";
-/// Timeout for sending a request to the supervisor, which reads fewer at a time than fit in the
-/// socket buffer.
+/// Timeout for sending a request to the supervisor, which reads fewer at a time than fit in the socket buffer.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between attempts to connect to the supervisor.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
@@ -210,8 +207,7 @@ impl DropCounters {
         self.counts.iter().sum::<u64>() + self.late
     }
 
-    /// Logs the counters on the first drop of each kind, and otherwise at most once per
-    /// [`REPORT_INTERVAL`].
+    /// Logs the counters on the first drop of each kind, and otherwise at most once per [`REPORT_INTERVAL`].
     fn report(&mut self) {
         let (total, now) = (self.total(), Instant::now());
         let is_due = |(reported_at, reported_total)| {

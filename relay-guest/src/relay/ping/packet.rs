@@ -132,8 +132,7 @@ pub fn reply(echo: Echo, to: Ipv4Addr, payload: &[u8]) -> Vec<u8> {
     packet
 }
 
-/// Computes the Internet checksum (RFC 1071). The result is zero for data that includes a valid
-/// checksum.
+/// Computes the Internet checksum (RFC 1071). The result is zero for data that includes a valid checksum.
 fn checksum(bytes: &[u8]) -> u16 {
     let word = |pair: &[u8]| u32::from(u16::from_be_bytes([pair[0], *pair.get(1).unwrap_or(&0)]));
     let mut sum: u32 = bytes.chunks(2).map(word).sum();

@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 
 use nova_proto::icmp::Echo;
 
-/// Maximum number of pending pings. The oldest is evicted when full, so unanswered pings cannot
-/// block new ones.
+/// Maximum number of pending pings. The oldest is evicted when full, so unanswered pings cannot block new ones.
 pub(super) const MAX_PENDING: usize = 256;
 /// Replies that take longer are dropped, since the app has given up by then.
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -52,8 +52,8 @@ pub(crate) fn poll_state(listener: BorrowedFd<'_>) -> nix::Result<ListenerState>
     })
 }
 
-/// Returns the buffer size needed for a notification on this kernel. Fails if the kernel lacks
-/// seccomp user notification.
+/// Returns the buffer size needed for a notification on this kernel. Fails if the kernel lacks seccomp user
+/// notification.
 pub(crate) fn notification_size() -> nix::Result<usize> {
     let mut sizes = libc::seccomp_notif_sizes { seccomp_notif: 0, seccomp_notif_resp: 0, seccomp_data: 0 };
     // SAFETY: `sizes` is valid for writes of one `seccomp_notif_sizes`.
@@ -71,8 +71,8 @@ pub(crate) fn receive(listener: BorrowedFd<'_>, size: usize) -> nix::Result<Noti
     // SAFETY: the buffer is at least as large as the notification size that the kernel reported.
     let ret = unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_RECV, buffer.as_mut_ptr()) };
     Errno::result(ret)?;
-    // SAFETY: `notification_size` is at least `size_of::<seccomp_notif>()`, the buffer is suitably
-    // aligned, and every bit pattern is valid for the type.
+    // SAFETY: `notification_size` is at least `size_of::<seccomp_notif>()`, the buffer is suitably aligned, and every
+    // bit pattern is valid for the type.
     let notification = unsafe { buffer.as_ptr().cast::<libc::seccomp_notif>().read() };
     let data = notification.data;
     Ok(Notification {
@@ -84,16 +84,16 @@ pub(crate) fn receive(listener: BorrowedFd<'_>, size: usize) -> nix::Result<Noti
     })
 }
 
-/// Returns whether the syscall is still blocked. Data read from its thread can be trusted only if
-/// this holds afterwards, since thread IDs are reused.
+/// Returns whether the syscall is still blocked. Data read from its thread can be trusted only if this holds
+/// afterwards, since thread IDs are reused.
 pub(crate) fn is_waiting(listener: BorrowedFd<'_>, id: u64) -> bool {
     // SAFETY: `id` is valid for reads of one `u64` and outlives the call.
     let ret = unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_ID_VALID, &raw const id) };
     ret == 0
 }
 
-/// Continues the syscall if `errno` is 0, and otherwise fails it with `errno`. Returns `ENOENT` if
-/// it is no longer blocked.
+/// Continues the syscall if `errno` is 0, and otherwise fails it with `errno`. Returns `ENOENT` if it is no longer
+/// blocked.
 pub(crate) fn respond(listener: BorrowedFd<'_>, id: u64, errno: u16) -> nix::Result<()> {
     let flags = if errno == 0 { FLAG_CONTINUE } else { 0 };
     let mut response = libc::seccomp_notif_resp { id, val: 0, error: -c_int::from(errno), flags };

@@ -1,12 +1,11 @@
 //! Executes a program under seccomp filters, using two threads.
 //!
-//! The filtered thread installs the filters, publishes the listener descriptor and spins. The
-//! helper thread sends the listener to the forwarder, waits for the acknowledgement, and then
-//! releases the filtered thread to call `execve`.
+//! The filtered thread installs the filters, publishes the listener descriptor and spins. The helper thread sends the
+//! listener to the forwarder, waits for the acknowledgement, and then releases the filtered thread to call `execve`.
 //!
-//! Once the first filter is installed, the filtered thread may call only `seccomp` and `execve`,
-//! since any other syscall could block on a listener that is not served yet. Everything is
-//! therefore allocated up front, and the threads share only atomics.
+//! Once the first filter is installed, the filtered thread may call only `seccomp` and `execve`, since any other
+//! syscall could block on a listener that is not served yet. Everything is therefore allocated up front, and the
+//! threads share only atomics.
 
 use std::ffi::{CString, c_char, c_ushort};
 use std::hint::spin_loop;
@@ -62,8 +61,8 @@ impl LaunchState {
         if number == UNSET {
             return None;
         }
-        // SAFETY: the kernel returned this descriptor to the filtered thread, which never uses it,
-        // and the swap ensures a single owner.
+        // SAFETY: the kernel returned this descriptor to the filtered thread, which never uses it, and the swap ensures
+        // a single owner.
         Some(unsafe { OwnedFd::from_raw_fd(number) })
     }
 
@@ -89,8 +88,8 @@ pub(crate) fn exec_filtered(program: &Program, filters: &[Vec<u8>], progress: &L
     let filters: Vec<sock_fprog> = filters.iter_mut().map(|filter| as_program(filter)).collect();
     let (arguments, environment) =
         (null_terminated_pointers(&program.arguments), null_terminated_pointers(&program.environment));
-    // SAFETY: `SIG_DFL` installs no handler. The Rust runtime ignores `SIGPIPE`, and the program
-    // would otherwise inherit that.
+    // SAFETY: `SIG_DFL` installs no handler. The Rust runtime ignores `SIGPIPE`, and the program would otherwise
+    // inherit that.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };
 
     // No allocation, locking, I/O or drops are allowed past this point.
@@ -100,8 +99,8 @@ pub(crate) fn exec_filtered(program: &Program, filters: &[Vec<u8>], progress: &L
             while !progress.may_start.load(Ordering::Acquire) {
                 spin_loop();
             }
-            // SAFETY: the path is NUL-terminated, both arrays are null-terminated, and their
-            // strings are never freed because this function does not return.
+            // SAFETY: the path is NUL-terminated, both arrays are null-terminated, and their strings are never freed
+            // because this function does not return.
             unsafe { libc::execve(program.path.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
             progress.start_error.store(Errno::last_raw(), Ordering::Release);
         }
@@ -119,8 +118,7 @@ fn install(filters: &[sock_fprog]) -> Result<i32, i32> {
         seccomp(0, filter)?;
     }
     let listener = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER;
-    // `WAIT_KILLABLE_RECV` keeps signals from restarting a blocked syscall. Kernels before 5.19
-    // reject the flag.
+    // `WAIT_KILLABLE_RECV` keeps signals from restarting a blocked syscall. Kernels before 5.19 reject the flag.
     let ret = match seccomp(listener | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV, last) {
         Err(libc::EINVAL) => seccomp(listener, last)?,
         ret => ret?,
@@ -129,8 +127,7 @@ fn install(filters: &[sock_fprog]) -> Result<i32, i32> {
 }
 
 fn seccomp(flags: c_ulong, filter: &sock_fprog) -> Result<c_long, i32> {
-    // SAFETY: `filter` points to instructions that live until the process exits, and the kernel
-    // only copies them.
+    // SAFETY: `filter` points to instructions that live until the process exits, and the kernel only copies them.
     let ret = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, flags, ptr::from_ref(filter)) };
     if ret < 0 { Err(Errno::last_raw()) } else { Ok(ret) }
 }

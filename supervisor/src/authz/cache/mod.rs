@@ -1,8 +1,8 @@
-//! Per-thread cache of policy decisions, partitioned by endpoint. A decision depends only on the
-//! bundle and the input, so entries stay valid until another bundle is activated.
+//! Per-thread cache of policy decisions, partitioned by endpoint. A decision depends only on the bundle and the input,
+//! so entries stay valid until another bundle is activated.
 //!
-//! Clients control request paths, so the cache is bounded and isolates its partitions: one endpoint
-//! cannot evict another's decisions, and denials never evict grants.
+//! Clients control request paths, so the cache is bounded and isolates its partitions: one endpoint cannot evict
+//! another's decisions, and denials never evict grants.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,21 +13,18 @@ use nova_engine::input::Input;
 
 /// Maximum number of grants, and separately of denials, per endpoint.
 const MAX_ENTRIES: usize = 512;
-/// Maximum combined length of a cached input's path and method. With [`MAX_ENTRIES`], this bounds
-/// an endpoint to about half a megabyte.
+/// Maximum combined length of a cached input's path and method. With [`MAX_ENTRIES`], this bounds an endpoint to about
+/// half a megabyte.
 const MAX_INPUT_LEN: usize = 256;
-/// More than the number of busy endpoints on any node. Beyond it, the least recently used endpoint
-/// is evicted.
+/// More than the number of busy endpoints on any node. Beyond it, the least recently used endpoint is evicted.
 const MAX_ENDPOINTS: usize = 256;
 
 /// Decisions of one bundle, keyed by endpoint and complete input.
 #[derive(Default)]
 pub(super) struct DecisionCache {
-    /// The bundle shared by all threads. Holding it prevents another bundle from reusing its
-    /// address.
+    /// The bundle shared by all threads. Holding it prevents another bundle from reusing its address.
     shared: Option<Arc<Policy>>,
-    /// A clone with a thread-local reference count, which avoids cache-line contention between
-    /// cores.
+    /// A clone with a thread-local reference count, which avoids cache-line contention between cores.
     local: Option<Arc<Policy>>,
     endpoints: HashMap<Box<str>, EndpointDecisions>,
     /// Number of lookups so far.
@@ -44,8 +41,8 @@ struct EndpointDecisions {
 }
 
 impl DecisionCache {
-    /// Switches to the `active` bundle and returns this thread's handle to it. Clears the cache if
-    /// the bundle has changed.
+    /// Switches to the `active` bundle and returns this thread's handle to it. Clears the cache if the bundle has
+    /// changed.
     pub(super) fn sync_policy(&mut self, active: Option<&Arc<Policy>>) -> Option<Arc<Policy>> {
         if self.shared.as_ref().map(Arc::as_ptr) != active.map(Arc::as_ptr) {
             self.endpoints.clear();
@@ -65,8 +62,8 @@ impl DecisionCache {
         Some((Arc::clone(input), decision.clone()))
     }
 
-    /// Caches a decision of the current bundle. Engine errors are not cached, nor are decisions
-    /// involving a token, which must not outlive it.
+    /// Caches a decision of the current bundle. Engine errors are not cached, nor are decisions involving a token,
+    /// which must not outlive it.
     #[allow(clippy::mutable_key_type, reason = "an input caches its hash, which is excluded from comparison")]
     pub(super) fn insert(&mut self, endpoint: &str, input: &Arc<Input>, decision: &Decision) {
         let len = input.path().map_or(0, str::len) + input.method().map_or(0, str::len);

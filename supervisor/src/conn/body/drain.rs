@@ -20,8 +20,7 @@ use tokio::time::timeout;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_DRAIN_BYTES: usize = 8 * 1024 * 1024;
 
-/// The receiving half of an HTTP/2 stream, shared between the request body and the future that
-/// drains it.
+/// The receiving half of an HTTP/2 stream, shared between the request body and the future that drains it.
 pub struct StreamDrain {
     stream: RefCell<RecvStream>,
     released: Notify,
@@ -36,8 +35,8 @@ impl StreamDrain {
         self.stream.borrow_mut()
     }
 
-    /// Returns whether h2 itself reset the stream because of a client protocol error, such as a
-    /// `Content-Length` mismatch.
+    /// Returns whether h2 itself reset the stream because of a client protocol error, such as a `Content-Length`
+    /// mismatch.
     ///
     /// Discards any buffered data, so call this only on a stream that has been reset.
     pub(crate) fn is_protocol_error(&self) -> bool {
@@ -57,8 +56,7 @@ impl StreamDrain {
         self.released.notify_one();
     }
 
-    /// Drains the stream while driving `respond`, which resolves to whether a complete response was
-    /// sent.
+    /// Drains the stream while driving `respond`, which resolves to whether a complete response was sent.
     pub(crate) async fn drain_during(&self, respond: impl Future<Output = bool>) {
         let (respond, discard) = (pin!(respond), pin!(self.discard_remaining()));
         match select(respond, discard).await {

@@ -6,8 +6,8 @@ use std::io;
 use crate::cause::{causes, describe};
 use crate::protocol::framing::RejectReason;
 
-/// An error that aborts a body. Its source carries the HTTP/2 error code, if any, with which the
-/// opposite stream is reset.
+/// An error that aborts a body. Its source carries the HTTP/2 error code, if any, with which the opposite stream is
+/// reset.
 #[derive(Debug, thiserror::Error)]
 pub enum BodyError {
     /// An HTTP/1 response body from the app or upstream failed.
@@ -19,8 +19,8 @@ pub enum BodyError {
     /// The client aborted its request body, or was disconnected.
     #[error("the request body was interrupted")]
     ClientAborted(#[source] h2::Error),
-    /// An HTTP/1 request body failed. The error is not exposed as a source, because
-    /// [`is_out_of_memory`] would attribute it to the upstream connection.
+    /// An HTTP/1 request body failed. The error is not exposed as a source, because [`is_out_of_memory`] would
+    /// attribute it to the upstream connection.
     #[error("the request body was interrupted: {}", describe(.0))]
     ClientHttp1(hyper::Error),
     /// The body stalled, or arrived too slowly.

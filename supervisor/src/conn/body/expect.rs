@@ -1,5 +1,5 @@
-//! `Expect: 100-continue` handling. The expectation is forwarded upstream, and the request body is
-//! held back until one of these happens:
+//! `Expect: 100-continue` handling. The expectation is forwarded upstream, and the request body is held back until one
+//! of these happens:
 //!
 //! - A 100 response arrives: the body is sent.
 //! - The upstream rejects the request without a 100: the body is never sent.
@@ -16,8 +16,8 @@ use futures_util::task::AtomicWaker;
 use super::BodyError;
 use crate::protocol::framing::deadline::LazyTimer;
 
-/// How long to wait for a 100 response before sending the body anyway. RFC 9110, section 10.1.1
-/// leaves this time unspecified.
+/// How long to wait for a 100 response before sending the body anyway. RFC 9110, section 10.1.1 leaves this time
+/// unspecified.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 const WAITING: u8 = 0;
@@ -26,8 +26,8 @@ const REJECTED: u8 = 2;
 const RESPONDED: u8 = 3;
 const ABANDONED: u8 = 4;
 
-/// A signal that releases a held request body. It is `Send` because hyper requires that of the
-/// response callback that shares it.
+/// A signal that releases a held request body. It is `Send` because hyper requires that of the response callback that
+/// shares it.
 #[derive(Clone, Default)]
 pub struct ContinueSignal(Arc<Shared>);
 
@@ -72,8 +72,8 @@ impl ContinueWaiter {
         Self { signal, timer: LazyTimer::default() }
     }
 
-    /// Resolves when the body may be sent, or with an error when it no longer may. Poll this until
-    /// the first chunk has arrived.
+    /// Resolves when the body may be sent, or with an error when it no longer may. Poll this until the first chunk has
+    /// arrived.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         self.signal.0.waker.register(cx.waker());
         match self.signal.0.state.load(Ordering::Acquire) {

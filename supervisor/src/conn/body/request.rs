@@ -36,8 +36,7 @@ pub struct RequestBodyMeter {
 }
 
 impl RequestBodyMeter {
-    /// Records that the final response head has arrived. `rejected` is true if the upstream
-    /// rejected the request.
+    /// Records that the final response head has arrived. `rejected` is true if the upstream rejected the request.
     pub(crate) fn on_response(&self, rejected: bool) {
         if let Some(signal) = self.continue_signal.get() {
             signal.on_final_response(rejected);
@@ -91,8 +90,8 @@ impl RequestBodyMeter {
         self.last_progress.get().map_or(Duration::ZERO, |last| last.elapsed())
     }
 
-    /// Returns the validation error that aborted an HTTP/2 body, if any. For HTTP/1, the gate
-    /// records the error instead.
+    /// Returns the validation error that aborted an HTTP/2 body, if any. For HTTP/1, the gate records the error
+    /// instead.
     pub fn rejection(&self) -> Option<RejectReason> {
         self.rejection.get()
     }
@@ -118,8 +117,8 @@ pub enum BufferBodyError {
     Aborted,
 }
 
-/// The receiving half of an HTTP/2 stream. Flow-control capacity is released only as data is
-/// consumed, so a slow upstream applies backpressure to the client.
+/// The receiving half of an HTTP/2 stream. Flow-control capacity is released only as data is consumed, so a slow
+/// upstream applies backpressure to the client.
 pub struct Http2RequestBody {
     drain: Rc<StreamDrain>,
     data_done: bool,
@@ -130,8 +129,7 @@ pub struct Http2RequestBody {
 }
 
 impl InboundBody {
-    /// Wraps an HTTP/2 stream. Also returns the handle that drains the stream once the body is
-    /// dropped.
+    /// Wraps an HTTP/2 stream. Also returns the handle that drains the stream once the body is dropped.
     pub(crate) fn from_h2(stream: h2::RecvStream, headers: &HeaderMap) -> (Self, Rc<StreamDrain>) {
         let remaining = if stream.is_end_stream() { Some(0) } else { content_length(headers) };
         let drain = Rc::new(StreamDrain::new(stream));
@@ -150,16 +148,15 @@ impl InboundBody {
         }
     }
 
-    /// Waits until it is known whether the request has a body. Some clients end every request with
-    /// a separate empty DATA frame, even if there is no body.
+    /// Waits until it is known whether the request has a body. Some clients end every request with a separate empty
+    /// DATA frame, even if there is no body.
     pub(crate) async fn wait_for_start(&mut self) {
         if let Self::Http2(body) = self {
             poll_fn(|cx| body.poll_first(cx)).await;
         }
     }
 
-    /// Returns whether the declared length has been received. HTTP/2 `END_STREAM` may still be in
-    /// flight.
+    /// Returns whether the declared length has been received. HTTP/2 `END_STREAM` may still be in flight.
     fn is_complete(&self) -> bool {
         self.is_end_stream() || self.size_hint().exact() == Some(0)
     }
@@ -214,8 +211,7 @@ impl Http2RequestBody {
                 // Empty DATA frames are not forwarded. h2 limits how many it accepts.
                 Some(Ok(data)) if data.is_empty() => {}
                 Some(Ok(data)) => {
-                    // Fails only if the stream is closed, in which case the window no longer
-                    // matters.
+                    // Fails only if the stream is closed, in which case the window no longer matters.
                     let _ = stream.flow_control().release_capacity(data.len());
                     self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(data.len() as u64));
                     return Poll::Ready(Some(Ok(Frame::data(data))));
@@ -299,8 +295,8 @@ impl RequestBody {
         Ok(buffer)
     }
 
-    /// Creates a body from buffered `bytes`. `meter` keeps reporting the size received from the
-    /// client, since `bytes` may be longer after credential injection.
+    /// Creates a body from buffered `bytes`. `meter` keeps reporting the size received from the client, since `bytes`
+    /// may be longer after credential injection.
     pub fn buffered(bytes: Bytes, meter: &Rc<RequestBodyMeter>, permit: OwnedSemaphorePermit) -> Self {
         meter.done.set(bytes.is_empty());
         Self {

@@ -82,16 +82,15 @@ impl InFlight {
 /// How long to wait for the end of the stream after a complete response body.
 const END_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Returns whether responses with this status never have a body, regardless of their headers (RFC
-/// 9112, section 6.3).
+/// Returns whether responses with this status never have a body, regardless of their headers (RFC 9112, section 6.3).
 pub fn is_bodiless(status: StatusCode) -> bool {
     matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
 }
 
 /// The upstream connection of an exchange. Dropping it without returning it to the pool closes it.
 pub trait ReturnToPool: 'static {
-    /// Returns the reason why a response was interrupted, either malformed data or a connection
-    /// failure, and a detail code if there is one.
+    /// Returns the reason why a response was interrupted, either malformed data or a connection failure, and a detail
+    /// code if there is one.
     fn failure_reason(&self) -> (Reason, &'static str);
     /// Returns the connection to the pool after a successful exchange.
     fn return_to_pool(self: Box<Self>);
@@ -105,8 +104,7 @@ pub enum ResponseBody {
     Text(Full<Bytes>),
 }
 
-/// A response body being forwarded to the client. Owns the request's audit record and the upstream
-/// connection.
+/// A response body being forwarded to the client. Owns the request's audit record and the upstream connection.
 pub struct ForwardedBody {
     /// `None` once only the end of the stream is outstanding.
     inner: Option<UpstreamBody>,
@@ -131,8 +129,8 @@ pub struct ForwardedBody {
 }
 
 impl ForwardedBody {
-    /// Wraps an upstream body. `in_flight` is notified when the body ends, and supplies the reason
-    /// if the connection is aborted.
+    /// Wraps an upstream body. `in_flight` is notified when the body ends, and supplies the reason if the connection is
+    /// aborted.
     pub fn new(
         (inner, is_bodiless): (UpstreamBody, bool),
         request: Rc<RequestBodyMeter>,
@@ -170,8 +168,8 @@ impl ForwardedBody {
         has_ended && self.paced.is_empty() && !self.is_withholding() && self.deferred_error.is_none()
     }
 
-    /// Returns whether the client has the whole body. The stream may still be open, since HTTP/2
-    /// servers often send `END_STREAM` in a separate frame.
+    /// Returns whether the client has the whole body. The stream may still be open, since HTTP/2 servers often send
+    /// `END_STREAM` in a separate frame.
     fn is_complete(&self) -> bool {
         self.is_bodiless || self.is_fully_received() && !self.is_withholding()
     }
@@ -192,8 +190,8 @@ impl ForwardedBody {
         self.inner.as_ref().map_or(SizeHint::with_exact(0), Body::size_hint)
     }
 
-    /// Reads the end of the stream in the background. Dropping the stream earlier would reset it,
-    /// which the server would take for a client abort.
+    /// Reads the end of the stream in the background. Dropping the stream earlier would reset it, which the server
+    /// would take for a client abort.
     fn drain_end_of_stream(&mut self) {
         let Some(mut inner) = self.inner.take().filter(|inner| !inner.is_end_stream()) else { return };
         let upstream = self.upstream.take();
@@ -227,8 +225,8 @@ impl ForwardedBody {
         self.finish(reason);
     }
 
-    /// Polls for the next frame and validates trailers. The gate has already checked HTTP/1
-    /// trailers, but not HTTP/2 ones.
+    /// Polls for the next frame and validates trailers. The gate has already checked HTTP/1 trailers, but not HTTP/2
+    /// ones.
     fn poll_checked(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let Some(inner) = &mut self.inner else { return Poll::Ready(None) };
         let source = |cx: &mut Context<'_>| Pin::new(&mut *inner).poll_frame(cx);
@@ -243,8 +241,7 @@ impl ForwardedBody {
         Poll::Ready(error.map_or(frame, Err).transpose())
     }
 
-    /// Polls for the next frame that neither contains the request's secret nor ends with a prefix
-    /// of it.
+    /// Polls for the next frame that neither contains the request's secret nor ends with a prefix of it.
     fn poll_scanned(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         loop {
             if self.scanner.is_none() {
@@ -284,8 +281,7 @@ impl ForwardedBody {
         self.request.on_response_end();
         record.add_bytes(self.request.bytes(), self.bytes);
         record.set_close_reason(close);
-        // If the response finished before the request, unsent request bytes remain and the
-        // connection cannot be reused.
+        // If the response finished before the request, unsent request bytes remain and the connection cannot be reused.
         if close == Reason::Done
             && self.request.is_done()
             && let Some(upstream) = self.upstream.take()
@@ -301,8 +297,7 @@ impl Drop for ForwardedBody {
             self.drain_end_of_stream();
             return self.finish(Reason::Done);
         }
-        // The response is incomplete, so it counts as aborted even if the connection closed
-        // cleanly.
+        // The response is incomplete, so it counts as aborted even if the connection closed cleanly.
         let reason =
             self.in_flight.abort_reason.get().filter(|reason| *reason != Reason::Done).unwrap_or(Reason::Aborted);
         self.finish(reason);
@@ -310,16 +305,15 @@ impl Drop for ForwardedBody {
 }
 
 impl ResponseBody {
-    /// Sends the trailers through `inserts`, because hyper writes only those declared in the
-    /// `Trailer` header.
+    /// Sends the trailers through `inserts`, because hyper writes only those declared in the `Trailer` header.
     pub(crate) fn set_trailer_sink(&mut self, inserts: InsertQueue) {
         if let Self::Forwarded(forwarded) = self {
             forwarded.trailer_sink = Some(inserts);
         }
     }
 
-    /// Hides the body length from hyper so that it uses chunked encoding, which HTTP/1.1 requires
-    /// for trailers (RFC 9112, section 7.1.2). Returns false if there is no body to send.
+    /// Hides the body length from hyper so that it uses chunked encoding, which HTTP/1.1 requires for trailers (RFC
+    /// 9112, section 7.1.2). Returns false if there is no body to send.
     pub(crate) fn hide_length(&mut self) -> bool {
         match self {
             Self::Forwarded(forwarded) if !forwarded.is_bodiless && !forwarded.is_finished() => {
@@ -363,8 +357,8 @@ impl Body for ResponseBody {
             None => forwarded.finish(Reason::Done),
         }
         if let Some(Err(error)) = frame {
-            // On an error, hyper discards unwritten data, even the head. Let it flush first, and
-            // return the error on the next poll.
+            // On an error, hyper discards unwritten data, even the head. Let it flush first, and return the error on
+            // the next poll.
             forwarded.deferred_error = Some(error);
             cx.waker().wake_by_ref();
             return Poll::Pending;
@@ -375,8 +369,8 @@ impl Body for ResponseBody {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Text(text) => text.is_end_stream(),
-            // hyper drops `content-length` if the body has already ended. A bodiless response must
-            // keep it, and its body is never polled.
+            // hyper drops `content-length` if the body has already ended. A bodiless response must keep it, and its
+            // body is never polled.
             Self::Forwarded(forwarded) => !forwarded.is_bodiless && forwarded.is_finished(),
         }
     }

@@ -13,8 +13,8 @@ use tokio::task::JoinHandle;
 use super::{BodyError, content_length};
 use crate::protocol::framing::OpenedStreams;
 
-/// How long a request body may keep uploading after the response has ended. Otherwise a server that
-/// never reads it would hold it open forever.
+/// How long a request body may keep uploading after the response has ended. Otherwise a server that never reads it
+/// would hold it open forever.
 const UPLOAD_LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An upstream response body, over either HTTP version.
@@ -25,8 +25,7 @@ pub enum UpstreamBody {
     Http2(H2ResponseBody),
 }
 
-/// The receiving half of an HTTP/2 stream that we opened. Flow control capacity is released as data
-/// is forwarded.
+/// The receiving half of an HTTP/2 stream that we opened. Flow control capacity is released as data is forwarded.
 pub struct H2ResponseBody {
     stream: RecvStream,
     data_done: bool,
@@ -40,8 +39,8 @@ pub struct H2ResponseBody {
 
 /// The task that sends the request body.
 ///
-/// It is aborted with the exchange, or after a grace period if the response was complete, because
-/// some servers respond first and keep reading.
+/// It is aborted with the exchange, or after a grace period if the response was complete, because some servers respond
+/// first and keep reading.
 pub struct UploadTask(Option<JoinHandle<()>>);
 
 impl UploadTask {
@@ -100,9 +99,9 @@ impl H2ResponseBody {
         Poll::Ready(frame)
     }
 
-    /// Handles a stream error. A server may reset the stream after a complete response to stop the
-    /// upload (RFC 9113, section 8.1), so the response is complete if `END_STREAM` was received.
-    /// Otherwise it is truncated, regardless of the error code.
+    /// Handles a stream error. A server may reset the stream after a complete response to stop the upload (RFC 9113,
+    /// section 8.1), so the response is complete if `END_STREAM` was received. Otherwise it is truncated, regardless of
+    /// the error code.
     fn on_stream_error(&mut self, error: h2::Error) -> Option<Result<Frame<Bytes>, BodyError>> {
         self.is_complete = self.streams.has_ended(self.stream.stream_id().as_u32());
         (!self.is_complete).then(|| Err(BodyError::UpstreamHttp2(error)))

@@ -1,8 +1,7 @@
 //! Converts control protocol messages into validated endpoints.
 //!
-//! Messages are destructured exhaustively, so a new protocol field fails to compile until it is
-//! handled here. The domain types validate their own values, and this module assigns a reason code
-//! to each error.
+//! Messages are destructured exhaustively, so a new protocol field fails to compile until it is handled here. The
+//! domain types validate their own values, and this module assigns a reason code to each error.
 
 mod port;
 #[cfg(test)]
@@ -31,8 +30,7 @@ use super::update::{EndpointError, EndpointKey, EndpointResult, Update};
 /// A volume name (63 bytes), a separator and a file name (255 bytes).
 const MAX_DELIVERY_LEN: usize = 63 + 1 + 255;
 
-/// Converts a stream update. `dedicated` is this instance's workload, or `None` for a shared
-/// supervisor.
+/// Converts a stream update. `dedicated` is this instance's workload, or `None` for a shared supervisor.
 ///
 /// # Errors
 /// [`StreamError::NoOperation`] if the update has no operation known to this build.
@@ -59,8 +57,7 @@ pub fn update(message: proto::EndpointUpdate, dedicated: Option<&WorkloadId>) ->
     })
 }
 
-/// Converts one endpoint. A rejection has the reason code of the first error and the messages of
-/// all of them.
+/// Converts one endpoint. A rejection has the reason code of the first error and the messages of all of them.
 pub fn endpoint(message: proto::Endpoint, dedicated: Option<&WorkloadId>) -> EndpointResult {
     let (pod, generation) = (message.pod_uid.clone(), message.generation);
     let mut diagnostics = Diagnostics::default();
@@ -127,8 +124,7 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
     })
 }
 
-/// Checks that the endpoint belongs to this instance. Runs first, so that its error becomes the
-/// reason code.
+/// Checks that the endpoint belongs to this instance. Runs first, so that its error becomes the reason code.
 fn check_isolation(message: &proto::Endpoint, dedicated: Option<&WorkloadId>, diagnostics: &mut Diagnostics) {
     match message.isolation.as_str() {
         "shared" => diagnostics.check_instance(dedicated, &message.workload_id, false),
@@ -140,8 +136,8 @@ fn check_isolation(message: &proto::Endpoint, dedicated: Option<&WorkloadId>, di
     }
 }
 
-/// Parses the workload's identity. The SPIFFE ID must name this workload, because it selects the
-/// SVID that the supervisor presents.
+/// Parses the workload's identity. The SPIFFE ID must name this workload, because it selects the SVID that the
+/// supervisor presents.
 fn identity(
     workload: &str,
     spiffe_id: &str,
@@ -205,8 +201,8 @@ fn backend(backend: Option<ProtoBackend>, diagnostics: &mut Diagnostics) -> Opti
     }
 }
 
-/// Converts limits, whose field names match the keys of [`Limits`]. Zero selects the default,
-/// because protobuf cannot distinguish it from an absent field.
+/// Converts limits, whose field names match the keys of [`Limits`]. Zero selects the default, because protobuf cannot
+/// distinguish it from an absent field.
 fn limits(message: Option<proto::Limits>, diagnostics: &mut Diagnostics) -> Limits {
     let mut limits = Limits::default();
     let Ok(Value::Object(fields)) = serde_json::to_value(message.unwrap_or_default()) else { return limits };
@@ -261,8 +257,7 @@ fn dependency(proto::Dependency { host, port, guest_ip }: &proto::Dependency) ->
     Ok(Dependency { host: name, port, guest_ip })
 }
 
-/// Validates credential names. The node holds the values, and the policy selects the requests that
-/// receive them.
+/// Validates credential names. The node holds the values, and the policy selects the requests that receive them.
 fn credentials(names: &[String], diagnostics: &mut Diagnostics) -> BTreeSet<String> {
     if names.len() > MAX_CREDENTIALS {
         let (count, max) = (names.len(), MAX_CREDENTIALS);
@@ -272,8 +267,8 @@ fn credentials(names: &[String], diagnostics: &mut Diagnostics) -> BTreeSet<Stri
     names.filter_map(|name| diagnostics.check(PhaseReason::BadCredential, name)).collect()
 }
 
-/// Parses the pod's requested delivery, which is for display only. The pod's author controls the
-/// value, so it is ignored if invalid or too long.
+/// Parses the pod's requested delivery, which is for display only. The pod's author controls the value, so it is
+/// ignored if invalid or too long.
 fn delivery(requested: &str) -> Option<SocketRequest> {
     Some(requested).filter(|requested| requested.len() <= MAX_DELIVERY_LEN)?.parse().ok()
 }

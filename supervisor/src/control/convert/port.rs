@@ -12,8 +12,8 @@ use nova_proto::ids::PortName;
 use super::{Diagnostics, port_number};
 use crate::control::phase::PhaseReason;
 
-/// Converts an endpoint's ports and merges their health check plans. With a `Uds` backend, all
-/// ports share the app's one socket.
+/// Converts an endpoint's ports and merges their health check plans. With a `Uds` backend, all ports share the app's
+/// one socket.
 pub(super) fn ports(
     messages: Vec<proto::Port>,
     backend: Option<&Backend>,
@@ -133,8 +133,7 @@ fn trusted_proxies(messages: &[proto::TrustedProxy], errors: &mut PortDiagnostic
     messages.iter().take(MAX_TRUSTED_PROXIES).filter_map(parse).collect()
 }
 
-/// Returns the port's target. `socket` is set if the app runs on the node, in which case
-/// `target_port` is ignored.
+/// Returns the port's target. `socket` is set if the app runs on the node, in which case `target_port` is ignored.
 fn target(target_port: u32, target_unix: &str, socket: Option<&str>) -> Result<PortTarget, String> {
     if let Some(socket) = socket {
         let is_consistent = target_unix.is_empty() || target_unix == socket;
@@ -153,8 +152,7 @@ fn target(target_port: u32, target_unix: &str, socket: Option<&str>) -> Result<P
     }
 }
 
-/// Converts a health check, recording a diagnostic if it is invalid. Zero values select the
-/// defaults.
+/// Converts a health check, recording a diagnostic if it is invalid. Zero values select the defaults.
 fn health(
     message: proto::HealthCheck,
     plans: &mut Vec<HealthPlan>,

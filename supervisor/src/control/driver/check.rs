@@ -1,5 +1,4 @@
-//! Runs one health check of an app and, if the app is unreachable, probes whether its guest has
-//! exited.
+//! Runs one health check of an app and, if the app is unreachable, probes whether its guest has exited.
 
 use std::sync::Arc;
 

@@ -16,13 +16,11 @@ pub(super) struct EventSources {
     /// `None` once the control service has exited.
     desired_rx: Option<watch::Receiver<DesiredState>>,
     policy: watch::Receiver<u64>,
-    /// While this is held, the identity source renews the SVID and keeps its federated trust
-    /// domains.
+    /// While this is held, the identity source renews the SVID and keeps its federated trust domains.
     pub(super) svids: Option<Subscription>,
     /// The health check or credential fetch in progress. Dropping it cancels it.
     pub(super) request: Option<BoxFuture<'static, Event>>,
-    /// The route operation in progress. It runs on a blocking thread and cannot be cancelled, so it
-    /// must be awaited.
+    /// The route operation in progress. It runs on a blocking thread and cannot be cancelled, so it must be awaited.
     pub(super) route: Option<BoxFuture<'static, Event>>,
     /// Holds this instance's advertisement, or yields whether the other instance is serving.
     pub(super) other_instance: BoxStream<'static, bool>,
@@ -77,8 +75,8 @@ async fn next_desired(service: &mut Option<watch::Receiver<DesiredState>>) -> De
     DesiredState { stop: Some(StopMode::Abort(PhaseReason::Shutdown)), ..desired }
 }
 
-/// Waits for an SVID update. Never resolves once the source has dropped its sender, as it does for
-/// an ID in a foreign trust domain.
+/// Waits for an SVID update. Never resolves once the source has dropped its sender, as it does for an ID in a foreign
+/// trust domain.
 async fn svid_changed(svids: &mut Option<Subscription>) -> &mut Subscription {
     let Some(svids) = svids else { return pending().await };
     if svids.changed().await.is_err() {

@@ -1,5 +1,5 @@
-//! The per-endpoint task that executes the actions of [`EndpointStateMachine`] and feeds it events.
-//! It makes no decisions of its own.
+//! The per-endpoint task that executes the actions of [`EndpointStateMachine`] and feeds it events. It makes no
+//! decisions of its own.
 
 mod check;
 mod inputs;

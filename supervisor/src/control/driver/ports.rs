@@ -1,5 +1,4 @@
-//! An endpoint's listening sockets. They are bound early, and listen only once the node agent sets
-//! READY.
+//! An endpoint's listening sockets. They are bound early, and listen only once the node agent sets READY.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -41,8 +40,7 @@ impl Ports {
         });
         for spec in wanted {
             if !self.0.iter().any(|entry| entry.spec == *spec) {
-                // Do this before anything can fail, so that no client stays connected that the new
-                // spec would deny.
+                // Do this before anything can fail, so that no client stays connected that the new spec would deny.
                 plane.supersede(endpoint, spec);
                 self.0.push(PortEntry { spec: spec.clone(), bound: None, is_listening: false, has_listened: false });
             }
@@ -75,8 +73,7 @@ impl Ports {
         result
     }
 
-    /// Stops listening without closing open connections. The next [`Ports::bind`] binds the ports
-    /// again.
+    /// Stops listening without closing open connections. The next [`Ports::bind`] binds the ports again.
     pub(super) fn stop_listening(&mut self, plane: &dyn DataPlane, endpoint: &Arc<Endpoint>) {
         for entry in self.0.iter_mut().filter(|entry| entry.is_listening) {
             plane.hand_over_port(endpoint, &entry.spec);

@@ -1,5 +1,4 @@
-//! Publishes each status change of an endpoint once, to the node agent, the admin socket and the
-//! log.
+//! Publishes each status change of an endpoint once, to the node agent, the admin socket and the log.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

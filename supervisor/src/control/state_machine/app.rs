@@ -1,5 +1,5 @@
-//! Tracks an app's health and decides when it may serve. The node agent, the health checks and the
-//! policy must all agree.
+//! Tracks an app's health and decides when it may serve. The node agent, the health checks and the policy must all
+//! agree.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,8 +79,7 @@ impl AppMonitor {
         Action::Check(Arc::clone(spec))
     }
 
-    /// Checks the app after a spec or policy change: immediately if idle, otherwise after the
-    /// current operation.
+    /// Checks the app after a spec or policy change: immediately if idle, otherwise after the current operation.
     pub(super) fn recheck(&mut self, spec: &Arc<EndpointSpec>) -> Option<Action> {
         if matches!(self.pending, PendingOperation::Sleep(_)) {
             return Some(self.check(spec));
@@ -93,8 +92,7 @@ impl AppMonitor {
         self.phase == Phase::Serving
     }
 
-    /// Hands clients over to the other instance, or takes them back even though the app is
-    /// unhealthy.
+    /// Hands clients over to the other instance, or takes them back even though the app is unhealthy.
     pub(super) fn set_handed_over(&mut self, handed_over: bool) {
         if self.listeners != ListenerState::NotStarted {
             self.listeners = if handed_over { ListenerState::HandedOver } else { ListenerState::Open };
@@ -108,8 +106,8 @@ impl AppMonitor {
         }
     }
 
-    /// Records a health check result. Also detects a guest that exited unnoticed, for example
-    /// during a supervisor restart.
+    /// Records a health check result. Also detects a guest that exited unnoticed, for example during a supervisor
+    /// restart.
     pub(super) fn on_checked(&mut self, result: Result<(), PortCheckError>, is_gone: bool) -> Vec<Action> {
         if self.pending != PendingOperation::Check {
             return Vec::new();
@@ -209,8 +207,7 @@ impl AppMonitor {
     }
 }
 
-/// Describes the target of a failed check, followed by the remedy if one is known, or else the
-/// expected response.
+/// Describes the target of a failed check, followed by the remedy if one is known, or else the expected response.
 fn describe_check(spec: &EndpointSpec, failure: PortCheckError) -> String {
     let PortCheckError { port: number, remedy, .. } = failure;
     let Some(port) = spec.workload.ports.iter().find(|port| port.port == number) else {
@@ -255,8 +252,8 @@ impl HealthTracker {
         Self { state: HealthState::Starting(NOT_CHECKED), failures: 0, delay: initial_delay }
     }
 
-    /// Records a check result. `is_ready` means that the spec's state is READY, which a node agent
-    /// sets only after the app has been healthy.
+    /// Records a check result. `is_ready` means that the spec's state is READY, which a node agent sets only after the
+    /// app has been healthy.
     fn record(&mut self, result: Result<(), PortCheckError>, plan: &HealthPlan, is_ready: bool) {
         match result {
             Ok(()) => {
@@ -273,8 +270,8 @@ impl HealthTracker {
             Err(failure) => {
                 self.failures = self.failures.saturating_add(1);
                 match self.state {
-                    // After a supervisor restart, resume serving the ports that work. The next
-                    // failed check marks the app unhealthy.
+                    // After a supervisor restart, resume serving the ports that work. The next failed check marks the
+                    // app unhealthy.
                     HealthState::Starting(_)
                         if is_ready && failure.others_healthy && self.failures >= plan.unhealthy_after =>
                     {

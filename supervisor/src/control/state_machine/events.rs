@@ -79,8 +79,7 @@ pub(crate) enum Event {
     Desired(DesiredState),
     /// An update from the identity source. The first is the result of [`Action::WatchSvid`].
     Svid(SvidStatus),
-    /// A new bundle is active, or this instance has gained or lost the ability to authorize
-    /// requests.
+    /// A new bundle is active, or this instance has gained or lost the ability to authorize requests.
     Policy,
     /// Result of [`Action::Open`].
     Opened(Result<(), OpenError>),
@@ -96,8 +95,7 @@ pub(crate) enum Event {
     },
     /// Result of [`Action::ReleaseRoute`].
     Released,
-    /// The other instance has started or stopped serving this address. Sent only after
-    /// `Advertise(false)`.
+    /// The other instance has started or stopped serving this address. Sent only after `Advertise(false)`.
     OtherInstance(bool),
     /// The time returned by `next_timeout` has been reached.
     Timeout,
@@ -120,8 +118,8 @@ pub(crate) struct Conditions {
 
 /// An effect for the driver to execute.
 ///
-/// A synchronous action is always the last of its batch, and its result must be the next event. An
-/// asynchronous action delivers its result later.
+/// A synchronous action is always the last of its batch, and its result must be the next event. An asynchronous action
+/// delivers its result later.
 #[derive(Debug, Clone)]
 pub(crate) enum Action {
     /// Publishes a stage to the data plane.
@@ -148,22 +146,18 @@ pub(crate) enum Action {
     FetchCredentials,
     /// Runs the health checks in this spec. Asynchronous.
     Check(Arc<EndpointSpec>),
-    /// Advertises to the other instance whether this one is serving. If it is not, watches whether
-    /// the other is.
+    /// Advertises to the other instance whether this one is serving. If it is not, watches whether the other is.
     Advertise(bool),
     /// Stops listening, so that new clients go to the other instance. Open connections continue.
     HandOver,
-    /// Listens again even though clients cannot be served, since an error response is better than
-    /// none.
+    /// Listens again even though clients cannot be served, since an error response is better than none.
     ResumeListening(Arc<EndpointSpec>),
     /// Cancels the pending health check or credential fetch.
     CancelPending,
-    /// Discards the SVID and pod CA, stops listening, and stops watching the SVID and the other
-    /// instance.
+    /// Discards the SVID and pod CA, stops listening, and stops watching the SVID and the other instance.
     ReleaseResources,
     /// Removes the route to the addresses. Asynchronous.
     ReleaseRoute,
-    /// Reports that all resources are released, with the reason and the number of aborted
-    /// connections.
+    /// Reports that all resources are released, with the reason and the number of aborted connections.
     Drained(PhaseReason, usize),
 }

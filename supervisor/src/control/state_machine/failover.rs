@@ -1,5 +1,5 @@
-//! Failover between two instances that share an address. An instance that cannot serve new clients
-//! hands them to the other, provided that the other can.
+//! Failover between two instances that share an address. An instance that cannot serve new clients hands them to the
+//! other, provided that the other can.
 
 use std::sync::Arc;
 
@@ -16,16 +16,15 @@ pub(super) enum FailoverState {
     Inactive,
     /// This instance serves clients and advertises that to the other.
     Serving,
-    /// This instance cannot serve clients but keeps listening, because the other is not known to
-    /// serve them either.
+    /// This instance cannot serve clients but keeps listening, because the other is not known to serve them either.
     Degraded,
     /// The other instance serves clients.
     HandedOver,
 }
 
 impl EndpointStateMachine {
-    /// Returns the pending actions, adding a notification for the other instance if this one has
-    /// started or stopped serving.
+    /// Returns the pending actions, adding a notification for the other instance if this one has started or stopped
+    /// serving.
     pub(super) fn take_actions(&mut self) -> Vec<Action> {
         self.notify_other_instance();
         let mut actions = std::mem::take(&mut self.actions);

@@ -1,5 +1,5 @@
-//! Sans-io state machine for one endpoint, from its first spec to DRAINED. It consumes events and
-//! returns actions. The driver executes the actions and supplies the results and the time.
+//! Sans-io state machine for one endpoint, from its first spec to DRAINED. It consumes events and returns actions. The
+//! driver executes the actions and supplies the results and the time.
 //!
 //! ```text
 //!  .-> Opening        bind ports (without listening), open the guest acceptor
@@ -23,11 +23,10 @@
 //!  Closing --> Releasing --> Terminated (DRAINED)
 //! ```
 //!
-//! An unhealthy app keeps its listeners unless the other instance can serve its clients (see
-//! `failover`). `Draining` is entered only from `Running`, since no earlier state has connections.
-//! `Closing` closes the acceptor and aborts all connections, and `Releasing` gives up the SVID,
-//! ports and route. The route is removed last, because without it open connections would hang
-//! instead of closing.
+//! An unhealthy app keeps its listeners unless the other instance can serve its clients (see `failover`). `Draining` is
+//! entered only from `Running`, since no earlier state has connections. `Closing` closes the acceptor and aborts all
+//! connections, and `Releasing` gives up the SVID, ports and route. The route is removed last, because without it open
+//! connections would hang instead of closing.
 
 mod app;
 mod events;
@@ -53,8 +52,8 @@ use super::phase::{Phase, PhaseReason};
 use super::plane::Timing;
 use crate::endpoint::EndpointStage;
 
-/// Initial and maximum interval for polling the connection count, which has no change notification.
-/// The interval doubles each time, because thousands of endpoints may drain at once for minutes.
+/// Initial and maximum interval for polling the connection count, which has no change notification. The interval
+/// doubles each time, because thousands of endpoints may drain at once for minutes.
 const DRAIN_POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(160));
 
 /// Minimum time that a lost guest stays suspended, which rate-limits a flapping guest.
@@ -248,8 +247,8 @@ impl EndpointStateMachine {
         }
     }
 
-    /// Handles an update from the identity source. A new SVID takes effect immediately. Otherwise
-    /// the old one is used until it expires, after which handshakes fail.
+    /// Handles an update from the identity source. A new SVID takes effect immediately. Otherwise the old one is used
+    /// until it expires, after which handshakes fail.
     fn on_svid(&mut self, svid: SvidStatus, now: &Conditions) {
         self.svid = svid;
         let is_revoked = matches!(self.svid, SvidStatus::Revoked(_));
@@ -303,9 +302,8 @@ impl EndpointStateMachine {
 
     /// Suspends the endpoint after its guest is lost.
     ///
-    /// A CID may soon be reused by another guest, so only a newer generation can serve again. A
-    /// hybrid socket is in the pod's own directory, so a connection on it that presents the boot
-    /// token is from the same guest.
+    /// A CID may soon be reused by another guest, so only a newer generation can serve again. A hybrid socket is in the
+    /// pod's own directory, so a connection on it that presents the boot token is from the same guest.
     fn on_guest_lost(&mut self, now: &Conditions) {
         self.actions.extend([Action::CancelPending, Action::Stage(EndpointStage::Waiting)]);
         if matches!(self.backend, Backend::Hybrid { .. }) {

@@ -39,8 +39,7 @@ impl EndpointStateMachine {
                 }
                 Err(error) => {
                     retry.schedule(&self.timing, now);
-                    // Report SVID_READY, because an external route manager waits for it before
-                    // adding the route.
+                    // Report SVID_READY, because an external route manager waits for it before adding the route.
                     self.report(Phase::SvidReady, PhaseReason::RouteMissing, error.to_string());
                 }
             },

@@ -10,17 +10,17 @@ use super::{DRAIN_POLL_INTERVAL, EndpointStateMachine, LifecycleState, RouteStat
 use crate::control::phase::{Phase, PhaseReason};
 use crate::endpoint::EndpointStage;
 
-/// During supervisor shutdown, stop accepting outbound calls from an app on the node this long
-/// before the drain deadline, leaving them to the next process. Capped at half the drain timeout,
-/// since in-flight requests may need further calls.
+/// During supervisor shutdown, stop accepting outbound calls from an app on the node this long before the drain
+/// deadline, leaving them to the next process. Capped at half the drain timeout, since in-flight requests may need
+/// further calls.
 const HANDOVER_MARGIN: Duration = Duration::from_secs(2);
 
 impl EndpointStateMachine {
     pub(super) fn termination(&mut self, end: StopMode, now: &Conditions) {
         self.actions.push(Action::CancelPending);
         match end {
-            // Only a running endpoint has connections to finish. In any other state, the `Draining`
-            // stage would allow egress without an SVID, or after its revocation.
+            // Only a running endpoint has connections to finish. In any other state, the `Draining` stage would allow
+            // egress without an SVID, or after its revocation.
             StopMode::Drain(reason) if matches!(self.state, LifecycleState::Running(_)) => {
                 self.actions.push(Action::Stage(EndpointStage::Draining));
                 let deadline = now.time + self.desired.spec.drain_timeout;

@@ -1,5 +1,5 @@
-//! Detects conflicts over exclusive resources. An address or CID belongs to one endpoint, and a
-//! workload ID to one tenant.
+//! Detects conflicts over exclusive resources. An address or CID belongs to one endpoint, and a workload ID to one
+//! tenant.
 
 use nova_model::Backend;
 
@@ -7,8 +7,8 @@ use crate::control::phase::PhaseReason;
 use crate::control::update::EndpointKey;
 use crate::endpoint::EndpointSpec;
 
-/// Returns the conflict, if any, between `spec` and `owner`, another pod's spec. Hybrid sockets
-/// cannot conflict, since their paths contain the pod UID.
+/// Returns the conflict, if any, between `spec` and `owner`, another pod's spec. Hybrid sockets cannot conflict, since
+/// their paths contain the pod UID.
 pub(super) fn conflict(spec: &EndpointSpec, owner: &EndpointSpec) -> Option<(PhaseReason, String)> {
     let held_by = || format!("by {} until it is drained and removed", EndpointKey::from_spec(owner));
     let shared_ip = spec.ips().find(|ip| owner.ips().any(|other| other == *ip));
@@ -17,8 +17,7 @@ pub(super) fn conflict(spec: &EndpointSpec, owner: &EndpointSpec) -> Option<(Pha
     }
     let (id, tenant) = (&spec.workload.id, &owner.workload.tenant);
     if *id == owner.workload.id && spec.workload.tenant != *tenant {
-        // Endpoint files have the same rule. Without it, a dedicated instance would serve both
-        // tenants.
+        // Endpoint files have the same rule. Without it, a dedicated instance would serve both tenants.
         let held_by = held_by();
         let message =
             format!("workload {id} of tenant {tenant} is held {held_by}; rename one: policy is keyed by workload id");

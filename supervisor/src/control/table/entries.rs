@@ -1,5 +1,4 @@
-//! Per-pod table entries, with indexes for constant-time lookup of the owner of an IP, CID or
-//! workload ID.
+//! Per-pod table entries, with indexes for constant-time lookup of the owner of an IP, CID or workload ID.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -20,15 +19,14 @@ pub(super) struct Entry {
     pub(super) state: EntryState,
     /// Whether the guest is lost.
     pub(super) suspended: bool,
-    /// Another generation that was removed before it started. It is reported as drained only after
-    /// this one terminates, because until then the pod still holds resources.
+    /// Another generation that was removed before it started. It is reported as drained only after this one terminates,
+    /// because until then the pod still holds resources.
     pub(super) removed_successor: Option<EndpointKey>,
     /// The newest version that the source has mentioned, even if it was removed before it started.
     pub(super) latest: Version,
 }
 
-/// Epoch and generation. A later epoch is always newer, because the source may restart its
-/// generation numbers.
+/// Epoch and generation. A later epoch is always newer, because the source may restart its generation numbers.
 pub(super) type Version = (u64, u64);
 
 impl Entry {
@@ -49,15 +47,14 @@ impl Entry {
     }
 }
 
-/// Entries by pod. No two pods hold the same resource, provided that callers check
-/// [`Entries::find_conflicting`] before inserting a spec.
+/// Entries by pod. No two pods hold the same resource, provided that callers check [`Entries::find_conflicting`] before
+/// inserting a spec.
 #[derive(Default)]
 pub(super) struct Entries {
     by_pod: HashMap<PodUid, Entry>,
     ips: HashMap<IpAddr, PodUid>,
     cids: HashMap<u32, PodUid>,
-    /// Pods by workload ID. They share one tenant, unless a single pod has the ID in two
-    /// generations.
+    /// Pods by workload ID. They share one tenant, unless a single pod has the ID in two generations.
     workloads: HashMap<WorkloadId, BTreeSet<PodUid>>,
     /// Pods that may have released resources.
     changed: Vec<PodUid>,

@@ -1,5 +1,4 @@
-//! Sans-io implementation of the control protocol: consumes updates and events, and returns
-//! actions.
+//! Sans-io implementation of the control protocol: consumes updates and events, and returns actions.
 //!
 //! ```text
 //!             upsert        DRAINING            task ended            remove
@@ -11,10 +10,9 @@
 //!
 //! Draining waits for open connections, while closing aborts them.
 //!
-//! A rejected update changes nothing, unless it assigns the endpoint to another instance, which
-//! terminates it here. An update rejected because another endpoint holds its IP, CID or workload ID
-//! is retried once that endpoint is gone. Sockets cannot conflict, since each is in its own pod's
-//! directory.
+//! A rejected update changes nothing, unless it assigns the endpoint to another instance, which terminates it here. An
+//! update rejected because another endpoint holds its IP, CID or workload ID is retried once that endpoint is gone.
+//! Sockets cannot conflict, since each is in its own pod's directory.
 
 mod conflict;
 mod entries;
@@ -191,8 +189,8 @@ impl AssignmentTable {
         let version = (self.epoch, spec.generation);
         match self.entries.get(&spec.pod_uid) {
             Some(entry) if version < entry.latest => return Err(older_generation(spec, entry.latest.1)),
-            // In a later epoch, a generation number may be reused for a different boot, or for the
-            // successor of a terminating endpoint.
+            // In a later epoch, a generation number may be reused for a different boot, or for the successor of a
+            // terminating endpoint.
             Some(entry)
                 if [entry.latest.1, entry.newest().generation] == [spec.generation; 2]
                     && !(entry.latest.0 < self.epoch && is_different_generation(entry, spec)) =>
@@ -277,8 +275,7 @@ impl AssignmentTable {
     fn remove(&mut self, key: &EndpointKey, actions: &mut Vec<Action>) {
         self.parked.remove_up_to(key);
         let Some(entry) = self.entries.get_mut(&key.pod) else {
-            // Already removed or rejected. The node agent still needs confirmation that nothing is
-            // held.
+            // Already removed or rejected. The node agent still needs confirmation that nothing is held.
             actions.push(drained(key));
             return;
         };

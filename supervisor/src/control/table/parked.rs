@@ -1,5 +1,4 @@
-//! Specs rejected because of a resource conflict, each parked behind the pod that holds the
-//! resource.
+//! Specs rejected because of a resource conflict, each parked behind the pod that holds the resource.
 
 use std::collections::{BTreeMap, HashMap};
 

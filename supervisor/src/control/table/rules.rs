@@ -8,8 +8,8 @@ use crate::control::phase::{Phase, PhaseReason};
 use crate::control::update::{EndpointError, EndpointKey};
 use crate::endpoint::EndpointSpec;
 
-/// Rejects changes that require a new generation: identity, address or image at any time, and the
-/// guest once the endpoint has been ready.
+/// Rejects changes that require a new generation: identity, address or image at any time, and the guest once the
+/// endpoint has been ready.
 pub(super) fn check_in_place(entry: &Entry, spec: &EndpointSpec) -> Result<(), EndpointError> {
     let (current, new) = (entry.spec(), spec);
     let changed = [
@@ -36,9 +36,9 @@ pub(super) fn check_in_place(entry: &Entry, spec: &EndpointSpec) -> Result<(), E
     Ok(())
 }
 
-/// Returns whether a spec from a later epoch reuses the generation number of `entry` for a
-/// different generation, as shown by a change that is not allowed in place. Reverting to PENDING
-/// does not count, since the source may just have lost its state.
+/// Returns whether a spec from a later epoch reuses the generation number of `entry` for a different generation, as
+/// shown by a change that is not allowed in place. Reverting to PENDING does not count, since the source may just have
+/// lost its state.
 pub(super) fn is_different_generation(entry: &Entry, spec: &EndpointSpec) -> bool {
     check_in_place(entry, spec).is_err_and(|rejection| rejection.reason != PhaseReason::InvalidTransition)
 }

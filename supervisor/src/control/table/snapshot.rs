@@ -10,8 +10,7 @@ use crate::control::update::{EndpointKey, EndpointResult};
 impl AssignmentTable {
     pub(super) fn apply_snapshot(&mut self, epoch: u64, rows: Vec<EndpointResult>, actions: &mut Vec<Action>) {
         self.parked.clear();
-        // A rejected row counts as present, so that an invalid change does not remove the existing
-        // endpoint.
+        // A rejected row counts as present, so that an invalid change does not remove the existing endpoint.
         let present: HashSet<&str> = rows.iter().map(pod_uid).collect();
         let mut missing: Vec<EndpointKey> = self
             .entries
@@ -44,8 +43,8 @@ impl AssignmentTable {
         }
     }
 
-    /// Terminates the pod's endpoint, if any, after it has moved to another instance. That instance
-    /// needs the address and must be the only holder of the private key.
+    /// Terminates the pod's endpoint, if any, after it has moved to another instance. That instance needs the address
+    /// and must be the only holder of the private key.
     fn relinquish(&mut self, pod: &str, actions: &mut Vec<Action>) {
         let Ok(pod) = PodUid::new(pod) else { return };
         self.parked.remove(&pod);

@@ -1,8 +1,7 @@
-//! Detects an injected credential in the response. An upstream that echoes the request in a header
-//! or in its body would otherwise leak the credential to the app.
+//! Detects an injected credential in the response. An upstream that echoes the request in a header or in its body would
+//! otherwise leak the credential to the app.
 //!
-//! The secret is searched for verbatim, in base64 and in hex, both in the raw response and after
-//! unescaping it.
+//! The secret is searched for verbatim, in base64 and in hex, both in the raw response and after unescaping it.
 
 mod search;
 mod unescape;
@@ -29,8 +28,8 @@ pub struct Secret {
 }
 
 impl Credential {
-    /// Returns the secret contained in a request injected as `form`, or `None` if there is none or
-    /// it is too short to search for.
+    /// Returns the secret contained in a request injected as `form`, or `None` if there is none or it is too short to
+    /// search for.
     pub(crate) fn injected_secret(&self, form: &CredentialForm) -> Option<Secret> {
         let text = || self.value.text().unwrap_or_default();
         let secret = match form {
@@ -45,8 +44,8 @@ impl Credential {
     }
 }
 
-/// Returns the password of `user:password`, or the user name if the password is a dummy. Falls back
-/// to the whole text if that part is too short.
+/// Returns the password of `user:password`, or the user name if the password is a dummy. Falls back to the whole text
+/// if that part is too short.
 fn basic_secret(text: &[u8]) -> &[u8] {
     let index = memchr::memchr(b':', text).unwrap_or(text.len());
     let (user, password) = (&text[..index], text.get(index + 1..).unwrap_or_default());
@@ -103,8 +102,8 @@ impl Secret {
     }
 }
 
-/// Returns the base64 characters that depend only on `secret` when it starts at `offset` (modulo 3)
-/// in the encoded data, in the standard and URL-safe alphabets.
+/// Returns the base64 characters that depend only on `secret` when it starts at `offset` (modulo 3) in the encoded
+/// data, in the standard and URL-safe alphabets.
 fn base64_patterns(secret: &[u8], offset: usize) -> [Zeroizing<Vec<u8>>; 2] {
     let mut text = Zeroizing::new(vec![0; offset]);
     text.reserve_exact(secret.len());

@@ -1,5 +1,5 @@
-//! Streaming search for a secret in a response body. Bytes that could begin the secret are withheld
-//! until the next chunk.
+//! Streaming search for a secret in a response body. Bytes that could begin the secret are withheld until the next
+//! chunk.
 
 use std::sync::Arc;
 
@@ -10,9 +10,8 @@ use zeroize::Zeroizing;
 use super::Secret;
 use super::unescape::{self, Unescaped};
 
-/// A matching prefix of up to this many bytes, and at most a quarter of the secret, is not
-/// withheld. Chunks end in such short matches by chance, and a client waiting for the whole chunk
-/// would hang.
+/// A matching prefix of up to this many bytes, and at most a quarter of the secret, is not withheld. Chunks end in such
+/// short matches by chance, and a client waiting for the whole chunk would hang.
 const MAX_RELEASED_PREFIX: usize = 4;
 /// Maximum length of one escaped character, as in `\\u0041`.
 const MAX_ESCAPED_CHAR_LEN: usize = 8;
@@ -45,8 +44,7 @@ impl EchoScanner {
         self.withheld > 0
     }
 
-    /// Scans `chunk` and returns the bytes that are safe to forward. Nothing is withheld if
-    /// `is_last` is set.
+    /// Scans `chunk` and returns the bytes that are safe to forward. Nothing is withheld if `is_last` is set.
     ///
     /// # Errors
     /// Fails if the secret occurs in `chunk` or ends in it.

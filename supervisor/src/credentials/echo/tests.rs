@@ -33,8 +33,7 @@ fn is_detected(file: &str, form: &CredentialForm, text: &str) -> bool {
     found
 }
 
-/// Scans `body` in chunks of `length` bytes. Returns the forwarded bytes, as `Err` if the secret
-/// was found.
+/// Scans `body` in chunks of `length` bytes. Returns the forwarded bytes, as `Err` if the secret was found.
 fn scan_chunked(file: &str, form: &CredentialForm, body: &[u8], length: usize) -> Result<Vec<u8>, Vec<u8>> {
     let Some(secret) = secret_for(file, form) else { return Ok(body.to_vec()) };
     let (mut scanner, mut output) = (EchoScanner::new(Arc::new(secret)), Vec::new());
@@ -160,8 +159,7 @@ fn releases_only_short_prefix() {
     assert_eq!(scanner.finish(), Bytes::new());
 }
 
-/// Escapes each character in the URL, JSON, HTML or `\x` style selected by `styles`, or leaves it
-/// as is.
+/// Escapes each character in the URL, JSON, HTML or `\x` style selected by `styles`, or leaves it as is.
 fn escape(value: &str, styles: &[u8]) -> String {
     let chars = value.chars().zip(styles.iter().cycle());
     chars

@@ -36,8 +36,7 @@ impl Unescaped {
         self.offsets.as_ref().and_then(|offsets| offsets.get(pos)).copied().unwrap_or_default()
     }
 
-    /// Removes one layer, or returns `None` if `text` has no escapes. A truncated escape at the end
-    /// is omitted.
+    /// Removes one layer, or returns `None` if `text` has no escapes. A truncated escape at the end is omitted.
     fn decode(text: &[u8], source_offset: Option<&dyn Fn(usize) -> usize>) -> Option<Self> {
         memchr::memchr3(b'%', b'\\', b'&', text)?;
         let mut bytes = Zeroizing::new(Vec::with_capacity(text.len()));

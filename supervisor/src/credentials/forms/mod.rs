@@ -1,9 +1,8 @@
-//! Injects a credential into a request head, without I/O. [`BodyAction`] tells the caller whether
-//! the body also needs processing.
+//! Injects a credential into a request head, without I/O. [`BodyAction`] tells the caller whether the body also needs
+//! processing.
 //!
-//! The order matters: first remove the app's own value at the injection point, then check the rest
-//! for placeholders, then insert the credential. A value is thus never mistaken for a placeholder,
-//! nor sent alongside one.
+//! The order matters: first remove the app's own value at the injection point, then check the rest for placeholders,
+//! then insert the credential. A value is thus never mistaken for a placeholder, nor sent alongside one.
 
 mod substitute;
 
@@ -61,8 +60,7 @@ impl BodyAction {
 }
 
 impl Injection<'_> {
-    /// Returns whether `form` is one that a policy may declare and the credential's value is valid
-    /// for it.
+    /// Returns whether `form` is one that a policy may declare and the credential's value is valid for it.
     pub(crate) fn is_compatible(credential: &Credential, form: &CredentialForm) -> bool {
         let is_header =
             |name: &String| CredentialForm::is_allowed_header(name) && HeaderName::from_bytes(name.as_bytes()).is_ok();
@@ -84,8 +82,8 @@ impl Injection<'_> {
     /// Injects the credential into `head` and returns the processing that the body needs.
     ///
     /// # Errors
-    /// Fails if the value does not fit its form, the request has a stray placeholder or an
-    /// unsupported body, or the head would become too large.
+    /// Fails if the value does not fit its form, the request has a stray placeholder or an unsupported body, or the
+    /// head would become too large.
     pub fn apply(&self, head: &mut Parts) -> Result<BodyAction, InjectionError> {
         if !Self::is_compatible(self.credential, self.form) {
             return Err(InjectionError::Form);
@@ -113,8 +111,7 @@ impl Injection<'_> {
     /// Replaces the placeholders in a buffered body and updates `Content-Length`.
     ///
     /// # Errors
-    /// Fails if the result would be longer than `limit` bytes, or more than 1 MiB longer than
-    /// `body`.
+    /// Fails if the result would be longer than `limit` bytes, or more than 1 MiB longer than `body`.
     pub fn substitute_body(
         &self,
         head: &mut Parts,
@@ -190,8 +187,8 @@ fn replace_header(
     Ok(BodyAction::Pass)
 }
 
-/// Sets `Content-Length` for a buffered body and removes `Trailer`. A request without a body, such
-/// as a GET, gets no length.
+/// Sets `Content-Length` for a buffered body and removes `Trailer`. A request without a body, such as a GET, gets no
+/// length.
 fn set_length(head: &mut Parts, length: usize) {
     head.headers.remove(header::TRAILER);
     if length > 0 || head.headers.contains_key(header::CONTENT_LENGTH) {

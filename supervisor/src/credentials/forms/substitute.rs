@@ -1,5 +1,4 @@
-//! Substitutes placeholders in a request head at the declared injection points, and rejects them
-//! anywhere else.
+//! Substitutes placeholders in a request head at the declared injection points, and rejects them anywhere else.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,8 +11,7 @@ use super::{BodyAction, MAX_HEAD_LEN, contains_placeholder, is_parameter, set_ta
 use crate::credentials::error::InjectionError;
 use crate::credentials::{encode, placeholder};
 
-/// Replaces the placeholders for credential `name` with `text`, and returns the processing that the
-/// body needs.
+/// Replaces the placeholders for credential `name` with `text`, and returns the processing that the body needs.
 pub(super) fn substitute_head(
     head: &mut Parts,
     points: &InjectionPoints,
@@ -146,8 +144,7 @@ fn substitute_query(
     Ok(SubstitutedQuery { untouched, substituted: has_any.then_some(output) })
 }
 
-/// Selects the body action. The body passes unchanged unless the credential declares its media
-/// type.
+/// Selects the body action. The body passes unchanged unless the credential declares its media type.
 fn body_action(headers: &HeaderMap, points: &InjectionPoints) -> Result<BodyAction, InjectionError> {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|value| body_kind(value.to_str().ok()?));
     match kind.filter(|kind| points.body.contains(kind)) {

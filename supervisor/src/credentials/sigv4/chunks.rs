@@ -5,8 +5,8 @@
 //! 0;chunk-signature=<64 hex digits>\r\n
 //! [<name>:<value>\r\n ... x-amz-trailer-signature:<64 hex digits>\r\n] \r\n
 //! ```
-//! Source: "Signature calculations for the Authorization header: transferring payload in multiple chunks" in the
-//! Amazon S3 API reference.
+//! Source: "Signature calculations for the Authorization header: transferring payload in multiple chunks" in the Amazon
+//! S3 API reference.
 
 use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, header};

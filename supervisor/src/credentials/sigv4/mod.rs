@@ -1,11 +1,11 @@
 //! AWS Signature Version 4, in the `Authorization` header.
 //!
-//! `host`, `content-type`, `content-md5` and all `x-amz-*` headers are signed. Other headers may
-//! change in transit. The path is percent-encoded once for S3 and twice for all other services.
+//! `host`, `content-type`, `content-md5` and all `x-amz-*` headers are signed. Other headers may change in transit. The
+//! path is percent-encoded once for S3 and twice for all other services.
 //!
-//! TLS already protects the body, so it is hashed only where AWS requires it. S3 accepts
-//! `UNSIGNED-PAYLOAD`, which lets uploads stream, while bodies for other services are buffered and
-//! hashed. A hash supplied by the app is kept, since it does not depend on the signer.
+//! TLS already protects the body, so it is hashed only where AWS requires it. S3 accepts `UNSIGNED-PAYLOAD`, which lets
+//! uploads stream, while bodies for other services are buffered and hashed. A hash supplied by the app is kept, since
+//! it does not depend on the signer.
 
 mod chunks;
 
@@ -51,8 +51,7 @@ const PRESIGNATURES: [&[&str]; 2] = [
     &["AWSAccessKeyId", "Expires", "Signature", "X-Amz-Security-Token"],
 ];
 
-/// The payload hash of a canonical request: a hex SHA-256 digest or a marker such as
-/// `UNSIGNED-PAYLOAD`.
+/// The payload hash of a canonical request: a hex SHA-256 digest or a marker such as `UNSIGNED-PAYLOAD`.
 pub(crate) struct PayloadHash(String);
 
 impl PayloadHash {
@@ -66,8 +65,8 @@ impl PayloadHash {
     }
 }
 
-/// Removes the signature from the query of a presigned URL, because AWS rejects a request with two signatures.
-/// Returns `None` for any other query.
+/// Removes the signature from the query of a presigned URL, because AWS rejects a request with two signatures. Returns
+/// `None` for any other query.
 pub(super) fn without_presignature(query: &str) -> Option<String> {
     let is_one_of = |pair: &str, names: &[&str]| {
         let name = pair.split('=').next().unwrap_or_default();
@@ -77,8 +76,7 @@ pub(super) fn without_presignature(query: &str) -> Option<String> {
     Some(query.split('&').filter(|pair| !is_one_of(pair, names)).collect::<Vec<_>>().join("&"))
 }
 
-/// Returns the payload hash if it is known without the body, or `None` if the body must be
-/// buffered.
+/// Returns the payload hash if it is known without the body, or `None` if the body must be buffered.
 pub(super) fn payload_hash(headers: &HeaderMap, service: &str) -> Result<Option<PayloadHash>, InjectionError> {
     let declared = headers.get(&CONTENT_HASH).map(HeaderValue::as_bytes).map(String::from_utf8_lossy);
     match declared.as_deref() {
@@ -134,8 +132,7 @@ fn hmac_sha256(key: &[u8], text: &str) -> Zeroizing<Vec<u8>> {
     Zeroizing::new(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes()).as_ref().to_vec())
 }
 
-/// Returns the canonical request, which may contain a session token, and the list of signed
-/// headers.
+/// Returns the canonical request, which may contain a session token, and the list of signed headers.
 fn canonical_request(
     head: &Parts,
     payload: &PayloadHash,
@@ -151,8 +148,8 @@ fn canonical_request(
     let [path, query] = [head.uri.path(), head.uri.query().unwrap_or_default()].map(unescape_target);
     let (path, query) = (canonical_path(&path, encode_once), canonical_query(&query));
     let signed_headers = names.iter().copied().collect::<Vec<_>>().join(";");
-    // Allocate once, because a reallocation would leave copies of the token behind. An invalid
-    // UTF-8 byte expands to three.
+    // Allocate once, because a reallocation would leave copies of the token behind. An invalid UTF-8 byte expands to
+    // three.
     let headers_len: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + 3 * value.len() + 2).sum();
     let others =
         [head.method.as_str(), &path, &query, &signed_headers, &payload.0, authority.map_or("", Authority::as_str)];

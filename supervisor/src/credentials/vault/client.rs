@@ -96,8 +96,7 @@ impl VaultClient {
         }
     }
 
-    /// Sends one request and returns the response, whatever its status, unless it exceeds the size
-    /// limit.
+    /// Sends one request and returns the response, whatever its status, unless it exceeds the size limit.
     pub(super) async fn send(
         &self,
         method: Method,
@@ -108,15 +107,13 @@ impl VaultClient {
         let unavailable = |message: String| VaultError::Unavailable(format!("{}: {message}", self.address()));
         let request = Request::builder().method(method).uri(format!("/v1/{path}")).body(body);
         let mut request = request.map_err(|error| unavailable(error.to_string()))?;
-        // Vault Agent and Vault Proxy can require this header as protection against request
-        // forgery.
+        // Vault Agent and Vault Proxy can require this header as protection against request forgery.
         request.headers_mut().insert("x-vault-request", HeaderValue::from_static("true"));
         if let Some(token) = token {
             request.headers_mut().insert("x-vault-token", token.clone());
         }
         self.0.send(request, FETCH_LIMITS).await.map_err(|error| match error {
-            // Not an outage: the writer of one oversized secret must not be able to block other
-            // secrets.
+            // Not an outage: the writer of one oversized secret must not be able to block other secrets.
             http_client::FetchError::TooLarge(_) => VaultError::InvalidValue(InvalidCredentialError::TooLong),
             error => unavailable(error.to_string()),
         })
@@ -145,8 +142,8 @@ impl VaultClient {
             (response.status == StatusCode::FORBIDDEN && ErrorResponse::parse(&response.body).is_some())
                 .then_some(response)
         };
-        // Vault distinguishes an invalid token from one that lacks permission, but OpenBao does
-        // not. Probing with a bogus token reveals which behavior applies.
+        // Vault distinguishes an invalid token from one that lacks permission, but OpenBao does not. Probing with a
+        // bogus token reveals which behavior applies.
         let bogus = HeaderValue::from_static("none");
         denial(token).await.is_some()
             && denial(Some(&bogus)).await.is_some_and(|response| !ErrorResponse::is_invalid_token(&response))
@@ -169,8 +166,7 @@ impl ErrorResponse {
         self.errors.as_deref().unwrap_or_default()
     }
 
-    /// Returns the errors as one truncated line, or `None` if they are empty or quote any part of
-    /// `jwt`.
+    /// Returns the errors as one truncated line, or `None` if they are empty or quote any part of `jwt`.
     pub(super) fn redacted_message(&self, jwt: &str) -> Option<String> {
         let message = self.errors().join("; ");
         let words = message.split(|c: char| c.is_whitespace() || c.is_control());

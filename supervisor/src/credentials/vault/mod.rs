@@ -1,13 +1,12 @@
-//! Credential source for HashiCorp Vault and OpenBao. Each credential of each workload has its own
-//! path in a KV version 2 engine.
+//! Credential source for HashiCorp Vault and OpenBao. Each credential of each workload has its own path in a KV version
+//! 2 engine.
 //!
-//! Every `(tenant, workload, name)` listed by an endpoint is fetched once per `refresh`. If the
-//! path is missing or access is denied, the credential has no value. If the store is unreachable,
-//! the last value is used for up to `max_stale`.
+//! Every `(tenant, workload, name)` listed by an endpoint is fetched once per `refresh`. If the path is missing or
+//! access is denied, the credential has no value. If the store is unreachable, the last value is used for up to
+//! `max_stale`.
 //!
-//! A credential that no endpoint lists is never fetched, and is zeroized once its last endpoint is
-//! gone. All requests run on a thread whose allocations are wiped when freed, because HTTP and TLS
-//! buffers contain the values.
+//! A credential that no endpoint lists is never fetched, and is zeroized once its last endpoint is gone. All requests
+//! run on a thread whose allocations are wiped when freed, because HTTP and TLS buffers contain the values.
 
 mod client;
 #[cfg(test)]

@@ -17,8 +17,7 @@ use crate::identity::IdentitySource;
 
 /// Enough to refresh a full node from a distant store within a second or two.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
-/// A round that runs longer than this reports errors early, since a hung store can delay its end by
-/// minutes.
+/// A round that runs longer than this reports errors early, since a hung store can delay its end by minutes.
 const SLOW_ROUND_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// Keeps the credentials listed by `endpoints` up to date. Never returns.
@@ -58,8 +57,8 @@ fn listed_keys(endpoints: &EndpointTable) -> BTreeSet<CacheKey> {
     keys
 }
 
-/// Fetches the keys of `round`, publishing the results after each batch. Returns the keys without a
-/// result, whose cached values are kept.
+/// Fetches the keys of `round`, publishing the results after each batch. Returns the keys without a result, whose
+/// cached values are kept.
 async fn fetch_round(
     vault: &VaultSource,
     client: &VaultClient,

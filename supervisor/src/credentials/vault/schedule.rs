@@ -1,6 +1,5 @@
-//! Schedules credential fetches: all keys every `refresh`, new keys immediately, and failed keys
-//! with exponential backoff. Failed keys go last, so that a broken path does not delay other
-//! workloads.
+//! Schedules credential fetches: all keys every `refresh`, new keys immediately, and failed keys with exponential
+//! backoff. Failed keys go last, so that a broken path does not delay other workloads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! Vault authentication. Halfway through its TTL, a token from a file is renewed, and a token
-//! obtained with a JWT-SVID is replaced by logging in again.
+//! Vault authentication. Halfway through its TTL, a token from a file is renewed, and a token obtained with a JWT-SVID
+//! is replaced by logging in again.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -83,8 +83,7 @@ impl VaultSession {
         Ok(())
     }
 
-    /// Reads and renews the token in `file`. Returns `None` if it is unchanged and not due for
-    /// renewal.
+    /// Reads and renews the token in `file`. Returns `None` if it is unchanged and not due for renewal.
     async fn token_from_file(&self, client: &VaultClient, file: &Path) -> Result<Option<Token>, VaultError> {
         let value =
             read_secret(file).map_err(|error| VaultError::Unavailable(error_chain::format_error_chain(&error)))?;
@@ -105,8 +104,7 @@ impl VaultSession {
         let response = client.send(Method::POST, "auth/token/renew-self", Some(&value), body).await?;
         let renew_at = match response.status {
             StatusCode::OK => parse_auth(&response.body).and_then(|auth| renewal_time(auth.lease_duration)),
-            // The token does not expire, is not renewable, or is invalid. The next read reveals
-            // whether it works.
+            // The token does not expire, is not renewable, or is invalid. The next read reveals whether it works.
             StatusCode::BAD_REQUEST | StatusCode::FORBIDDEN => None,
             status => return Err(client.unavailable(status)),
         };

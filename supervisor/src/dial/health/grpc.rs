@@ -1,5 +1,4 @@
-//! gRPC health check: calls `grpc.health.v1.Health/Check` with the empty service name, which covers
-//! the whole server.
+//! gRPC health check: calls `grpc.health.v1.Health/Check` with the empty service name, which covers the whole server.
 
 use std::future::pending;
 

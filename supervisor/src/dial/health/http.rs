@@ -39,8 +39,7 @@ enum ParsedStatus {
     Invalid,
 }
 
-/// Parses the final status code from the start of a response. `eof` means that no more input
-/// follows.
+/// Parses the final status code from the start of a response. `eof` means that no more input follows.
 fn parse_status(mut response: &[u8], eof: bool) -> ParsedStatus {
     loop {
         let Some((line, rest)) = response.split_at_checked(STATUS_PREFIX_LEN) else {

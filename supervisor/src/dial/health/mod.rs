@@ -1,5 +1,4 @@
-//! Health checks of an endpoint's own app. This is the only dial that needs no permit, and it
-//! carries no client data.
+//! Health checks of an endpoint's own app. This is the only dial that needs no permit, and it carries no client data.
 
 mod grpc;
 mod http;
@@ -16,8 +15,7 @@ use crate::net::guest::{AppConnector, HealthError};
 use crate::protocol::proxy_v2;
 use crate::reason::Reason;
 
-/// Checks one port. The app must accept a connection and pass the port's HTTP or gRPC check, if it
-/// has one.
+/// Checks one port. The app must accept a connection and pass the port's HTTP or gRPC check, if it has one.
 ///
 /// # Errors
 /// Fails if the app is unreachable, reports that it is unhealthy, or exceeds `timeout`.

@@ -1,5 +1,5 @@
-//! HTTP client connections to an upstream or a guest's app: HTTP/1.1 behind the gate, one exchange
-//! at a time, or multiplexed HTTP/2.
+//! HTTP client connections to an upstream or a guest's app: HTTP/1.1 behind the gate, one exchange at a time, or
+//! multiplexed HTTP/2.
 
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
@@ -26,8 +26,7 @@ use crate::protocol::framing::{GateHandle, MessageLimits, RejectReason};
 use crate::reason::Reason;
 use crate::tls::{Callee, until_distrusted};
 
-/// How long a pooled connection may take to finish its previous exchange before it is considered
-/// blocked on its peer.
+/// How long a pooled connection may take to finish its previous exchange before it is considered blocked on its peer.
 const READY_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// An HTTP/1.1 connection, or a stream reservation on a shared HTTP/2 connection.
@@ -45,8 +44,8 @@ enum UpstreamKind {
 }
 
 impl HttpUpstream {
-    /// Starts HTTP/1.1 on a new connection. Responses are subject to `limits`, and no exchange
-    /// starts after `expires_at`.
+    /// Starts HTTP/1.1 on a new connection. Responses are subject to `limits`, and no exchange starts after
+    /// `expires_at`.
     pub(super) async fn new_http1(
         stream: Stream,
         limits: MessageLimits,
@@ -58,17 +57,16 @@ impl HttpUpstream {
         let io = GatedIo::client(PrefixedStream::from(stream), limits);
         let gate = io.handle();
         let mut builder = http1::Builder::new();
-        // Header names from HTTP/1 keep their case. Our own and those from HTTP/2 get Title-Case,
-        // which some servers require.
+        // Header names from HTTP/1 keep their case. Our own and those from HTTP/2 get Title-Case, which some servers
+        // require.
         builder.max_buf_size(limits.buffer_bytes()).preserve_header_case(true).title_case_headers(true);
         let handshake = builder.handshake(TokioIo::new(io));
         let (sender, connection) = handshake.await.map_err(|error| {
             log_cause!(&error, "upstream HTTP/1 handshake failed");
             Reason::UpstreamClosed
         })?;
-        // The task ends when the sender is dropped, the upstream closes or upgrades, or its
-        // certificate is no longer trusted. hyper returns only the errors that it could not pass to
-        // an exchange.
+        // The task ends when the sender is dropped, the upstream closes or upgrades, or its certificate is no longer
+        // trusted. hyper returns only the errors that it could not pass to an exchange.
         let (task_lease, watched_callee) = (lease.clone(), callee.clone());
         let task = async move {
             tokio::select! {
@@ -121,8 +119,8 @@ impl HttpUpstream {
         self.pinned_to.is_some()
     }
 
-    /// Pins an HTTP/1.1 connection to one client connection, because any late bytes on it belong to
-    /// that client's exchange.
+    /// Pins an HTTP/1.1 connection to one client connection, because any late bytes on it belong to that client's
+    /// exchange.
     pub(crate) fn pin_to(&mut self, quota: &Rc<UpstreamQuota>) {
         if matches!(self.kind, UpstreamKind::Http1 { .. }) {
             self.pinned_to = Some(Rc::downgrade(quota));
@@ -147,8 +145,7 @@ impl HttpUpstream {
         }
     }
 
-    /// Returns whether the connection is closed or closing because the callee's certificate is no
-    /// longer trusted.
+    /// Returns whether the connection is closed or closing because the callee's certificate is no longer trusted.
     fn is_distrusted(&self) -> bool {
         let callee = match &self.kind {
             UpstreamKind::Http1 { callee, .. } => callee.as_deref(),
@@ -169,9 +166,8 @@ impl HttpUpstream {
         rejection.map_or((Reason::UpstreamClosed, ""), self::rejection_reason)
     }
 
-    /// Prepares the connection for pooling. Returns `None` if no idle capacity is left, and always
-    /// for HTTP/2, whose reservation is released by dropping it. `is_private` means that the pool
-    /// ends with the client's connection.
+    /// Prepares the connection for pooling. Returns `None` if no idle capacity is left, and always for HTTP/2, whose
+    /// reservation is released by dropping it. `is_private` means that the pool ends with the client's connection.
     pub(super) fn into_idle(self, is_private: bool) -> Option<Self> {
         let UpstreamKind::Http1 { lease, .. } = &self.kind else { return None };
         (is_private && lease.is_charged_to_client() || lease.mark_idle()).then_some(self)
@@ -182,11 +178,9 @@ impl HttpUpstream {
 pub enum SendError {
     /// None of the request was sent, so it can be retried on another connection.
     Unsent(Box<Request<RequestBody>>),
-    /// The upstream reported that it did not process the request (RFC 9113 section 8.7). It can be
-    /// retried once.
+    /// The upstream reported that it did not process the request (RFC 9113 section 8.7). It can be retried once.
     Unprocessed(Box<Request<RequestBody>>),
-    /// A previously idle connection closed before any response. The method is safe, so the request
-    /// can be retried once.
+    /// A previously idle connection closed before any response. The method is safe, so the request can be retried once.
     IdleClosed(Box<Request<RequestBody>>),
     /// HTTP/2 does not work with this upstream. Holds the request if it can be retried.
     Http2Unusable(Option<Box<Request<RequestBody>>>),
@@ -196,8 +190,8 @@ pub enum SendError {
 
 /// Sends a request and waits for the response head.
 ///
-/// `timeout` runs from the last body byte seen by `meter`. `was_idle` means that the connection
-/// came from a pool, so the upstream may already have closed it.
+/// `timeout` runs from the last body byte seen by `meter`. `was_idle` means that the connection came from a pool, so
+/// the upstream may already have closed it.
 ///
 /// # Errors
 /// Returns a [`SendError`], which holds the request if it can be retried.

@@ -61,8 +61,7 @@ async fn times_out_early_at_zero_stream_limit() {
             app.write_all(&RESPONSE).await.unwrap();
         };
         assert!(tokio::join!(sending, responding).0.is_ok());
-        // The second request reserves a stream, but the app lowers its stream limit to zero before
-        // the request is sent.
+        // The second request reserves a stream, but the app lowers its stream limit to zero before the request is sent.
         let mut second = pool.checkout(needs).unwrap();
         app.write_all(&NO_MORE_STREAMS).await.unwrap();
         while pool.checkout(needs).is_some() {

@@ -17,8 +17,7 @@ use crate::net::stream::Stream;
 use crate::reason::Reason;
 use crate::tls::HandshakeError;
 
-/// Covers the TLS handshake with the proxy and the CONNECT exchange. Proxies dial the destination
-/// before they respond.
+/// Covers the TLS handshake with the proxy and the CONNECT exchange. Proxies dial the destination before they respond.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_HEAD_LEN: usize = 16 * 1024;
 const MAX_HEADERS: usize = 64;
@@ -58,8 +57,7 @@ enum TunnelError {
     Malformed,
     /// The proxy closed the connection.
     Closed,
-    /// The TLS handshake failed, because of a bad certificate or because the proxy does not speak
-    /// TLS.
+    /// The TLS handshake failed, because of a bad certificate or because the proxy does not speak TLS.
     Identity,
     Timeout,
 }
@@ -124,8 +122,7 @@ fn connect_request(files: &ProxyFiles, host: &str, port: u16) -> Zeroizing<Vec<u
     request
 }
 
-/// Reads the response head one byte at a time. Any bytes after it belong to the tunnel and could
-/// not be pushed back.
+/// Reads the response head one byte at a time. Any bytes after it belong to the tunnel and could not be pushed back.
 async fn read_head(stream: &mut Stream) -> Result<Vec<u8>, TunnelError> {
     let mut head = Vec::with_capacity(256);
     while !head.ends_with(b"\r\n\r\n") {

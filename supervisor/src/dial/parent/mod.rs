@@ -1,15 +1,14 @@
 //! Parent proxies for reaching external hosts, selected per rule (`via`) or for the whole node.
 //!
-//! A rule with `via` uses that proxy or fails, and never connects directly. Other rules use
-//! `[egress] proxy` unless `direct` covers the host.
+//! A rule with `via` uses that proxy or fails, and never connects directly. Other rules use `[egress] proxy` unless
+//! `direct` covers the host.
 //!
 //! ```text
 //! resolve proxy --> SSRF guard --> connect --> TLS if https:// --> CONNECT host:port --> 2xx
 //! ```
 //!
-//! The proxy resolves the destination name, so the SSRF guard cannot check its addresses. IP
-//! literals are checked as usual. A rejection by the proxy appears to the app as an upstream
-//! failure, never as a denial by the supervisor.
+//! The proxy resolves the destination name, so the SSRF guard cannot check its addresses. IP literals are checked as
+//! usual. A rejection by the proxy appears to the app as an upstream failure, never as a denial by the supervisor.
 
 mod connect;
 mod login;
@@ -124,8 +123,8 @@ impl ParentProxies {
 }
 
 impl Dialer {
-    /// Resolves the addresses of `parent`. The destination is checked first, since the proxy would
-    /// dial anything: an IP literal as usual, but a host name only by its name.
+    /// Resolves the addresses of `parent`. The destination is checked first, since the proxy would dial anything: an IP
+    /// literal as usual, but a host name only by its name.
     pub(super) async fn resolve_proxy(
         &self,
         parent: &ParentProxy,
@@ -140,8 +139,8 @@ impl Dialer {
             Self::check_proxied_name(parent.name(), host, target, caller).await?;
         }
         let url = parent.url();
-        // A configured proxy may have a private address, like a target named in a rule, but never
-        // that of one of our own listeners.
+        // A configured proxy may have a private address, like a target named in a rule, but never that of one of our
+        // own listeners.
         let any_address = EgressTarget::Cidr { cidr: IpNet::default(), port: url.port };
         let resolved =
             self.resolve_addresses(url.host.as_str(), url.port, &any_address, caller, sources, &mut None).await;
@@ -157,8 +156,7 @@ impl Dialer {
 
 /// Audit detail: the proxy's name does not resolve.
 const UNRESOLVED: &str = "proxy_unresolved";
-/// Audit detail: the SSRF guard blocks the proxy's address, such as loopback or one of our own
-/// listeners.
+/// Audit detail: the SSRF guard blocks the proxy's address, such as loopback or one of our own listeners.
 const FORBIDDEN: &str = "proxy_forbidden_address";
 /// Audit detail: the proxy does not accept connections.
 const UNREACHABLE: &str = "proxy_unreachable";

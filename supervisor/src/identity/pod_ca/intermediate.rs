@@ -31,8 +31,8 @@ pub(super) struct Intermediate {
 }
 
 impl Intermediate {
-    /// Loads and tests an intermediate. `chain` lists it first and a self-signed root last, and
-    /// `key` is its private key.
+    /// Loads and tests an intermediate. `chain` lists it first and a self-signed root last, and `key` is its private
+    /// key.
     pub(super) fn read(chain: &Path, key: &Path) -> Result<Self, IdentityError> {
         let origin = display_path(chain);
         let invalid = |reason| IdentityError::Intermediate { origin: origin.clone(), reason };
@@ -72,8 +72,7 @@ impl Intermediate {
         self.not_after
     }
 
-    /// Issues a test CA and leaf and verifies them as a client would, to catch an unusable
-    /// intermediate at load time.
+    /// Issues a test CA and leaf and verifies them as a client would, to catch an unusable intermediate at load time.
     fn self_test(&self) -> Result<(), BoxError> {
         let host =
             self.chain.iter().chain([&self.root]).find_map(permitted_host).unwrap_or_else(|| PROBE_HOST.to_owned());

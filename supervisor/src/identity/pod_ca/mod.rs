@@ -1,16 +1,15 @@
 //! Per-pod CAs for TLS interception.
 //!
-//! Their keys exist only in memory and are dropped with the endpoint. Name constraints limit each
-//! CA to the names in the pod's interception rules.
+//! Their keys exist only in memory and are dropped with the endpoint. Name constraints limit each CA to the names in
+//! the pod's interception rules.
 //!
 //! ```text
 //! self-signed  pod CA (trusted by the guest) --> leaf for one name
 //! two-tier     offline root (trusted by the guest) --> intermediate, from files --> pod CA --> leaf for one name
 //! ```
 //!
-//! Most programs read their trust store only once. A pod therefore gets its next CA halfway through
-//! the current one's lifetime, while the old CA keeps signing until it expires (see [`cell`]). Only
-//! the leaves are short-lived.
+//! Most programs read their trust store only once. A pod therefore gets its next CA halfway through the current one's
+//! lifetime, while the old CA keeps signing until it expires (see [`cell`]). Only the leaves are short-lived.
 
 mod cell;
 mod intermediate;
@@ -43,8 +42,7 @@ const BACKDATE: Duration = Duration::from_secs(3600);
 const LEAF_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 /// How long before a CA expires to warn the operator.
 const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
-/// How long before expiry a CA hands signing over to an installed successor, in case the guest's
-/// clock is ahead.
+/// How long before expiry a CA hands signing over to an installed successor, in case the guest's clock is ahead.
 const HANDOVER_MARGIN: Duration = Duration::from_secs(3600);
 
 /// Creates pod CAs, either self-signed or under the operator's intermediate.
@@ -60,8 +58,7 @@ pub struct PodCaIssuer {
 /// A name-constrained CA for one pod.
 pub struct PodCa {
     issuer: Issuer<'static, EcKey>,
-    /// The certificates sent after the leaf in a handshake, up to but excluding the guest's trust
-    /// anchor.
+    /// The certificates sent after the leaf in a handshake, up to but excluding the guest's trust anchor.
     chain: Vec<CertificateDer<'static>>,
     trust_anchor: CertificateDer<'static>,
     names: BTreeSet<String>,
@@ -85,13 +82,12 @@ impl PodCaIssuer {
         Self { lifetime, files: None, intermediate: ArcSwapOption::empty(), version: watch::Sender::new(0) }
     }
 
-    /// Creates an issuer that signs CAs with an intermediate. `chain` lists the intermediate first
-    /// and a self-signed root last, and `key` is the intermediate's key.
+    /// Creates an issuer that signs CAs with an intermediate. `chain` lists the intermediate first and a self-signed
+    /// root last, and `key` is the intermediate's key.
     ///
     /// # Errors
     ///
-    /// Fails if a file is unreadable, the key file is readable by others, or a test certificate
-    /// fails verification.
+    /// Fails if a file is unreadable, the key file is readable by others, or a test certificate fails verification.
     pub fn signed_by(chain: &Path, key: &Path, lifetime: Duration) -> Result<Self, IdentityError> {
         let intermediate = ArcSwapOption::from_pointee(Intermediate::read(chain, key)?);
         Ok(Self { intermediate, files: Some([chain, key].map(Path::to_owned)), ..Self::self_signed(lifetime) })
@@ -111,8 +107,8 @@ impl PodCaIssuer {
         self.files.is_some()
     }
 
-    /// Creates a CA for `workload`, valid from `now` and constrained to `names`. Each name is a
-    /// host or a `*.suffix` pattern.
+    /// Creates a CA for `workload`, valid from `now` and constrained to `names`. Each name is a host or a `*.suffix`
+    /// pattern.
     ///
     /// # Errors
     ///
@@ -123,8 +119,7 @@ impl PodCaIssuer {
         names: &BTreeSet<String>,
         now: SystemTime,
     ) -> Result<PodCa, IdentityError> {
-        // Read the version first, so that a CA signed by the old intermediate is never tagged with
-        // the new version.
+        // Read the version first, so that a CA signed by the old intermediate is never tagged with the new version.
         let version = self.version();
         let intermediate = self.intermediate.load();
         Ok(PodCa { version, ..PodCa::generate(intermediate.as_deref(), self.lifetime, workload, names, now)? })
@@ -202,8 +197,7 @@ impl PodCa {
         pem::encode("CERTIFICATE", &self.trust_anchor).to_string()
     }
 
-    /// Returns whether the name constraints permit `host`, that is, whether it is a listed name or
-    /// a subdomain of one.
+    /// Returns whether the name constraints permit `host`, that is, whether it is a listed name or a subdomain of one.
     pub(crate) fn covers(&self, host: &str) -> bool {
         is_in_any_subtree(&self.names, host)
     }
@@ -223,14 +217,12 @@ impl PodCa {
         self.not_after
     }
 
-    /// Returns when the guest should receive the next CA, so that programs started from then on
-    /// trust both.
+    /// Returns when the guest should receive the next CA, so that programs started from then on trust both.
     pub fn renew_after(&self) -> SystemTime {
         self.created_at + self.lifetime() / 2
     }
 
-    /// Returns whether the CA expires within a week, or within the last eighth of its lifetime if
-    /// that is shorter.
+    /// Returns whether the CA expires within a week, or within the last eighth of its lifetime if that is shorter.
     pub(crate) fn expires_soon(&self, now: SystemTime) -> bool {
         self.not_after < now + EXPIRY_WARNING_PERIOD.min(self.lifetime() / 8)
     }
@@ -240,8 +232,7 @@ impl PodCa {
         self.not_after < now + HANDOVER_MARGIN.min(self.lifetime() / 8)
     }
 
-    /// Returns whether the CA has expired, or is not yet valid because it was created while the
-    /// clock was ahead.
+    /// Returns whether the CA has expired, or is not yet valid because it was created while the clock was ahead.
     fn is_invalid_at(&self, now: SystemTime) -> bool {
         self.not_after <= now || now + BACKDATE < self.created_at
     }
@@ -254,8 +245,7 @@ impl PodCa {
     ///
     /// # Errors
     ///
-    /// Fails if the CA is not currently valid or does not cover `host`, or if key generation or
-    /// signing fails.
+    /// Fails if the CA is not currently valid or does not cover `host`, or if key generation or signing fails.
     pub fn issue(&self, host: &str) -> Result<PodLeaf, IdentityError> {
         let now = SystemTime::now();
         if !self.covers(host) || self.is_invalid_at(now) {

@@ -74,8 +74,7 @@ pub(super) fn leaf_params(
     let dns = host.try_into().map_err(|_| IdentityError::NotCovered { host: host.to_owned() })?;
     params.subject_alt_names = vec![SanType::DnsName(dns)];
     params.is_ca = IsCa::ExplicitNoCa;
-    // Strict clients, such as Python 3.13 and later, reject certificates without an authority key
-    // identifier.
+    // Strict clients, such as Python 3.13 and later, reject certificates without an authority key identifier.
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];

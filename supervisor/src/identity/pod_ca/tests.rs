@@ -39,8 +39,7 @@ fn enforces_name_constraints() {
         assert_eq!(pod_ca.covers(host), covered, "{host}");
         assert_eq!(pod_ca.issue(host).is_ok_and(|leaf| verify(&pod_ca, &leaf).is_ok()), covered, "{host}");
     }
-    // The certificate enforces the constraints too, so clients reject a leaf that bypassed our own
-    // check.
+    // The certificate enforces the constraints too, so clients reject a leaf that bypassed our own check.
     let wider = PodCa { names: names(&["test"]), ..ca(&["api.test"]) };
     assert!(verify(&wider, &wider.issue("api.test").unwrap()).is_ok());
     let forged = wider.issue("evil.test").unwrap();

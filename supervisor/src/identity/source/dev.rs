@@ -1,8 +1,7 @@
-//! The dev identity source: an embedded CA that issues an SVID to any endpoint. Available only in
-//! dev mode.
+//! The dev identity source: an embedded CA that issues an SVID to any endpoint. Available only in dev mode.
 //!
-//! Its trust domain ends in `.invalid` and is rejected by all other sources, so its certificates
-//! are useless on a production node.
+//! Its trust domain ends in `.invalid` and is rejected by all other sources, so its certificates are useless on a
+//! production node.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -99,8 +98,8 @@ impl IdentitySource for DevSource {
     }
 }
 
-/// Returns whether `svid` is past half of its lifetime, or not yet valid because it was issued
-/// while the clock was ahead.
+/// Returns whether `svid` is past half of its lifetime, or not yet valid because it was issued while the clock was
+/// ahead.
 fn is_due(svid: &Svid, now: SystemTime) -> bool {
     svid.renew_after <= now || svid.renew_after > now + SVID_LIFETIME / 2
 }

@@ -1,8 +1,7 @@
-//! The files identity source: `<workload>.<tenant>.crt`, `<workload>.<tenant>.key` and `bundle.pem`
-//! in one directory.
+//! The files identity source: `<workload>.<tenant>.crt`, `<workload>.<tenant>.key` and `bundle.pem` in one directory.
 //!
-//! The bundle and each certificate and key pair are reloaded independently. An unusable one keeps
-//! its previous contents and does not block the others.
+//! The bundle and each certificate and key pair are reloaded independently. An unusable one keeps its previous contents
+//! and does not block the others.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -67,8 +66,7 @@ impl FilesSource {
         Svid::load(&display_path(&certificate), chain, &key, &request.spiffe_id, bundles.local_roots())
     }
 
-    /// Reloads all files after a change, or only the failed ones on a retry. Returns `true` if all
-    /// are now usable.
+    /// Reloads all files after a change, or only the failed ones on a retry. Returns `true` if all are now usable.
     pub fn reload(&self, reason: ReloadReason) -> bool {
         let mut all_ok = true;
         if reason == ReloadReason::Changed || self.bundle_error.load().is_some() {
@@ -131,8 +129,7 @@ impl IdentitySource for FilesSource {
                 let is_ok = tokio::select! {
                     reason = watcher.next(|| versions_in(&self.dir)) => self.reload(reason),
                     () = self.retry_notify.notified() => {
-                        // Wait a full interval before retrying, since the files may be partially
-                        // written.
+                        // Wait a full interval before retrying, since the files may be partially written.
                         tokio::time::sleep(POLL_INTERVAL).await;
                         false
                     }

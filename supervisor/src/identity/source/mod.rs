@@ -1,7 +1,7 @@
 //! SVID sources, selected by `[identity] source`.
 //!
-//! Each source has a submodule and an [`IdentityConfig`] variant that covers its configuration
-//! keys, trust domain and startup. No other code depends on the set of sources.
+//! Each source has a submodule and an [`IdentityConfig`] variant that covers its configuration keys, trust domain and
+//! startup. No other code depends on the set of sources.
 
 mod dev;
 mod files;
@@ -24,8 +24,8 @@ use super::{DEV_TRUST_DOMAIN, DevCa, IdentityError, IdentitySource, TrustDomain}
 pub enum IdentityConfig {
     /// The embedded CA. Allowed only in dev mode.
     Dev {
-        /// An inherited file descriptor with the CA's certificate and key in PEM. If `None`, a CA
-        /// is generated in memory.
+        /// An inherited file descriptor with the CA's certificate and key in PEM. If `None`, a CA is generated in
+        /// memory.
         ca_fd: Option<i32>,
         /// Path to write the CA certificate to, for clients.
         bundle_out: Option<PathBuf>,
@@ -49,8 +49,7 @@ const SOURCE_KEYS: [(&str, &[&str]); 3] = [
 ];
 
 impl IdentityConfig {
-    /// Parses the section, adding a diagnostic to it for each problem. `is_dev` is whether the node
-    /// is in dev mode.
+    /// Parses the section, adding a diagnostic to it for each problem. `is_dev` is whether the node is in dev mode.
     pub fn read(section: &mut Section<'_>, is_dev: bool) -> Option<Self> {
         let sources = value::one_of(&["dev", "files", "spire"]);
         let remedy = "use \"spire\" or \"files\", or \"dev\" in a lab";
@@ -133,8 +132,7 @@ fn read_trust_domain(section: &mut Section<'_>) -> Option<String> {
 ///
 /// # Errors
 ///
-/// Fails for an invalid name and for the dev source's domain, in which anyone can issue
-/// certificates.
+/// Fails for an invalid name and for the dev source's domain, in which anyone can issue certificates.
 pub fn parse_trust_domain(value: &DeValue<'_>) -> ParseResult<String> {
     let text = text(value)?;
     if text == DEV_TRUST_DOMAIN {

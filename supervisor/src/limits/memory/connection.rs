@@ -14,11 +14,9 @@ use nova_alloc::MemoryOwner;
 
 use super::sources::{CHARGE_GRANULARITY, EndpointMemory, SourceMemory};
 
-/// How long a connection may stay over budget, waiting for others to free memory, before it is
-/// closed.
+/// How long a connection may stay over budget, waiting for others to free memory, before it is closed.
 pub(crate) const OVER_BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
-/// Fallback for tasks that do not await [`until_over_budget_timeout`]: their reads fail after this
-/// long.
+/// Fallback for tasks that do not await [`until_over_budget_timeout`]: their reads fail after this long.
 const READ_FAILURE_TIMEOUT: Duration = Duration::from_secs(11);
 
 thread_local! {
@@ -171,8 +169,7 @@ pub(crate) fn tick() {
     WAITING.with_borrow_mut(|accounts| accounts.append(&mut waiting));
 }
 
-/// Runs `f` without charging the current connection, for allocations that belong to the whole
-/// thread.
+/// Runs `f` without charging the current connection, for allocations that belong to the whole thread.
 pub(crate) fn uncharged<T>(f: impl FnOnce() -> T) -> T {
     MemoryOwner::run_unowned(f)
 }
@@ -184,8 +181,8 @@ pub(crate) fn with_current_account<T>(task: impl Future<Output = T>) -> impl Fut
 
 /// Wraps an upstream connection's `task` so that it is charged to a new account of the same source.
 ///
-/// The separate account lets it keep reading while the client connection is paused, which may be
-/// necessary to free memory.
+/// The separate account lets it keep reading while the client connection is paused, which may be necessary to free
+/// memory.
 pub(crate) fn with_new_account<T>(task: impl Future<Output = T>) -> impl Future<Output = T> {
     run_charged(current().map(|account| MemoryAccount::for_source(Arc::clone(&account.source_memory))), Box::pin(task))
 }

@@ -16,8 +16,8 @@ const TRIM_THRESHOLD: usize = 16 << 20;
 
 /// Returns the connection memory limit in bytes.
 ///
-/// This is the smallest of a quarter of the host's RAM (which workloads also use), a quarter of
-/// `RLIMIT_AS` (threads reserve much of the address space) and half of the tightest cgroup limit.
+/// This is the smallest of a quarter of the host's RAM (which workloads also use), a quarter of `RLIMIT_AS` (threads
+/// reserve much of the address space) and half of the tightest cgroup limit.
 pub(crate) fn connection_memory_limit() -> usize {
     let info = sysinfo();
     let total_ram = info.totalram.saturating_mul(info.mem_unit.into());
@@ -27,8 +27,8 @@ pub(crate) fn connection_memory_limit() -> usize {
     usize::try_from((total_ram / 4).min(address_space / 4).min(cgroup_limit / 2)).unwrap_or(usize::MAX)
 }
 
-/// Periodically returns freed memory to the OS. The allocator would otherwise retain most of it
-/// because of fragmentation.
+/// Periodically returns freed memory to the OS. The allocator would otherwise retain most of it because of
+/// fragmentation.
 pub(crate) async fn trim_periodically(memory: Arc<MemoryCounter>) {
     let mut peak = 0;
     loop {
@@ -42,8 +42,7 @@ pub(crate) async fn trim_periodically(memory: Arc<MemoryCounter>) {
     }
 }
 
-/// Returns the memory limits of the cgroups in `proc_cgroup` and their ancestors, for cgroup v1 and
-/// v2.
+/// Returns the memory limits of the cgroups in `proc_cgroup` and their ancestors, for cgroup v1 and v2.
 fn cgroup_limits(proc_cgroup: &str, root: &Path) -> Vec<u64> {
     let mut limits = Vec::new();
     for line in proc_cgroup.lines() {
@@ -55,8 +54,7 @@ fn cgroup_limits(proc_cgroup: &str, root: &Path) -> Vec<u64> {
             _ => continue,
         };
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            // An unlimited cgroup contains `max`. In a container, the outer cgroups are not
-            // visible.
+            // An unlimited cgroup contains `max`. In a container, the outer cgroups are not visible.
             let limit = std::fs::read_to_string(dir.join(group).join(file)).ok();
             limits.extend(limit.and_then(|limit| limit.trim().parse::<u64>().ok()));
         }

@@ -1,24 +1,22 @@
 //! Memory accounting and backpressure for connections.
 //!
-//! Allocations made while a connection's task runs are charged to that connection by the accounting
-//! allocator. This covers headers, bodies, queues and library buffers. Usage is aggregated up a
-//! hierarchy:
+//! Allocations made while a connection's task runs are charged to that connection by the accounting allocator. This
+//! covers headers, bodies, queues and library buffers. Usage is aggregated up a hierarchy:
 //!
 //! ```text
 //! connection --> source (an address, or the guest's app) --> endpoint --> process
 //! ```
 //!
-//! A connection is over budget when these four counts add up to more than the process limit. The
-//! largest consumer is therefore throttled first, small ones are unaffected, and some headroom
-//! always remains. One source can use at most a third of the limit, and one endpoint half. Network
-//! switches share buffers among ports the same way ("dynamic thresholds").
+//! A connection is over budget when these four counts add up to more than the process limit. The largest consumer is
+//! therefore throttled first, small ones are unaffected, and some headroom always remains. One source can use at most a
+//! third of the limit, and one endpoint half. Network switches share buffers among ports the same way ("dynamic
+//! thresholds").
 //!
-//! Reads are paused on a connection that is over budget, leaving incoming data in the kernel. New
-//! HTTP/2 streams are refused so that the client retries them. After [`OVER_BUDGET_TIMEOUT`] the
-//! connection is closed.
+//! Reads are paused on a connection that is over budget, leaving incoming data in the kernel. New HTTP/2 streams are
+//! refused so that the client retries them. After [`OVER_BUDGET_TIMEOUT`] the connection is closed.
 //!
-//! A connection that holds very little is never over budget, so a source that has exhausted its
-//! limit is instead held back at admission ([`EndpointMemory::has_capacity`]).
+//! A connection that holds very little is never over budget, so a source that has exhausted its limit is instead held
+//! back at admission ([`EndpointMemory::has_capacity`]).
 
 mod connection;
 mod host;
@@ -79,8 +77,7 @@ impl MemoryCounter {
         parent_available.saturating_sub(self.used())
     }
 
-    /// Changes a connection's charge from `old` to `new` bytes, in this counter and all its
-    /// ancestors.
+    /// Changes a connection's charge from `old` to `new` bytes, in this counter and all its ancestors.
     fn update(&self, old: usize, new: usize) {
         self.used.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
         if let Scope::Child(parent) = &self.scope {

@@ -9,12 +9,11 @@ use crate::limits::fair_queue::Source;
 
 /// The minimum charge per connection and the granularity of updates, in bytes.
 ///
-/// A typical request allocates and frees less than this, so it never touches the shared counters. A
-/// connection may always hold this much.
+/// A typical request allocates and frees less than this, so it never touches the shared counters. A connection may
+/// always hold this much.
 pub(super) const CHARGE_GRANULARITY: usize = 16 * 1024;
 
-/// One endpoint's memory usage. The lock is taken when a connection opens and when a source's last
-/// connection closes.
+/// One endpoint's memory usage. The lock is taken when a connection opens and when a source's last connection closes.
 #[derive(Debug)]
 pub struct EndpointMemory {
     total: Arc<MemoryCounter>,
@@ -40,8 +39,7 @@ impl EndpointMemory {
         self.total.used()
     }
 
-    /// Returns whether `source` may open another connection: it has none yet, or the minimum charge
-    /// still fits.
+    /// Returns whether `source` may open another connection: it has none yet, or the minimum charge still fits.
     pub(crate) fn has_capacity(&self, source: Source) -> bool {
         let entry = self.lock().get(&source).and_then(Weak::upgrade);
         entry.is_none_or(|entry| entry.memory.available() >= CHARGE_GRANULARITY)

@@ -1,10 +1,10 @@
 //! The route helper, the only process that holds `CAP_NET_ADMIN`.
 //!
-//! It reads requests from the socket pair on its standard input. When that closes, it removes the
-//! routes it added and exits.
+//! It reads requests from the socket pair on its standard input. When that closes, it removes the routes it added and
+//! exits.
 //!
-//! Two instances may serve the same endpoints. Each instance's helper adds its own route for an
-//! address, distinguished by metric, so the address stays local until both have released it.
+//! Two instances may serve the same endpoints. Each instance's helper adds its own route for an address, distinguished
+//! by metric, so the address stays local until both have released it.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -41,8 +41,8 @@ use crate::net::run_dir::{open_lock, try_lock};
 const LOOPBACK_IFINDEX: u32 = 1;
 /// `RT_TABLE_LOCAL`.
 const TABLE_LOCAL: u8 = 255;
-/// Route protocol (`proto` in `ip route`) that tags this program's routes, so that a new helper can
-/// find those left by a killed one.
+/// Route protocol (`proto` in `ip route`) that tags this program's routes, so that a new helper can find those left by
+/// a killed one.
 const ROUTE_PROTOCOL: u8 = 0x4e;
 /// All instance slots on a node.
 const SLOTS: [u8; 2] = [0, 1];
@@ -75,8 +75,8 @@ fn serve(slot: u8, subnets: Vec<IpNet>, evidence: NamespaceEvidence, locks: Vec<
     let channel = StdUnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     channel.set_nonblocking(true)?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
-        // Terminals and service managers signal the whole process group, but the routes must
-        // outlive the supervisor's drain.
+        // Terminals and service managers signal the whole process group, but the routes must outlive the supervisor's
+        // drain.
         let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup(), SignalKind::quit()];
         let _ignored = kinds.into_iter().map(signal).collect::<io::Result<Vec<_>>>()?;
         let mut channel = UnixStream::from_std(channel)?;
@@ -84,8 +84,8 @@ fn serve(slot: u8, subnets: Vec<IpNet>, evidence: NamespaceEvidence, locks: Vec<
         let _connection = tokio::spawn(connection);
         let mut routes = RouteManager { netlink, slot, subnets, added: BTreeSet::new(), locks };
         let status = routes.start(evidence).await;
-        // Only the open sockets are needed from here on. The supervisor decides whether running as
-        // root or without Landlock is acceptable.
+        // Only the open sockets are needed from here on. The supervisor decides whether running as root or without
+        // Landlock is acceptable.
         let config = SandboxConfig { allow_root: true, allow_no_landlock: true, read: Vec::new() };
         Sandbox::new(&config).enter().map_err(io::Error::other)?;
         let failed = status.status != Status::Ok;
@@ -128,8 +128,7 @@ struct RouteManager {
     slot: u8,
     subnets: Vec<IpNet>,
     added: BTreeSet<IpAddr>,
-    /// One lock file per slot. The helper holds its own slot's lock for its lifetime to exclude
-    /// duplicates.
+    /// One lock file per slot. The helper holds its own slot's lock for its lifetime to exclude duplicates.
     locks: Vec<File>,
 }
 
@@ -171,8 +170,7 @@ impl RouteManager {
         Ok(None)
     }
 
-    /// Brings `lo` up, enables connection migration and removes stale routes of this slot and of
-    /// any unoccupied slot.
+    /// Brings `lo` up, enables connection migration and removes stale routes of this slot and of any unoccupied slot.
     async fn prepare(&self) -> Result<(), rtnetlink::Error> {
         self.netlink.link().set(LinkUnspec::new_with_index(LOOPBACK_IFINDEX).up().build()).execute().await?;
         if let Err(error) = std::fs::write(TCP_MIGRATE_REQ_PATH, "1") {
@@ -227,8 +225,7 @@ impl RouteManager {
                 self.added.insert(ip);
                 Reply::new(Status::Ok, ip)
             }
-            // An equivalent route already exists. It is not recorded, so this helper never removes
-            // it.
+            // An equivalent route already exists. It is not recorded, so this helper never removes it.
             Err(error) if errno(&error) == nix::libc::EEXIST => Reply::new(Status::Ok, ip),
             Err(error) => kernel_reply(ip, &error),
         }

@@ -1,10 +1,10 @@
 //! Local routes for workload addresses: `local <ip>/32 dev lo table local`.
 //!
-//! The process that parses untrusted input must not be able to change routes, so `managed` mode
-//! delegates that to a helper process. The helper starts first, receives fixed-size messages over a
-//! socket pair, checks them against the delegated subnets and applies them over rtnetlink. When the
-//! socket pair closes, it removes its routes and exits. Each instance on a node has its own helper
-//! and routes, so an address stays local until the last instance releases it.
+//! The process that parses untrusted input must not be able to change routes, so `managed` mode delegates that to a
+//! helper process. The helper starts first, receives fixed-size messages over a socket pair, checks them against the
+//! delegated subnets and applies them over rtnetlink. When the socket pair closes, it removes its routes and exits.
+//! Each instance on a node has its own helper and routes, so an address stays local until the last instance releases
+//! it.
 //!
 //! In `external` mode the node agent adds the routes and the supervisor only verifies them.
 //!
@@ -37,8 +37,7 @@ pub use self::namespace::{ensure_forwarding_disabled, ensure_isolated_namespace}
 
 /// Internal subcommand that runs this program as the route helper.
 pub const HELPER_COMMAND: &str = "route-helper";
-/// The helper normally replies in microseconds. Exceeding this means it is stuck or blocked in the
-/// kernel.
+/// The helper normally replies in microseconds. Exceeding this means it is stuck or blocked in the kernel.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Shorter timeout used while earlier replies are still outstanding.
 const STALLED_REPLY_TIMEOUT: Duration = Duration::from_millis(100);
@@ -129,8 +128,8 @@ impl Routes {
 
     /// Undoes [`Routes::ensure`].
     ///
-    /// Call this only after all connections on the address have closed. Without a route they hang
-    /// instead of terminating.
+    /// Call this only after all connections on the address have closed. Without a route they hang instead of
+    /// terminating.
     pub fn release(&self, ip: IpAddr) -> Result<(), RouteError> {
         match self {
             Self::Managed(helper) => helper.remove(ip),
@@ -161,8 +160,8 @@ pub struct RouteHelper {
 impl RouteHelper {
     /// Re-executes this program as the helper for instance `slot`, restricted to `subnets`.
     ///
-    /// Must be called before any thread starts and before privileges are dropped. Helpers in the
-    /// same network namespace coordinate through lock files in `run_dir`.
+    /// Must be called before any thread starts and before privileges are dropped. Helpers in the same network namespace
+    /// coordinate through lock files in `run_dir`.
     ///
     /// # Errors
     /// Fails if the helper cannot be spawned or its startup checks fail.
@@ -179,8 +178,7 @@ impl RouteHelper {
         parent_end.set_read_timeout(Some(REPLY_TIMEOUT)).map_err(RouteError::Spawn)?;
         parent_end.set_write_timeout(Some(REPLY_TIMEOUT)).map_err(RouteError::Spawn)?;
         let child = command.stdin(OwnedFd::from(child_end)).spawn().map_err(RouteError::Spawn)?;
-        // `command` still holds the helper's end of the socket pair, which would mask the helper's
-        // exit.
+        // `command` still holds the helper's end of the socket pair, which would mask the helper's exit.
         drop(command);
         // The helper sends an unsolicited first reply with its startup status.
         let channel = Channel { stream: parent_end, pending_replies: 1 };
@@ -218,8 +216,8 @@ impl RouteHelper {
     }
 }
 
-/// The socket pair to the helper. It is never closed on error, because the helper would then remove
-/// every endpoint's routes.
+/// The socket pair to the helper. It is never closed on error, because the helper would then remove every endpoint's
+/// routes.
 struct Channel {
     stream: UnixStream,
     /// Number of outstanding replies, including those whose requests timed out.
@@ -229,8 +227,8 @@ struct Channel {
 impl Channel {
     /// Sends a request and waits for its reply.
     ///
-    /// The request is sent even if the helper is stuck. The helper processes requests in order, so
-    /// a route that is released in the meantime does not leak.
+    /// The request is sent even if the helper is stuck. The helper processes requests in order, so a route that is
+    /// released in the meantime does not leak.
     fn call(&mut self, request: Request) -> Result<Vec<IpAddr>, RouteError> {
         let timeout = if self.pending_replies == 0 { REPLY_TIMEOUT } else { STALLED_REPLY_TIMEOUT };
         self.stream.set_read_timeout(Some(timeout)).map_err(|error| channel_error(&error))?;
@@ -300,8 +298,7 @@ impl Drop for RouteHelper {
 /// A test bind would prove nothing, because `ip_nonlocal_bind` allows binding any address.
 ///
 /// # Errors
-/// Returns [`RouteError::Missing`] if it is not local, or [`RouteError::LookupFailed`] if the
-/// kernel cannot be queried.
+/// Returns [`RouteError::Missing`] if it is not local, or [`RouteError::LookupFailed`] if the kernel cannot be queried.
 pub fn verify_local(ip: IpAddr) -> Result<(), RouteError> {
     match outbound::is_local(ip) {
         Ok(true) => Ok(()),

@@ -18,14 +18,12 @@ const PER_NETNS_SYSCTL: &str = "/proc/sys/net/core/somaxconn";
 /// Must be gathered while the process still has permission to inspect PID 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct NamespaceEvidence {
-    /// Whether a sysctl specific to the initial namespace exists. `None` if sysctls are not
-    /// visible.
+    /// Whether a sysctl specific to the initial namespace exists. `None` if sysctls are not visible.
     has_initial_sysctl: Option<bool>,
-    /// Whether the host's PID 1 shares this namespace. `None` if PID 1 is inaccessible or belongs
-    /// to a container.
+    /// Whether the host's PID 1 shares this namespace. `None` if PID 1 is inaccessible or belongs to a container.
     shared_with_host_init: Option<bool>,
-    /// Whether the process is in a non-initial user namespace, from which the kernel forbids
-    /// changes to the initial network namespace.
+    /// Whether the process is in a non-initial user namespace, from which the kernel forbids changes to the initial
+    /// network namespace.
     own_user_namespace: bool,
 }
 
@@ -40,8 +38,7 @@ impl NamespaceEvidence {
         }
     }
 
-    /// Returns `true` if nothing indicates the initial namespace and at least one indicator rules
-    /// it out.
+    /// Returns `true` if nothing indicates the initial namespace and at least one indicator rules it out.
     pub(super) fn is_isolated(self) -> bool {
         if self.has_initial_sysctl == Some(true) || self.shared_with_host_init == Some(true) {
             return false;

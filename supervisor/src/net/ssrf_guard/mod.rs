@@ -1,8 +1,8 @@
 //! SSRF guard: restricts the IP addresses that may be dialed.
 //!
-//! The check runs after DNS resolution, on the exact address that is then dialed. IPv6 addresses
-//! that embed an IPv4 address (mapped, compatible, NAT64, 6to4) are checked as that IPv4 address.
-//! Teredo addresses obscure their server and client, so all of them are denied.
+//! The check runs after DNS resolution, on the exact address that is then dialed. IPv6 addresses that embed an IPv4
+//! address (mapped, compatible, NAT64, 6to4) are checked as that IPv4 address. Teredo addresses obscure their server
+//! and client, so all of them are denied.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -62,8 +62,8 @@ pub struct AddressGuard {
 impl AddressGuard {
     /// Creates a guard.
     ///
-    /// `lab` lists exempt ranges and is empty in production. `nat64` lists the network's /96 NAT64
-    /// prefixes other than the well-known one.
+    /// `lab` lists exempt ranges and is empty in production. `nat64` lists the network's /96 NAT64 prefixes other than
+    /// the well-known one.
     pub fn new(lab: Vec<IpNet>, nat64: Vec<Ipv6Net>) -> Self {
         Self { lab, nat64 }
     }
@@ -104,8 +104,7 @@ impl AddressGuard {
 
 /// Metadata services outside the link-local range: Azure and Alibaba Cloud.
 const METADATA_V4: [Ipv4Addr; 2] = [Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(100, 100, 100, 200)];
-/// Metadata services: AWS (instance metadata and pod credentials), Google, Scaleway, Oracle and
-/// Akamai.
+/// Metadata services: AWS (instance metadata and pod credentials), Google, Scaleway, Oracle and Akamai.
 const METADATA_V6: [Ipv6Addr; 6] = [
     Ipv6Addr::new(0xfd00, 0x0ec2, 0, 0, 0, 0, 0, 0x254),
     Ipv6Addr::new(0xfd00, 0x0ec2, 0, 0, 0, 0, 0, 0x23),

@@ -1,8 +1,6 @@
-//! Loads signed policy bundles from a watched file or a bundle server, and keeps the last good ones
-//! on disk.
+//! Loads signed policy bundles from a watched file or a bundle server, and keeps the last good ones on disk.
 //!
-//! [`BundleFeed`] drives the process. The `verifier` module is the only code that turns bytes into
-//! a policy.
+//! [`BundleFeed`] drives the process. The `verifier` module is the only code that turns bytes into a policy.
 
 mod feed;
 mod http;

@@ -8,8 +8,8 @@ use thiserror::Error;
 use super::http::BundleFetchError;
 use super::store::StoreError;
 
-/// The reason why a bundle was rejected. Its message includes a remedy, and [`Self::reason`] gives
-/// a stable code for metrics and status.
+/// The reason why a bundle was rejected. Its message includes a remedy, and [`Self::reason`] gives a stable code for
+/// metrics and status.
 #[derive(Debug, Error)]
 pub enum BundleLoadError {
     /// The bundle file could not be read.
@@ -90,14 +90,13 @@ impl BundleLoadError {
         }
     }
 
-    /// Returns whether the stored file is corrupt. After any other error, the bundle is known to
-    /// have been active once.
+    /// Returns whether the stored file is corrupt. After any other error, the bundle is known to have been active once.
     pub(super) fn is_corruption(&self) -> bool {
         matches!(self, Self::Read(_) | Self::Bundle(BundleError::Archive(_)) | Self::Misnamed { .. })
     }
 
-    /// Returns whether the cause can clear without a change to the files, as with a wrong clock, a
-    /// full disk or a write in progress.
+    /// Returns whether the cause can clear without a change to the files, as with a wrong clock, a full disk or a write
+    /// in progress.
     pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Store(_) | Self::Read(ReadError::ChangedDuringRead(_) | ReadError::Io { .. }) => true,

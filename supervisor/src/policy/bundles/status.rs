@@ -52,8 +52,8 @@ impl FeedState {
         self.stale_warned.replace(serial) != Some(serial)
     }
 
-    /// Reports 0 instead of omitting the gauges when no bundle is active, so that an alert on the
-    /// expiry time keeps firing once traffic has stopped.
+    /// Reports 0 instead of omitting the gauges when no bundle is active, so that an alert on the expiry time keeps
+    /// firing once traffic has stopped.
     pub(super) fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {
         let (serial, expiry, grace_end) = self.active.as_ref().map_or((0, 0, 0), |active| {
             let since_epoch = active.expires.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());

@@ -1,8 +1,8 @@
 //! On-disk storage of the most recent good bundles, exactly as they were signed.
 //!
-//! Stored bundles are untrusted, and are verified again on every read. Writes are atomic: a
-//! temporary file is synced and renamed, then the directory is synced. No bundle below the highest
-//! stored serial is accepted, which prevents rollback across restarts.
+//! Stored bundles are untrusted, and are verified again on every read. Writes are atomic: a temporary file is synced
+//! and renamed, then the directory is synced. No bundle below the highest stored serial is accepted, which prevents
+//! rollback across restarts.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
@@ -59,12 +59,10 @@ pub struct BundleStore {
 }
 
 impl BundleStore {
-    /// Opens and locks the store, creating it if necessary, and removes temporary files left by a
-    /// crash.
+    /// Opens and locks the store, creating it if necessary, and removes temporary files left by a crash.
     ///
     /// # Errors
-    /// Fails if the directory is unusable, writable by other users, or locked by another
-    /// supervisor.
+    /// Fails if the directory is unusable, writable by other users, or locked by another supervisor.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         Self::create(dir)?;
         check_owner(dir)?;
@@ -79,18 +77,15 @@ impl BundleStore {
         DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io_error("create", dir))
     }
 
-    /// Checks, without side effects, that [`BundleStore::open`] would succeed if the store were not
-    /// locked.
+    /// Checks, without side effects, that [`BundleStore::open`] would succeed if the store were not locked.
     ///
     /// # Errors
-    /// Fails if the path is not a directory, or is writable by other users, or is not writable by
-    /// us.
+    /// Fails if the path is not a directory, or is writable by other users, or is not writable by us.
     pub fn check(dir: &Path) -> Result<(), StoreError> {
         if dir.symlink_metadata().is_ok() {
             check_owner(dir)?;
         }
-        // A missing directory would be created along with its parents, so check the nearest
-        // existing ancestor.
+        // A missing directory would be created along with its parents, so check the nearest existing ancestor.
         let existing = dir.ancestors().find(|dir| dir.symlink_metadata().is_ok()).unwrap_or(Path::new("."));
         if !existing.is_dir() {
             return Err(StoreError::Unsafe { path: existing.to_owned(), reason: "it is not a directory".to_owned() });

@@ -1,5 +1,5 @@
-//! The only code that turns bytes into a policy. Keys are reloaded for each bundle, so a corrected
-//! or rotated key file needs no restart.
+//! The only code that turns bytes into a policy. Keys are reloaded for each bundle, so a corrected or rotated key file
+//! needs no restart.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

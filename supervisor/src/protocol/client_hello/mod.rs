@@ -1,5 +1,4 @@
-//! Extracts the server name from a ClientHello: all at once for intercepted tunnels, incrementally
-//! for opaque ones.
+//! Extracts the server name from a ClientHello: all at once for intercepted tunnels, incrementally for opaque ones.
 
 mod tracker;
 

@@ -5,8 +5,7 @@ use super::line::{check_text, classify_bad_byte};
 
 /// Maximum hex digits in a request's chunk size. 16 is enough for any accepted size.
 const MAX_DIGITS: usize = 16;
-/// Limit for a response's chunk-size line, applied separately to the digits and to the bytes after
-/// them.
+/// Limit for a response's chunk-size line, applied separately to the digits and to the bytes after them.
 const MAX_PADDING: usize = 1024;
 
 /// A parsed chunk-size line.
@@ -21,9 +20,8 @@ pub(super) struct ChunkSizeLine {
 
 /// Parses `size CRLF`, returning `None` if the line is incomplete.
 ///
-/// Requests may not have chunk extensions: clients do not need them, and parsers disagree on where
-/// they end. Responses may have leading zeros, trailing whitespace and an extension, none of which
-/// is forwarded.
+/// Requests may not have chunk extensions: clients do not need them, and parsers disagree on where they end. Responses
+/// may have leading zeros, trailing whitespace and an extension, none of which is forwarded.
 pub(super) fn parse_chunk_size(input: &[u8], is_response: bool) -> Result<Option<ChunkSizeLine>, RejectReason> {
     let (size, digits) = parse_hex(input, if is_response { MAX_PADDING } else { MAX_DIGITS })?;
     let extra = if is_response && digits > 0 { extension_len(&input[digits..])? } else { 0 };

@@ -1,5 +1,5 @@
-//! Lingering close (RFC 9112, section 9.6): write the final response, shut down the write half,
-//! then briefly discard input.
+//! Lingering close (RFC 9112, section 9.6): write the final response, shut down the write half, then briefly discard
+//! input.
 //!
 //! Closing with unread data would reset the connection, which can destroy the response in flight.
 
@@ -57,8 +57,7 @@ impl LingeringClose {
         }
     }
 
-    /// Drives the close. Fails with the stream's I/O error, or with `TimedOut` if the peer stops
-    /// reading.
+    /// Drives the close. Fails with the stream's I/O error, or with `TimedOut` if the peer stops reading.
     pub(super) fn poll<S>(&mut self, stream: &mut S, cx: &mut Context<'_>) -> Poll<io::Result<()>>
     where
         S: AsyncRead + AsyncWrite + Unpin,

@@ -74,8 +74,7 @@ impl RejectedStreams {
         self.frames.borrow_mut().pop_rejection()
     }
 
-    /// Returns a stream that was neither delivered nor rejected. Call this after the connection has
-    /// closed.
+    /// Returns a stream that was neither delivered nor rejected. Call this after the connection has closed.
     pub(crate) fn next_dropped(&self) -> Option<u32> {
         self.frames.borrow_mut().pop_dropped()
     }
@@ -96,8 +95,8 @@ impl RejectedStreams {
 pub struct OpenedStreams(Rc<RefCell<FrameTracker>>);
 
 impl OpenedStreams {
-    /// Returns the ID of the last stream whose HEADERS were sent, or 0. If it is unchanged, no new
-    /// request has been sent.
+    /// Returns the ID of the last stream whose HEADERS were sent, or 0. If it is unchanged, no new request has been
+    /// sent.
     pub(crate) fn last_id(&self) -> u32 {
         self.0.borrow().highest_stream_id()
     }
@@ -121,8 +120,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
         Self { inner, peer, frames, flood_signal, rejection_notify, closing: None, socket_names: None, guard: None }
     }
 
-    /// Rewrites authorities that contain a socket path, which clients on a Unix socket may send
-    /// instead of a host.
+    /// Rewrites authorities that contain a socket path, which clients on a Unix socket may send instead of a host.
     #[must_use]
     pub(crate) fn with_socket_name_rewriting(self) -> Self {
         Self { socket_names: Some(Box::default()), ..self }
@@ -209,8 +207,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CountedIo<S> {
         Pin::new(&mut self.get_mut().inner).poll_flush(cx)
     }
 
-    /// Uses a lingering close for clients, which may still be sending, so that a reset cannot
-    /// overtake the GOAWAY.
+    /// Uses a lingering close for clients, which may still be sending, so that a reset cannot overtake the GOAWAY.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let closing = this.closing.get_or_insert_with(|| match this.peer {

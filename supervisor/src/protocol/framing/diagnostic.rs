@@ -1,8 +1,6 @@
-//! Explains to the sender why a message was rejected, naming the field, character and position but
-//! never a field value.
+//! Explains to the sender why a message was rejected, naming the field, character and position but never a field value.
 //!
-//! Diagnostics are derived from the rejected bytes after the fact, so valid messages pay nothing
-//! for them.
+//! Diagnostics are derived from the rejected bytes after the fact, so valid messages pay nothing for them.
 
 use std::fmt::{self, Write as _};
 
@@ -24,8 +22,7 @@ pub struct RejectionDiagnostic {
 }
 
 impl RejectionDiagnostic {
-    /// Diagnoses a rejected HTTP/1 request. `bytes` start at its head, or within its body if
-    /// `is_body` is set.
+    /// Diagnoses a rejected HTTP/1 request. `bytes` start at its head, or within its body if `is_body` is set.
     pub(super) fn for_request(reason: RejectReason, bytes: &[u8], is_body: bool, limits: &MessageLimits) -> Self {
         let location = if is_body { locate_in_trailers(bytes) } else { locate_in_head(bytes, limits) };
         let longest = if reason == RejectReason::HeadTooLarge { longest_line(bytes) } else { None };

@@ -1,5 +1,4 @@
-//! Pairs the two directions of an HTTP/1 connection, since a response's framing depends on its
-//! request.
+//! Pairs the two directions of an HTTP/1 connection, since a response's framing depends on its request.
 
 use std::collections::VecDeque;
 
@@ -10,8 +9,7 @@ use super::{Gate, GateEvent, MessageLimits, RejectReason, RequestKind};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadState {
     Open,
-    /// Paused until a response arrives, because the pipeline is full or the last request may switch
-    /// protocols.
+    /// Paused until a response arrives, because the pipeline is full or the last request may switch protocols.
     Waiting,
     /// No further requests will be read. Responses to earlier ones may still be outstanding.
     Closed,
@@ -27,8 +25,7 @@ pub struct ExchangeTracker {
     current_response: Option<RequestKind>,
     limits: MessageLimits,
     saw_close_delimited: bool,
-    /// Set if a response finished before its request, whose remainder would then be parsed as the
-    /// next request.
+    /// Set if a response finished before its request, whose remainder would then be parsed as the next request.
     saw_early_response: bool,
     replacement: Option<Replacement>,
 }
@@ -39,8 +36,7 @@ impl ExchangeTracker {
         Self::with_limits(limits, limits)
     }
 
-    /// Creates a tracker with separate request and response limits. The pipeline depth comes from
-    /// the request limits.
+    /// Creates a tracker with separate request and response limits. The pipeline depth comes from the request limits.
     pub(crate) fn with_limits(limits: MessageLimits, response_limits: MessageLimits) -> Self {
         Self {
             requests: Gate::requests(limits),
@@ -54,13 +50,12 @@ impl ExchangeTracker {
         }
     }
 
-    /// Scans request bytes and returns how many may be forwarded. `input` starts at the first
-    /// unreleased byte.
+    /// Scans request bytes and returns how many may be forwarded. `input` starts at the first unreleased byte.
     ///
     /// # Errors
     ///
-    /// Fails if the first byte of `input` belongs to rejected data. Any valid bytes before it are
-    /// released by an earlier call.
+    /// Fails if the first byte of `input` belongs to rejected data. Any valid bytes before it are released by an
+    /// earlier call.
     pub fn scan_requests(&mut self, input: &[u8]) -> Result<usize, RejectReason> {
         let mut release = 0;
         loop {
@@ -110,8 +105,7 @@ impl ExchangeTracker {
             release += step.release;
             match step.event {
                 GateEvent::End => self.on_response_end(),
-                // Release only the head. The downstream parser stops there, and the rest belongs to
-                // the tunnel.
+                // Release only the head. The downstream parser stops there, and the rest belongs to the tunnel.
                 GateEvent::Response { .. } if self.responses.is_raw() => {
                     self.current_response = None;
                     self.requests.switch_to_raw();
@@ -132,8 +126,8 @@ impl ExchangeTracker {
         }
     }
 
-    /// Returns the offset in `next` at which the current response's trailers start. `unscanned`
-    /// holds the bytes that precede `next`.
+    /// Returns the offset in `next` at which the current response's trailers start. `unscanned` holds the bytes that
+    /// precede `next`.
     pub(crate) fn trailers_offset(&self, unscanned: &[u8], next: &[u8]) -> Option<usize> {
         let mut responses = self.responses.clone();
         if !responses.expects_response() {
@@ -181,8 +175,8 @@ impl ExchangeTracker {
 
     /// Returns whether the connection can carry another request.
     ///
-    /// This requires that every response was complete, that none was close-delimited, and that no
-    /// message had a body that its recipient may have ignored.
+    /// This requires that every response was complete, that none was close-delimited, and that no message had a body
+    /// that its recipient may have ignored.
     pub fn is_reusable(&self) -> bool {
         !self.is_raw()
             && !self.saw_close_delimited

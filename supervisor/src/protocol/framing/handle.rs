@@ -42,16 +42,15 @@ impl GateHandle {
         RejectReason::from_repr(self.0.outbound_rejection.load(Relaxed))
     }
 
-    /// Returns whether the connection can carry another request: nothing was rejected, no response
-    /// was close-delimited, and the protocol has not been switched.
+    /// Returns whether the connection can carry another request: nothing was rejected, no response was close-delimited,
+    /// and the protocol has not been switched.
     pub fn is_reusable(&self) -> bool {
         !self.0.unusable.load(Relaxed)
     }
 
     /// Returns whether the only outstanding request is still being received.
     ///
-    /// A response that starts now must be the connection's last, because later bytes may belong to
-    /// that request.
+    /// A response that starts now must be the connection's last, because later bytes may belong to that request.
     pub(crate) fn awaits_request_body(&self) -> bool {
         self.0.awaits_request_body.load(Relaxed)
     }

@@ -264,8 +264,7 @@ impl HeadParser {
         }
     }
 
-    /// Returns a replacement for the raw bytes `head` if the target or a header name needs
-    /// normalizing.
+    /// Returns a replacement for the raw bytes `head` if the target or a header name needs normalizing.
     pub(super) fn rewritten(&self, head: &[u8]) -> Option<Vec<u8>> {
         if !self.needs_escaping && !self.has_odd_case {
             return None;
@@ -287,8 +286,7 @@ impl HeadParser {
         let body = self.declared_body().unwrap_or(BodyFraming::None);
         let is_upgrade = self.upgrade && self.is_http11 && self.request_kind == RequestKind::Plain;
         let has_ambiguous_body = body_semantics == BodySemantics::Undefined && body != BodyFraming::None;
-        // A server that ignores the body and switches protocols would read it as the first bytes of
-        // the new protocol.
+        // A server that ignores the body and switches protocols would read it as the first bytes of the new protocol.
         if body != BodyFraming::None && body_semantics == BodySemantics::Forbidden || has_ambiguous_body && is_upgrade {
             return Err(RejectReason::UnexpectedBody);
         }
@@ -305,8 +303,7 @@ impl HeadParser {
                 Err(RejectReason::UnsolicitedUpgrade)
             }
             101 => framing(BodyFraming::Raw),
-            // RFC 9112, section 6.3: `Content-Length` and `Transfer-Encoding` are ignored in a 2xx
-            // response to CONNECT.
+            // RFC 9112, section 6.3: `Content-Length` and `Transfer-Encoding` are ignored in a 2xx response to CONNECT.
             200..300 if self.request_kind == RequestKind::Connect => framing(BodyFraming::Raw),
             // These never have a body, but a server that declares one may send it anyway.
             100..200 | 204 => {
@@ -347,8 +344,8 @@ fn parse_version(version: &[u8]) -> Result<bool, RejectReason> {
     }
 }
 
-/// Returns whether `Upgrade` lists a protocol other than h2c, which Java clients offer on every
-/// request and which is never accepted.
+/// Returns whether `Upgrade` lists a protocol other than h2c, which Java clients offer on every request and which is
+/// never accepted.
 fn requests_upgrade(value: &[u8]) -> bool {
     value
         .split(|&byte| byte == b',')
@@ -356,8 +353,8 @@ fn requests_upgrade(value: &[u8]) -> bool {
         .any(|protocol| !protocol.is_empty() && !protocol.eq_ignore_ascii_case(b"h2c"))
 }
 
-/// Parses up to 18 decimal digits without leading zeros. The limit excludes the two highest `u64`
-/// values, which hyper reserves.
+/// Parses up to 18 decimal digits without leading zeros. The limit excludes the two highest `u64` values, which hyper
+/// reserves.
 pub(super) fn parse_decimal(value: &[u8]) -> Option<u64> {
     let plain = matches!(value, [b'0'] | [b'1'..=b'9', ..]) && value.len() <= 18;
     if !plain || !value.iter().all(u8::is_ascii_digit) {

@@ -1,5 +1,5 @@
-//! Output that hyper cannot send, spliced into its writes: interim (1xx) responses and trailers not
-//! declared in a `Trailer` header.
+//! Output that hyper cannot send, spliced into its writes: interim (1xx) responses and trailers not declared in a
+//! `Trailer` header.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;

@@ -12,8 +12,7 @@ pub(super) struct Line<'a> {
 
 /// Returns the line that starts at `from`, if it is complete.
 ///
-/// `scanned` records the search position, so that a head arriving byte by byte is scanned only
-/// once.
+/// `scanned` records the search position, so that a head arriving byte by byte is scanned only once.
 pub(super) fn next_line<'a>(
     input: &'a [u8],
     from: usize,
@@ -41,8 +40,8 @@ pub(super) struct Field<'a> {
 }
 
 impl<'a> Field<'a> {
-    /// Splits and validates a field line. Non-ASCII values are allowed, except in request headers
-    /// that the supervisor interprets.
+    /// Splits and validates a field line. Non-ASCII values are allowed, except in request headers that the supervisor
+    /// interprets.
     pub(super) fn parse(line: &'a [u8], is_request: bool) -> Result<Self, RejectReason> {
         let Some(length) = line.iter().position(|&byte| !is_token(byte)) else {
             return Err(RejectReason::BadHeaderName);
@@ -64,8 +63,8 @@ impl<'a> Field<'a> {
         Ok(field)
     }
 
-    /// Returns whether the supervisor interprets this header, for framing or to decide how to
-    /// handle and forward the message.
+    /// Returns whether the supervisor interprets this header, for framing or to decide how to handle and forward the
+    /// message.
     pub(super) fn is_interpreted(&self) -> bool {
         const INTERPRETED: [&[u8]; 8] =
             [b"connection", b"content-length", b"expect", b"host", b"te", b"trailer", b"transfer-encoding", b"upgrade"];
@@ -85,8 +84,7 @@ impl<'a> Field<'a> {
             })
     }
 
-    /// Returns whether the field is allowed as a trailer. Framing, routing, control and identity
-    /// fields are not.
+    /// Returns whether the field is allowed as a trailer. Framing, routing, control and identity fields are not.
     pub(super) fn is_allowed_trailer(&self) -> bool {
         const FORBIDDEN: [&[u8]; 21] = [
             b"authorization",
@@ -115,8 +113,7 @@ impl<'a> Field<'a> {
     }
 }
 
-/// Checks that `text`, such as a field value or reason phrase, contains only visible bytes, spaces
-/// and tabs.
+/// Checks that `text`, such as a field value or reason phrase, contains only visible bytes, spaces and tabs.
 pub(super) fn check_text(text: &[u8], ascii_only: bool) -> Result<(), RejectReason> {
     // Without an early exit, this loop vectorizes. The offending byte is located only on failure.
     let valid = text.iter().fold(true, |valid, &byte| valid & (byte >= b' ' && byte != 0x7f && byte < 0x80));

@@ -1,8 +1,8 @@
-//! The gate: a request smuggling defense that tracks HTTP/1 message framing in front of hyper and
-//! rejects anything that two parsers could interpret differently.
+//! The gate: a request smuggling defense that tracks HTTP/1 message framing in front of hyper and rejects anything that
+//! two parsers could interpret differently.
 //!
-//! It also normalizes two harmless constructs that hyper would reject or count against its limits:
-//! request targets that are not valid URIs, and chunk extensions sent by apps.
+//! It also normalizes two harmless constructs that hyper would reject or count against its limits: request targets that
+//! are not valid URIs, and chunk extensions sent by apps.
 //!
 //! ```text
 //!            +--------------------------------------------------------------+
@@ -16,12 +16,12 @@
 //!    +--> Rejected (terminal: nothing more is released)
 //! ```
 //!
-//! [`Gate`] is sans-io and does no buffering. It is given the unreleased input and returns how many
-//! bytes may be passed to the next parser. A head, chunk-size line or trailer section is released
-//! only once it is complete and valid, while body bytes are released as they arrive.
+//! [`Gate`] is sans-io and does no buffering. It is given the unreleased input and returns how many bytes may be passed
+//! to the next parser. A head, chunk-size line or trailer section is released only once it is complete and valid, while
+//! body bytes are released as they arrive.
 //!
-//! [`ExchangeTracker`] pairs the requests and responses of one connection, so that responses to
-//! HEAD, CONNECT and upgrades are framed correctly. [`io::GatedIo`] wraps both around a stream.
+//! [`ExchangeTracker`] pairs the requests and responses of one connection, so that responses to HEAD, CONNECT and
+//! upgrades are framed correctly. [`io::GatedIo`] wraps both around a stream.
 
 mod chunk;
 mod closing;
@@ -93,15 +93,14 @@ impl Default for MessageLimits {
 impl MessageLimits {
     /// Returns the limits for forwarded messages.
     ///
-    /// These leave room for the headers that we add (the longest holds two identities of up to 2
-    /// KiB) and for percent-encoding a path of up to 8 KiB.
+    /// These leave room for the headers that we add (the longest holds two identities of up to 2 KiB) and for
+    /// percent-encoding a path of up to 8 KiB.
     #[must_use]
     pub(crate) fn for_forwarding(self) -> Self {
         Self { head_bytes: self.head_bytes + 16 * 1024, fields: self.fields + 8, ..self }
     }
 
-    /// Returns hyper's buffer size per direction, enough for the largest head or one copy buffer of
-    /// body data.
+    /// Returns hyper's buffer size per direction, enough for the largest head or one copy buffer of body data.
     ///
     /// hyper's default is six times larger, and a peer that stops reading can force it to fill.
     pub(crate) fn buffer_bytes(self) -> usize {
@@ -164,8 +163,7 @@ pub enum GateEvent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub struct FeedProgress {
-    /// Number of leading input bytes that may be forwarded. Pass the remainder again along with new
-    /// data.
+    /// Number of leading input bytes that may be forwarded. Pass the remainder again along with new data.
     pub release: usize,
     /// Number of heads completed.
     pub heads: usize,

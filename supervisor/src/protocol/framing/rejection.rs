@@ -20,13 +20,11 @@ pub enum RejectReason {
     ControlByte,
     /// A non-ASCII byte where only ASCII is allowed.
     NonAscii,
-    /// An empty or invalid header name, or a variant spelling that some servers treat as a framing
-    /// header.
+    /// An empty or invalid header name, or a variant spelling that some servers treat as a framing header.
     BadHeaderName,
     /// The request line is not a method, target and version separated by single spaces.
     BadRequestLine,
-    /// The target is not in one of the four request-target forms, or not in the form its method
-    /// requires.
+    /// The target is not in one of the four request-target forms, or not in the form its method requires.
     BadTarget,
     /// The target contains a fragment.
     FragmentInTarget,
@@ -92,8 +90,8 @@ impl RejectReason {
         }
     }
 
-    /// Returns the generic `application/problem+json` body. It names only the class of error,
-    /// leaving details to the audit record.
+    /// Returns the generic `application/problem+json` body. It names only the class of error, leaving details to the
+    /// audit record.
     pub fn body(self) -> &'static str {
         match self.status() {
             http::StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => {

@@ -1,8 +1,7 @@
 //! Detects non-HTTP protocols by leading bytes that cannot start an HTTP/1 request.
 //!
-//! This distinguishes them from malformed HTTP. Detection cannot wait for a full line, because most
-//! such clients wait for a reply before sending more, and their data may contain a line ending by
-//! chance.
+//! This distinguishes them from malformed HTTP. Detection cannot wait for a full line, because most such clients wait
+//! for a reply before sending more, and their data may contain a line ending by chance.
 
 use super::RejectReason;
 use super::head::MAX_METHOD_LEN;

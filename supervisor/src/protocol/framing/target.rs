@@ -1,5 +1,4 @@
-//! Request target validation. The target must use the form that its method requires (RFC 9112,
-//! section 3.2).
+//! Request target validation. The target must use the form that its method requires (RFC 9112, section 3.2).
 
 use super::RejectReason;
 use super::line::classify_bad_byte;
@@ -43,8 +42,8 @@ fn strip_scheme<'a>(target: &'a [u8], scheme: &[u8]) -> Option<&'a [u8]> {
     prefix.eq_ignore_ascii_case(scheme).then_some(rest)
 }
 
-/// Requires visible ASCII without a fragment. Quotes, brackets, backslashes and the like pass here
-/// and are left to path canonicalization.
+/// Requires visible ASCII without a fragment. Quotes, brackets, backslashes and the like pass here and are left to path
+/// canonicalization.
 fn check_bytes(target: &[u8]) -> Result<(), RejectReason> {
     let valid = target.iter().fold(true, |valid, &byte| valid & (byte > b' ' && byte < 0x7f && byte != b'#'));
     if valid {
@@ -56,8 +55,8 @@ fn check_bytes(target: &[u8]) -> Result<(), RejectReason> {
 
 /// Returns whether `text` is `host` or `host:port`.
 ///
-/// The host consists of letters, digits, `-`, `.` and `_`, or is a bracketed IPv6 address.
-/// Userinfo, percent-encoding and zone IDs are not allowed.
+/// The host consists of letters, digits, `-`, `.` and `_`, or is a bracketed IPv6 address. Userinfo, percent-encoding
+/// and zone IDs are not allowed.
 pub(super) fn is_authority(text: &[u8], require_port: bool) -> bool {
     let host_end = if text.first() == Some(&b'[') {
         let Some(close) = text.iter().position(|&byte| byte == b']') else { return false };

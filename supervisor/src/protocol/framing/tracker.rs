@@ -36,16 +36,15 @@ pub(super) struct Replacement {
     pub(super) text: Vec<u8>,
 }
 
-/// Tracks and validates message framing in one direction of a connection. See [`super`] for the
-/// state diagram.
+/// Tracks and validates message framing in one direction of a connection. See [`super`] for the state diagram.
 #[derive(Debug, Clone)]
 pub struct Gate {
     side: Side,
     limits: MessageLimits,
     state: State,
     head: HeadParser,
-    /// Parse position in the unreleased input. Lines before `line_start` are parsed, and the bytes
-    /// from there to `scanned` contain no line ending.
+    /// Parse position in the unreleased input. Lines before `line_start` are parsed, and the bytes from there to
+    /// `scanned` contain no line ending.
     line_start: usize,
     scanned: usize,
     trailer_lines: usize,
@@ -62,8 +61,8 @@ impl Gate {
         Self::new(Side::Requests, limits)
     }
 
-    /// Creates a gate for data from a server. Each response must first be announced with
-    /// [`Gate::expect`] or [`Gate::expect_response_to`].
+    /// Creates a gate for data from a server. Each response must first be announced with [`Gate::expect`] or
+    /// [`Gate::expect_response_to`].
     pub fn responses(limits: MessageLimits) -> Self {
         Self::new(Side::Responses, limits)
     }
@@ -130,8 +129,7 @@ impl Gate {
     ///
     /// # Errors
     ///
-    /// Returns the rule that the first unreleased bytes violate. All later calls return the same
-    /// error.
+    /// Returns the rule that the first unreleased bytes violate. All later calls return the same error.
     pub fn step(&mut self, input: &[u8]) -> Result<GateStep, RejectReason> {
         self.replacement = None;
         let step = self.advance(input);
@@ -182,8 +180,8 @@ impl Gate {
         }
     }
 
-    /// Returns the offset in `input` at which a chunked message's trailers start, if `input`
-    /// reaches that far. Does not advance the gate.
+    /// Returns the offset in `input` at which a chunked message's trailers start, if `input` reaches that far. Does not
+    /// advance the gate.
     pub(crate) fn trailers_offset(&self, input: &[u8]) -> Option<usize> {
         let mut lookahead = self.clone();
         let mut offset = 0;
@@ -207,8 +205,7 @@ impl Gate {
         Some(offset)
     }
 
-    /// Returns how many upcoming bytes are body data that can go straight to the reader without
-    /// scanning.
+    /// Returns how many upcoming bytes are body data that can go straight to the reader without scanning.
     pub fn passthrough_len(&self) -> u64 {
         match self.state {
             State::Length(remaining) | State::ChunkData(remaining) => remaining,
@@ -262,8 +259,7 @@ impl Gate {
         self.replacement.take()
     }
 
-    /// Returns whether the peer may disagree about some message's body, and so parse or send it as
-    /// the next message.
+    /// Returns whether the peer may disagree about some message's body, and so parse or send it as the next message.
     pub(super) fn has_ambiguous_body(&self) -> bool {
         self.has_ambiguous_body
     }
@@ -278,8 +274,7 @@ impl Gate {
         matches!(self.state, State::Rejected { in_body: true, .. })
     }
 
-    /// Puts the gate into the rejected state, for example on a timeout. The first reason is
-    /// retained.
+    /// Puts the gate into the rejected state, for example on a timeout. The first reason is retained.
     pub(crate) fn reject(&mut self, reason: RejectReason) {
         if self.rejection().is_none() {
             self.state = State::Rejected { reason, in_body: !self.between_messages() };
@@ -302,8 +297,8 @@ impl Gate {
         }
     }
 
-    /// Closes the gate after a failed CONNECT. Any following bytes may be meant for the tunnel and
-    /// must not be parsed as a request.
+    /// Closes the gate after a failed CONNECT. Any following bytes may be meant for the tunnel and must not be parsed
+    /// as a request.
     pub fn close(&mut self) {
         if self.rejection().is_none() {
             self.state = State::Closed;
@@ -380,8 +375,8 @@ impl Gate {
         consumed
     }
 
-    /// Rejects input within a body, first releasing the `offset` valid bytes before it. The next
-    /// call then returns the error.
+    /// Rejects input within a body, first releasing the `offset` valid bytes before it. The next call then returns the
+    /// error.
     ///
     /// This makes the output independent of how the input was split into reads.
     fn reject_after(&mut self, offset: usize, reason: RejectReason) -> Result<GateStep, RejectReason> {

@@ -1,10 +1,9 @@
-//! Escapes target characters that the `http` crate rejects in a URI but that clients send
-//! unencoded: `"`, `<`, `>` and the backtick.
+//! Escapes target characters that the `http` crate rejects in a URI but that clients send unencoded: `"`, `<`, `>` and
+//! the backtick.
 //!
-//! Between the gates, each is represented by the Unicode code point 128 above it. This is
-//! unambiguous because the gate only accepts ASCII targets. The gate in front of hyper's server
-//! escapes them, and the gate behind hyper's client restores them. In between, use
-//! [`unescape_target`] to get the real value.
+//! Between the gates, each is represented by the Unicode code point 128 above it. This is unambiguous because the gate
+//! only accepts ASCII targets. The gate in front of hyper's server escapes them, and the gate behind hyper's client
+//! restores them. In between, use [`unescape_target`] to get the real value.
 
 use std::borrow::Cow;
 
@@ -16,8 +15,8 @@ const ESCAPED_CHARS: [char; 4] = ['"', '<', '>', '`'];
 /// Maximum length of an `http::Uri`.
 const MAX_LEN: usize = 65_534;
 
-/// Returns whether `target` contains characters that must be escaped. Fails if the escaped target
-/// is too long for a URI.
+/// Returns whether `target` contains characters that must be escaped. Fails if the escaped target is too long for a
+/// URI.
 pub(super) fn needs_escaping(target: &[u8]) -> Result<bool, RejectReason> {
     let count = target.iter().filter(|&&byte| matches!(byte, b'"' | b'<' | b'>' | b'`')).count();
     if target.len() + count > MAX_LEN { Err(RejectReason::HeadTooLarge) } else { Ok(count > 0) }

@@ -1,8 +1,7 @@
 //! Header sanitization for both directions.
 //!
-//! Order matters. Headers listed in `Connection` are removed first, so that a client cannot use it
-//! to strip one of ours. Then all client-supplied identity headers are removed, in any spelling.
-//! Ours are set last.
+//! Order matters. Headers listed in `Connection` are removed first, so that a client cannot use it to strip one of
+//! ours. Then all client-supplied identity headers are removed, in any spelling. Ours are set last.
 
 mod names;
 
@@ -34,15 +33,13 @@ pub fn strip_request_headers(headers: &mut HeaderMap) {
     strip_request_headers_except(headers, &[]);
 }
 
-/// Like [`strip_request_headers`], but keeps the identity headers in `trusted`, in that exact
-/// spelling only.
+/// Like [`strip_request_headers`], but keeps the identity headers in `trusted`, in that exact spelling only.
 pub(crate) fn strip_request_headers_except(headers: &mut HeaderMap, trusted: &[HeaderName]) {
     let wants_trailers = wants_trailers(headers);
     strip_connection(headers, trusted);
     strip_matching_except(headers, trusted, |name| is_identity(name) || is_proxy_header(name));
-    // `Expect` is handled per hop, because an app that rejects the body without reading it could
-    // parse it as the next request. Egress sets the header again and sends no body once a response
-    // has arrived.
+    // `Expect` is handled per hop, because an app that rejects the body without reading it could parse it as the next
+    // request. Egress sets the header again and sends no body once a response has arrived.
     headers.remove(header::EXPECT);
     if wants_trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
@@ -57,8 +54,7 @@ pub fn strip_response_headers(headers: &mut HeaderMap) {
     });
 }
 
-/// Removes from trailers everything that is stripped from headers in either direction, since apps
-/// may merge the two.
+/// Removes from trailers everything that is stripped from headers in either direction, since apps may merge the two.
 pub fn strip_trailers(trailers: &mut HeaderMap) {
     strip_connection(trailers, &[]);
     strip_matching(trailers, |name| {
@@ -81,15 +77,14 @@ pub(crate) fn join_cookies(headers: &mut HeaderMap) {
     }
 }
 
-/// Sets the caller's identity headers, each exactly once. Call this after
-/// [`strip_request_headers`].
+/// Sets the caller's identity headers, each exactly once. Call this after [`strip_request_headers`].
 pub fn set_identity(headers: &mut HeaderMap, xfcc: &HeaderValue, xff: &HeaderValue) {
     headers.insert(XFCC, xfcc.clone());
     headers.insert(XFF, xff.clone());
 }
 
-/// Returns whether the headers request an upgrade to WebSocket, the only protocol that rules
-/// support. `Upgrade` must list nothing else, and `Connection` must list `Upgrade`.
+/// Returns whether the headers request an upgrade to WebSocket, the only protocol that rules support. `Upgrade` must
+/// list nothing else, and `Connection` must list `Upgrade`.
 pub fn is_websocket_upgrade(headers: &HeaderMap) -> bool {
     let mut values = headers.get_all(header::UPGRADE).iter();
     let (Some(only), None) = (values.next(), values.next()) else { return false };
@@ -104,8 +99,7 @@ pub(crate) fn requests_datagrams(headers: &HeaderMap) -> bool {
     names.any(|name| ["connect-udp", "connect-ip"].iter().any(|protocol| name.eq_ignore_ascii_case(protocol)))
 }
 
-/// Restores the WebSocket upgrade headers after sanitization, on a granted request or its 101
-/// response.
+/// Restores the WebSocket upgrade headers after sanitization, on a granted request or its 101 response.
 pub(crate) fn set_websocket(headers: &mut HeaderMap) {
     headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     headers.insert(header::UPGRADE, HeaderValue::from_static(WEBSOCKET));
@@ -126,8 +120,8 @@ pub(crate) fn wants_trailers(headers: &HeaderMap) -> bool {
         .any(|coding| coding.trim().eq_ignore_ascii_case("trailers"))
 }
 
-/// Removes hop-by-hop headers, except those in `trusted`. A proxy that forwards its client's
-/// `Connection` header must not lose that client's address.
+/// Removes hop-by-hop headers, except those in `trusted`. A proxy that forwards its client's `Connection` header must
+/// not lose that client's address.
 fn strip_connection(headers: &mut HeaderMap, trusted: &[HeaderName]) {
     if headers.contains_key(header::CONNECTION) {
         let to_remove: Vec<HeaderName> = connection_tokens(headers)

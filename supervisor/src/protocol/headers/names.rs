@@ -21,18 +21,16 @@ pub(super) fn normalize(name: &HeaderName) -> NormalizedName<'_> {
     NormalizedName::new(name.as_str())
 }
 
-/// Headers that apps trust for the caller's identity, address or original path. Only the supervisor
-/// and a port's trusted proxies may set them.
+/// Headers that apps trust for the caller's identity, address or original path. Only the supervisor and a port's
+/// trusted proxies may set them.
 ///
-/// Proxies in front of us set the path headers legitimately, so these are stripped rather than
-/// rejected. Servers such as gunicorn derive the app's path from `Script-Name` and `Path-Info`.
+/// Proxies in front of us set the path headers legitimately, so these are stripped rather than rejected. Servers such
+/// as gunicorn derive the app's path from `Script-Name` and `Path-Info`.
 ///
-/// A trailing `*` matches any suffix. Entries are sorted by the text before it, and no entry
-/// matches another.
+/// A trailing `*` matches any suffix. Entries are sorted by the text before it, and no entry matches another.
 ///
-/// Headers that carry a client's own credentials to external hosts are deliberately absent, despite
-/// their similar names: `X-Auth-Token`, `X-Auth-Key`, `CF-Access-Client-Id`, `X-Goog-Api-Key`,
-/// `Fastly-Key`.
+/// Headers that carry a client's own credentials to external hosts are deliberately absent, despite their similar
+/// names: `X-Auth-Token`, `X-Auth-Key`, `CF-Access-Client-Id`, `X-Goog-Api-Key`, `Fastly-Key`.
 #[rustfmt::skip]
 const IDENTITY_HEADERS: [&str; 136] = [
     "-wsru", "ali-cdn-real-ip", "cdn-real-ip", "cdn-src-ip", "cf-access-authenticated-*", "cf-access-jwt-assertion",
@@ -82,8 +80,7 @@ pub(super) fn is_identity(name: &str) -> bool {
         || EXTRA_IDENTITY_HEADERS.get().is_some_and(|extra| extra.iter().any(|entry| matches_entry(entry)))
 }
 
-/// Returns whether `name` is a `Proxy-*` header or `Proxy`, which CGI exposes as `HTTP_PROXY`
-/// (httpoxy).
+/// Returns whether `name` is a `Proxy-*` header or `Proxy`, which CGI exposes as `HTTP_PROXY` (httpoxy).
 pub(super) fn is_proxy_header(name: &str) -> bool {
     name == "proxy" || name.starts_with("proxy-")
 }

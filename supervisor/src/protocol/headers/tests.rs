@@ -275,8 +275,7 @@ fn recognizes_only_websocket_upgrades() {
     assert!(is_websocket_upgrade(&headers));
 }
 
-/// Normalizes a name like a server that maps all spellings to one variable. Independent of the code
-/// under test.
+/// Normalizes a name like a server that maps all spellings to one variable. Independent of the code under test.
 fn folded(name: &HeaderName) -> String {
     name.as_str().chars().map(|ch| if ch.is_ascii_alphanumeric() { ch } else { '-' }).collect()
 }

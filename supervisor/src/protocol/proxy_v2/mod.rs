@@ -1,5 +1,4 @@
-//! PROXY protocol v2 encoder. On a TCP port, the header precedes the payload and describes the
-//! caller to the app.
+//! PROXY protocol v2 encoder. On a TCP port, the header precedes the payload and describes the caller to the app.
 //!
 //! ```text
 //! signature (12) | 0x21 | family | length u16 | source, destination: addresses, then ports | TLVs
@@ -9,8 +8,8 @@
 //!        0x21 version | 0x22 CN | 0x28 client certificate, DER
 //!   0xE7 the caller's SPIFFE ID
 //! ```
-//! Order and content match Ghostunnel's `tls-full` mode, so apps written for it work unchanged.
-//! 0xE7 is our own extension and comes last. Ports without TLS send only the addresses.
+//! Order and content match Ghostunnel's `tls-full` mode, so apps written for it work unchanged. 0xE7 is our own
+//! extension and comes last. Ports without TLS send only the addresses.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -20,8 +19,7 @@ const PROXY: u8 = 0x21;
 const TCP4: u8 = 0x11;
 const TCP6: u8 = 0x21;
 
-/// The complete header for connections that the proxy originates, such as health checks: command
-/// LOCAL, no addresses.
+/// The complete header for connections that the proxy originates, such as health checks: command LOCAL, no addresses.
 pub(crate) const LOCAL: [u8; 16] = *b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
 
 const ALPN: u8 = 0x01;
@@ -192,8 +190,8 @@ mod tests {
             let tls = TlsInfo { certificate: Some(&certificate), ..plain() };
             encode_header(([10, 0, 0, 1], 1).into(), ([10, 0, 0, 2], 2).into(), Some(&tls))
         };
-        // Overhead: addresses (12), SSL TLV header (3) and fixed fields (5), version TLV (10),
-        // certificate TLV header (3).
+        // Overhead: addresses (12), SSL TLV header (3) and fixed fields (5), version TLV (10), certificate TLV header
+        // (3).
         assert_eq!(with_cert_len(65_502).map(|header| header.len()), Ok(16 + 65_535));
         for length in [65_503, 65_536, 70_000] {
             assert_eq!(with_cert_len(length), Err(HeaderTooLongError), "{length}");

@@ -24,8 +24,7 @@ use crate::protocol::framing::{MessageLimits, RejectReason, check_response};
 use crate::protocol::headers::{is_websocket_upgrade, set_websocket, strip_response_headers};
 use crate::reason::Reason;
 
-/// Reason phrase for unknown status codes received over HTTP/2, for which hyper would write a
-/// placeholder.
+/// Reason phrase for unknown status codes received over HTTP/2, for which hyper would write a placeholder.
 const EMPTY_REASON_PHRASE: ReasonPhrase = ReasonPhrase::from_static(b"");
 
 /// A permitted request, ready to be forwarded.
@@ -56,15 +55,15 @@ pub(crate) enum UpgradeOutcome {
     },
 }
 
-/// Sends the request on a pooled connection, or on a new one from `open`, and returns the response
-/// with a streaming body.
+/// Sends the request on a pooled connection, or on a new one from `open`, and returns the response with a streaming
+/// body.
 ///
-/// A request is retried once on a new connection if none of it was sent. A request without a body
-/// is also retried once, on another connection, if the upstream rejected it unprocessed.
+/// A request is retried once on a new connection if none of it was sent. A request without a body is also retried once,
+/// on another connection, if the upstream rejected it unprocessed.
 ///
 /// # Errors
-/// Returns the audit record and the reason if there is no valid response. The record notes whether
-/// any of the request was sent.
+/// Returns the audit record and the reason if there is no valid response. The record notes whether any of the request
+/// was sent.
 pub(crate) async fn forward(
     forward: ForwardRequest,
     record: Record,
@@ -125,8 +124,7 @@ impl ResponseState {
     fn into_response(mut self, response: Response<UpstreamBody>) -> Response<ResponseBody> {
         let is_bodiless = self.is_head || is_bodiless(response.status());
         if is_bodiless && declares_body(response.headers()) {
-            // Some servers send the body anyway, and late, so do not share the connection with
-            // other clients.
+            // Some servers send the body anyway, and late, so do not share the connection with other clients.
             self.upstream.pin_to(&self.quota);
         }
         let lease = PooledUpstream::new(self.upstream, self.pool);
@@ -135,8 +133,8 @@ impl ResponseState {
     }
 }
 
-/// Drop guard held while awaiting the response. If the exchange is aborted or the client
-/// disconnects, it notes that in the audit record.
+/// Drop guard held while awaiting the response. If the exchange is aborted or the client disconnects, it notes that in
+/// the audit record.
 struct PendingGuard<'a> {
     record: &'a mut Record,
     in_flight: &'a InFlight,
@@ -229,8 +227,8 @@ fn record_failure(
     (record, reason)
 }
 
-/// Returns the callback for interim responses. A 100 releases a withheld request body, and the
-/// others are relayed to the client.
+/// Returns the callback for interim responses. A 100 releases a withheld request body, and the others are relayed to
+/// the client.
 fn interim_handler(
     meter: &RequestBodyMeter,
     interims: &InterimResponses,
@@ -274,8 +272,7 @@ async fn send_with_retries(
         let is_fresh = pooled.is_none();
         let mut upstream = match pooled.take() {
             Some(upstream) => upstream,
-            // Boxed because dialing is rare, its future is large, and hyper moves every request's
-            // future.
+            // Boxed because dialing is rare, its future is large, and hyper moves every request's future.
             None => match Box::pin(pool.open(requirements, open(pending.record))).await {
                 Ok(upstream) => upstream,
                 Err(reason) => return Err(if downgraded { Reason::UpstreamMalformed } else { reason }),
@@ -318,8 +315,7 @@ fn with_detail(record: &mut Record, reason: Reason, detail: &'static str) -> Rea
     reason
 }
 
-/// Records the upstream address, which is not yet known if an earlier request opened the
-/// connection.
+/// Records the upstream address, which is not yet known if an earlier request opened the connection.
 fn record_address(upstream: &HttpUpstream, record: &mut Entry) {
     if let Some(addr) = upstream.addr() {
         record.set_dialed_addr(addr);
@@ -350,8 +346,7 @@ fn validate_response(
     Ok(Response::from_parts(head, body))
 }
 
-/// Returns whether the headers declare a body. Some responses, such as those to HEAD, declare one
-/// without having it.
+/// Returns whether the headers declare a body. Some responses, such as those to HEAD, declare one without having it.
 fn declares_body(headers: &HeaderMap) -> bool {
     let length = headers.get(header::CONTENT_LENGTH);
     length.is_some_and(|length| length != "0") || headers.contains_key(header::TRANSFER_ENCODING)

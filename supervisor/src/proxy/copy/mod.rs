@@ -1,5 +1,5 @@
-//! Forwards permitted traffic between two connections, either as raw bytes or as HTTP messages
-//! re-serialized from parsed values.
+//! Forwards permitted traffic between two connections, either as raw bytes or as HTTP messages re-serialized from
+//! parsed values.
 
 mod exchange;
 mod side;

@@ -8,8 +8,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::net::stream::{PrefixedStream, Stream};
 
-/// After a write to one peer fails, data received from it is still flushed to the other. Give up
-/// after this long without progress.
+/// After a write to one peer fails, data received from it is still flushed to the other. Give up after this long
+/// without progress.
 pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval for polling the kernel's count of undelivered bytes.
 const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -21,8 +21,8 @@ pub(crate) struct CopySide {
     pub stream: Stream,
     /// The error that ended writing to this side.
     pub(super) write_error: Option<io::ErrorKind>,
-    /// Whether the peer reset the connection. The reset must be propagated after its remaining
-    /// data, even though reads report EOF.
+    /// Whether the peer reset the connection. The reset must be propagated after its remaining data, even though reads
+    /// report EOF.
     pub(super) is_reset: bool,
 }
 
@@ -30,13 +30,12 @@ impl CopySide {
     /// Records a failed write. Nothing more is written to this side.
     pub(crate) fn on_write_error(&mut self, error: &io::Error) {
         self.write_error = Some(error.kind());
-        // The kernel reports a reset only once, to this write, and later reads return a clean EOF.
-        // `BrokenPipe` means that a FIN did come first. TLS has its own `close_notify`.
+        // The kernel reports a reset only once, to this write, and later reads return a clean EOF. `BrokenPipe` means
+        // that a FIN did come first. TLS has its own `close_notify`.
         self.is_reset = error.kind() != io::ErrorKind::BrokenPipe && self.stream.plaintext().is_some();
     }
 
-    /// Waits until the peer has received everything written, or makes no progress for
-    /// `FLUSH_TIMEOUT`.
+    /// Waits until the peer has received everything written, or makes no progress for `FLUSH_TIMEOUT`.
     pub(super) async fn until_delivered(&self) {
         let (mut remaining, mut last_progress) = (u32::MAX, Instant::now());
         while last_progress.elapsed() < FLUSH_TIMEOUT {

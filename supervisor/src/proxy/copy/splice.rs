@@ -1,9 +1,8 @@
-//! Zero-copy forwarding of bulk TCP data to a guest with `splice(2)`, at a fraction of the CPU cost
-//! of copying. In the opposite direction a pipe was measured to cost more than it saves, and TLS
-//! needs the bytes in user space.
+//! Zero-copy forwarding of bulk TCP data to a guest with `splice(2)`, at a fraction of the CPU cost of copying. In the
+//! opposite direction a pipe was measured to cost more than it saves, and TLS needs the bytes in user space.
 //!
-//! A pipe is acquired when a read fills the whole buffer and released as soon as the source would
-//! block, so idle and low-volume tunnels hold none.
+//! A pipe is acquired when a read fills the whole buffer and released as soon as the source would block, so idle and
+//! low-volume tunnels hold none.
 
 use std::cell::RefCell;
 use std::io;
@@ -26,16 +25,15 @@ use crate::net::stream::Stream;
 const PIPE_SIZE: usize = 256 * 1024;
 /// Bounds kernel memory to 16 MiB per thread. A stream that gets no pipe falls back to copying.
 const MAX_PIPES_PER_THREAD: usize = 64;
-/// Process-wide pipe limit. The descriptor budget reserves an eighth of `RLIMIT_NOFILE` for
-/// miscellaneous use, and pipes may take a quarter of that regardless of the thread count.
+/// Process-wide pipe limit. The descriptor budget reserves an eighth of `RLIMIT_NOFILE` for miscellaneous use, and
+/// pipes may take a quarter of that regardless of the thread count.
 static MAX_PIPES: LazyLock<usize> = LazyLock::new(|| {
     let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(soft, _)| soft);
     usize::try_from(limit / (8 * 4 * 2)).unwrap_or(usize::MAX)
 });
 static OPEN_PIPES: AtomicUsize = AtomicUsize::new(0);
 
-/// A pipe and its fill level. On drop it returns to the thread's pool if empty, and is closed
-/// otherwise.
+/// A pipe and its fill level. On drop it returns to the thread's pool if empty, and is closed otherwise.
 pub(super) struct Pipe {
     fds: Option<PipeFds>,
     len: usize,
@@ -69,8 +67,7 @@ pub(super) fn can_splice(from: &Stream, to: &Stream) -> bool {
 }
 
 impl Pipe {
-    /// Acquires an empty pipe. Returns `None` if a limit is reached or the kernel denies a pipe of
-    /// this size.
+    /// Acquires an empty pipe. Returns `None` if a limit is reached or the kernel denies a pipe of this size.
     pub(super) fn acquire() -> Option<Self> {
         let fds = PIPES.with_borrow_mut(|pipes| {
             if let Some(free) = pipes.free.pop() {
@@ -146,8 +143,8 @@ impl Drop for Pipe {
 }
 
 impl PipeFds {
-    /// Creates a pipe. `F_SETPIPE_SZ` fails above the soft limit for pipe memory, and the stream
-    /// then falls back to copying.
+    /// Creates a pipe. `F_SETPIPE_SZ` fails above the soft limit for pipe memory, and the stream then falls back to
+    /// copying.
     fn new() -> io::Result<Self> {
         let reservation = PipeReservation::acquire().ok_or(io::ErrorKind::QuotaExceeded)?;
         let (read, write) = pipe2(OFlag::O_NONBLOCK | OFlag::O_CLOEXEC)?;

@@ -1,7 +1,7 @@
 //! Credential injection, the last step before a permitted request is sent.
 //!
-//! A request whose permit grants no credential is rejected if its head contains a placeholder,
-//! regardless of destination.
+//! A request whose permit grants no credential is rejected if its head contains a placeholder, regardless of
+//! destination.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -22,8 +22,7 @@ use crate::reason::Reason;
 /// How long an oversized body is read and discarded. Most clients read no response until they have sent all of it.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Injects the permit's credential into the request head and returns the processing that the body
-/// still needs.
+/// Injects the permit's credential into the request head and returns the processing that the body still needs.
 ///
 /// `head` must be final. Only [`complete_injection`] may modify it afterwards.
 ///
@@ -85,8 +84,7 @@ pub(super) async fn complete_injection(
     Ok(ForwardRequest { request: Request::from_parts(head, body), ..forward })
 }
 
-/// Returns the secret that the response must not echo, and disables response compression, which
-/// would hide it.
+/// Returns the secret that the response must not echo, and disables response compression, which would hide it.
 pub(super) fn prepare_leak_check(permit: &Permit, head: &mut Parts) -> Option<Arc<Secret>> {
     let secret = permit.credential().and_then(|(credential, form)| credential.injected_secret(form))?;
     if head.headers.contains_key(header::ACCEPT_ENCODING) {
@@ -100,16 +98,15 @@ fn injection_for(permit: &Permit) -> Option<Injection<'_>> {
     permit.credential().map(|(credential, form)| Injection { credential, form, now: SystemTime::now() })
 }
 
-/// Buffers the whole body. A per-endpoint semaphore limits concurrent buffers so that one app
-/// cannot exhaust the node's memory.
+/// Buffers the whole body. A per-endpoint semaphore limits concurrent buffers so that one app cannot exhaust the node's
+/// memory.
 async fn buffer_body(
     guest: &GuestConnection,
     mut body: RequestBody,
     record: &mut Record,
 ) -> Result<(Vec<u8>, OwnedSemaphorePermit), Reason> {
     let semaphore = Arc::clone(&guest.endpoint.buffered_bodies);
-    // A permit holder must make progress within this time, so the same timeout bounds the wait for
-    // a permit.
+    // A permit holder must make progress within this time, so the same timeout bounds the wait for a permit.
     let buffer_permit = tokio::time::timeout(guest.spec.limits.body_timeout, semaphore.acquire_owned()).await;
     let buffer_permit = buffer_permit.map_err(|_| Reason::BodyTimeout)?.map_err(|_| Reason::EndpointNotReady)?;
     match body.read(guest.spec.limits.max_buffered_body_bytes).await {

@@ -1,5 +1,4 @@
-//! ICMP echo for guests. The relay reports the target, and the supervisor sends the ping itself
-//! with its own payload.
+//! ICMP echo for guests. The relay reports the target, and the supervisor sends the ping itself with its own payload.
 //!
 //! ```text
 //! request -> decide(opaque, icmp) -> reservation and rule's rate limit -> dial::ping -> reply

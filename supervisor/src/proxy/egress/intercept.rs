@@ -1,5 +1,4 @@
-//! TLS interception: terminates the app's TLS on behalf of the destination, for rules with
-//! `tls: intercept`.
+//! TLS interception: terminates the app's TLS on behalf of the destination, for rules with `tls: intercept`.
 //!
 //! ```text
 //! complete ClientHello, SNI matches or absent -> leaf from pod CA -> handshake -> first byte ->
@@ -7,9 +6,9 @@
 //!      \ else: sni_mismatch          \ not covered: intercept_needs_restart   \ rejected:
 //!      client_rejected_ca
 //! ```
-//! Once its ClientHello is complete, a tunnel holds one of the endpoint's handshake permits
-//! (`max_handshakes`) until the handshake ends, for at most one second. If none is free, it waits
-//! up to 30 s and is then reset (`limit_connections`). Nothing is signed without a permit.
+//! Once its ClientHello is complete, a tunnel holds one of the endpoint's handshake permits (`max_handshakes`) until
+//! the handshake ends, for at most one second. If none is free, it waits up to 30 s and is then reset
+//! (`limit_connections`). Nothing is signed without a permit.
 
 use std::io;
 use std::time::Duration;
@@ -46,8 +45,7 @@ const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Protocols offered to the app.
 const ALPN: &[&[u8]] = &[ALPN_HTTP2, ALPN_HTTP1, ALPN_HTTP1_0];
 
-/// Builds the audit detail for an app that rejects our certificate: the symptom, followed by the
-/// remedy.
+/// Builds the audit detail for an app that rejects our certificate: the symptom, followed by the remedy.
 macro_rules! rejection_detail {
     ($symptom:literal) => {
         concat!(
@@ -66,8 +64,7 @@ struct InterceptError {
     sni: String,
 }
 
-/// Terminates the app's TLS on behalf of `host`. The returned stream has at least one byte of
-/// plaintext buffered.
+/// Terminates the app's TLS on behalf of `host`. The returned stream has at least one byte of plaintext buffered.
 ///
 /// On failure, closes the tunnel, stores the reason in `record` and returns `None`.
 pub(super) async fn terminate(
@@ -179,8 +176,8 @@ fn leaf_config(guest: &GuestConnection, host: &Host) -> Result<std::sync::Arc<ru
     })
 }
 
-/// Waits for the first plaintext. An app that pins certificates checks ours after the handshake and
-/// then closes silently.
+/// Waits for the first plaintext. An app that pins certificates checks ours after the handshake and then closes
+/// silently.
 async fn read_first_bytes(
     guest: &GuestConnection,
     mut tls: Box<TlsStream<PrefixedStream>>,

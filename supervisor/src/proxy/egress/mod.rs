@@ -1,5 +1,4 @@
-//! Egress proxy. Each guest connection starts with a hello that selects a mode, and all modes share
-//! one decision point.
+//! Egress proxy. Each guest connection starts with a hello that selects a mode, and all modes share one decision point.
 //!
 //! ```text
 //!                    /-- HTTP absolute form: per request  path -> decide(request) -> dial -> forward
@@ -11,11 +10,10 @@
 //!         \ presence: held open; closes when the guest exits
 //!          \ trust: held open; delivers the pod's CAs, which issue the leaves for TLS interception
 //! ```
-//! The caller is always the endpoint that owns the link the connection arrived on. Nothing the
-//! guest sends can change that.
+//! The caller is always the endpoint that owns the link the connection arrived on. Nothing the guest sends can change
+//! that.
 //!
-//! A node-local app sends no hello. The socket it connects to implies the kind, `unix` or
-//! `dependency`.
+//! A node-local app sends no hello. The socket it connects to implies the kind, `unix` or `dependency`.
 
 mod credential;
 mod http;
@@ -57,20 +55,19 @@ use crate::proxy::serve::{WorkerContext, drain_grace_period};
 use crate::reason::Reason;
 use crate::tls::LeafCache;
 
-/// How long a connection waits for its endpoint's first SVID. The SPIRE agent polls for new entries
-/// every 5 s.
+/// How long a connection waits for its endpoint's first SVID. The SPIRE agent polls for new entries every 5 s.
 const FIRST_SVID_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection waits for a previously serving endpoint to become ready again.
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a presence connection waits for readiness. Short because the relay sends traffic to any
-/// instance that holds one for longer, while the other instance may be able to serve it.
+/// How long a presence connection waits for readiness. Short because the relay sends traffic to any instance that holds
+/// one for longer, while the other instance may be able to serve it.
 const PRESENCE_READY_TIMEOUT: Duration = Duration::from_millis(100);
 /// Interval between SVID expiry checks while a presence connection is open.
 const SVID_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a proxy connection may stay silent before its first byte.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time allowed for the relay to notice that its presence connection closed and switch to the other
-/// instance. Connections opened meanwhile are still served here.
+/// Time allowed for the relay to notice that its presence connection closed and switch to the other instance.
+/// Connections opened meanwhile are still served here.
 const RELAY_FAILOVER_DELAY: Duration = Duration::from_millis(500);
 
 /// Sends guest presence changes as (pod, generation, is present).
@@ -110,11 +107,11 @@ impl Egress {
         Self { decider, dialer, audit, policy, registry, presence_tx, pod_cas, leaves: LeafCache::default() }
     }
 
-    /// Serves an admitted guest connection until it closes. `rate_delay` is the wait imposed by the
-    /// endpoint's connection rate limit.
+    /// Serves an admitted guest connection until it closes. `rate_delay` is the wait imposed by the endpoint's
+    /// connection rate limit.
     ///
-    /// Steps that do not watch the endpoint themselves, such as reading the hello or dialing, are
-    /// also aborted when it closes.
+    /// Steps that do not watch the endpoint themselves, such as reading the hello or dialing, are also aborted when it
+    /// closes.
     pub(crate) async fn serve(
         self: Rc<Self>,
         admission: Admission,
@@ -195,13 +192,12 @@ impl Egress {
         }
     }
 
-    /// Returns whether the endpoint can serve a connection of this kind, waiting briefly if it is
-    /// still starting.
+    /// Returns whether the endpoint can serve a connection of this kind, waiting briefly if it is still starting.
     async fn is_ready(&self, endpoint: &Endpoint, kind: HelloKind) -> bool {
         let guest_may_reconnect = endpoint.stage() == EndpointStage::Waiting && endpoint.awaits_guest();
         if kind == HelloKind::Trust {
-            // The app starts within seconds and never gets its CA if it is not there by then. The
-            // CA does not depend on the SVID, which may take longer.
+            // The app starts within seconds and never gets its CA if it is not there by then. The CA does not depend on
+            // the SVID, which may take longer.
             return !guest_may_reconnect && endpoint.stage() < EndpointStage::Closed;
         }
         if !guest_may_reconnect {
@@ -262,8 +258,8 @@ impl Egress {
         }
     }
 
-    /// Holds a presence connection open while the guest is alive and this instance serves it.
-    /// Closing it from this side is not reported as a lost guest.
+    /// Holds a presence connection open while the guest is alive and this instance serves it. Closing it from this side
+    /// is not reported as a lost guest.
     async fn serve_presence(&self, endpoint: &Endpoint, mut accepted: Accepted, mut stream: Stream) {
         let mut stage = endpoint.watch_stage();
         let was_draining = *stage.borrow() >= EndpointStage::Draining;
@@ -288,8 +284,7 @@ impl Egress {
         }
         drop(stream);
         if !was_draining {
-            // The connection still counts as open, which holds up the drain and keeps the guest's
-            // socket available.
+            // The connection still counts as open, which holds up the drain and keeps the guest's socket available.
             let timeout = RELAY_FAILOVER_DELAY.min(drain_grace_period(endpoint));
             let _ = tokio::time::timeout(timeout, stage.wait_for(|stage| *stage >= EndpointStage::Closed)).await;
         }
@@ -330,11 +325,10 @@ impl Drop for GuestConnection {
     }
 }
 
-/// Awaits `first`, the app's first bytes, or returns `None` shortly after the endpoint starts
-/// draining.
+/// Awaits `first`, the app's first bytes, or returns `None` shortly after the endpoint starts draining.
 ///
-/// The grace period covers bytes in flight without letting a silent app hold up the drain.
-/// Connections opened during the drain are exempt, since the app may need them to finish its work.
+/// The grace period covers bytes in flight without letting a silent app hold up the drain. Connections opened during
+/// the drain are exempt, since the app may need them to finish its work.
 async fn unless_drained<T>(endpoint: &Endpoint, first: impl Future<Output = T>) -> Option<T> {
     let mut stage = endpoint.watch_stage();
     let is_draining = *stage.borrow() >= EndpointStage::Draining;
@@ -349,8 +343,7 @@ async fn unless_drained<T>(endpoint: &Endpoint, first: impl Future<Output = T>) 
     }
 }
 
-/// Serves HTTP or SOCKS5 on the proxy port. The first byte distinguishes them, since no HTTP method
-/// starts with 0x05.
+/// Serves HTTP or SOCKS5 on the proxy port. The first byte distinguishes them, since no HTTP method starts with 0x05.
 async fn serve_proxy(guest: Rc<GuestConnection>, mut stream: Stream, mode: http::HttpMode) {
     let mut first = vec![0; 4096];
     let reading = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.read(&mut first));
@@ -375,8 +368,7 @@ async fn serve_proxy(guest: Rc<GuestConnection>, mut stream: Stream, mode: http:
     }
 }
 
-/// Serves a connection to one of the endpoint's declared dependencies. It is authorized like any
-/// other destination.
+/// Serves a connection to one of the endpoint's declared dependencies. It is authorized like any other destination.
 async fn serve_dependency(guest: Rc<GuestConnection>, stream: Stream, target: &str) {
     guest.wait_for_audit_budget().await;
     let mut record = guest.open_record();

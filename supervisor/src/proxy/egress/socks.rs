@@ -1,5 +1,5 @@
-//! SOCKS5 server (RFC 1928). Supports only CONNECT, without authentication. A user name offered by
-//! an app is never treated as an identity.
+//! SOCKS5 server (RFC 1928). Supports only CONNECT, without authentication. A user name offered by an app is never
+//! treated as an identity.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -64,8 +64,7 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: PrefixedStream
     }
 }
 
-/// Reads the greeting and the request. An error holds the reply code to send, or `None` to close
-/// without a reply.
+/// Reads the greeting and the request. An error holds the reply code to send, or `None` to close without a reply.
 async fn negotiate(stream: &mut PrefixedStream) -> Result<(String, u16), Option<u8>> {
     let acceptable = read_message(stream, crate::protocol::socks5::parse_greeting).await?;
     let method = if acceptable { NO_AUTHENTICATION } else { NO_ACCEPTABLE_METHOD };

@@ -1,12 +1,10 @@
-//! Creates a pod's interception CAs and sends them to its guest, on request and whenever they
-//! change.
+//! Creates a pod's interception CAs and sends them to its guest, on request and whenever they change.
 //!
 //! ```text
 //! hello --> all valid CAs --> guest acknowledges with one byte --> change --> all valid CAs --> ...
 //! ```
 //!
-//! The CAs change when rules add names, when a CA reaches half of its lifetime, and when the
-//! intermediate changes.
+//! The CAs change when rules add names, when a CA reaches half of its lifetime, and when the intermediate changes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -64,8 +62,8 @@ pub(super) async fn serve(egress: &Egress, mut accepted: Accepted, mut stream: S
     }
 }
 
-/// Sends the full CA set initially and on every change. Returns the close reason, or a denial
-/// reason if nothing could be sent.
+/// Sends the full CA set initially and on every change. Returns the close reason, or a denial reason if nothing could
+/// be sent.
 async fn send_updates(
     egress: &Egress,
     endpoint: &Endpoint,
@@ -87,8 +85,7 @@ async fn send_updates(
                 }
                 last_sent = Some(current.pem().to_owned());
             }
-            // Either nothing changed, or the CAs are unavailable and the guest keeps its previous
-            // set.
+            // Either nothing changed, or the CAs are unavailable and the guest keeps its previous set.
             Ok(_) => {}
             Err(_) if last_sent.is_some() => {}
             Err(reason) => return Err(reason),
@@ -173,9 +170,8 @@ pub(super) struct NoCaError(pub(super) Reason, pub(super) &'static str);
 
 /// Returns the pod CA that can sign for `host`.
 ///
-/// A self-signed CA is usable only if it was sent to the guest. Under an operator root that the
-/// guest already trusts, a CA can be issued at any time, such as when rules add names or after a
-/// supervisor restart.
+/// A self-signed CA is usable only if it was sent to the guest. Under an operator root that the guest already trusts, a
+/// CA can be issued at any time, such as when rules add names or after a supervisor restart.
 pub(super) fn signing_ca(guest: &GuestConnection, host: &str) -> Result<Arc<PodCa>, NoCaError> {
     let (cell, egress) = (&guest.endpoint.pod_ca, &guest.egress);
     let found = cell.signer(host, SystemTime::now());
@@ -200,8 +196,7 @@ fn renew(egress: &Egress, endpoint: &Endpoint, policy: &Policy, workload: &str) 
     endpoint.pod_ca.renew(&egress.pod_cas, workload, &names, SystemTime::now()).map_err(|error| log_ca_error(&error))
 }
 
-/// Returns the names and `*.suffix` patterns for which the rules of `workload` allow TLS
-/// interception.
+/// Returns the names and `*.suffix` patterns for which the rules of `workload` allow TLS interception.
 fn intercepted_names(policy: &Policy, workload: &str) -> BTreeSet<String> {
     let targets = policy.data().targets.get(workload).into_iter().flat_map(|rules| rules.values().flatten());
     let names = targets.flat_map(|target| match target {

@@ -80,8 +80,8 @@ impl Ingress {
 
     /// Serves one connection from accept to close.
     ///
-    /// The drain deadlines of the endpoint and the port are enforced here too, so that they also
-    /// cancel steps such as dialing that do not watch for them.
+    /// The drain deadlines of the endpoint and the port are enforced here too, so that they also cancel steps such as
+    /// dialing that do not watch for them.
     pub(crate) async fn serve(
         self: Rc<Self>,
         endpoint: Arc<Endpoint>,
@@ -100,8 +100,7 @@ impl Ingress {
 
     /// Waits for admission, then serves the connection.
     ///
-    /// The future is boxed and charged to the memory budget only after admission, so queued
-    /// connections stay small.
+    /// The future is boxed and charged to the memory budget only after admission, so queued connections stay small.
     async fn admit(self: Rc<Self>, endpoint: &Arc<Endpoint>, port: OpenPort, tcp: TcpStream, peer_addr: SocketAddr) {
         let Some(accepted) = Accepted::new(endpoint, &self.audit, Direction::Ingress, peer_addr).await else {
             return Stream::Tcp(tcp).abort().await;

@@ -1,5 +1,4 @@
-//! Forwarding headers (`X-Forwarded-For`, `X-Forwarded-Proto`, `Forwarded`) that report the client
-//! address to the app.
+//! Forwarding headers (`X-Forwarded-For`, `X-Forwarded-Proto`, `Forwarded`) that report the client address to the app.
 
 use std::net::IpAddr;
 

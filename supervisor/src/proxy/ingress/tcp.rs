@@ -21,8 +21,8 @@ use crate::proxy::copy;
 use crate::proxy::copy::CopyLimits;
 use crate::reason::Reason;
 
-/// Timeout for writing the PROXY protocol header. It is a few hundred bytes on a new connection, so
-/// the write only blocks if the guest is stuck.
+/// Timeout for writing the PROXY protocol header. It is a few hundred bytes on a new connection, so the write only
+/// blocks if the guest is stuck.
 const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Authorizes the connection as an opaque stream, dials the app and copies in both directions.

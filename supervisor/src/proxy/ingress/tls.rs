@@ -1,7 +1,6 @@
 //! TLS termination for inbound connections.
 //!
-//! `mtls` ports present the workload's SVID. `tls` ports present either the SVID or a named
-//! certificate.
+//! `mtls` ports present the workload's SVID. `tls` ports present either the SVID or a named certificate.
 //!
 //! ```text
 //! accepted --> awaiting ClientHello --> queued for a permit --> handshake
@@ -65,8 +64,7 @@ impl From<io::Error> for TlsAcceptError {
     }
 }
 
-/// Cache key for a server configuration: the endpoint's pointer address and the port's TLS
-/// settings.
+/// Cache key for a server configuration: the endpoint's pointer address and the port's TLS settings.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct ConfigKey {
     endpoint: usize,
@@ -90,8 +88,7 @@ impl TlsTerminator {
         Self { verifier, certificates, configs: RefCell::default() }
     }
 
-    /// Performs the handshake and returns the stream, along with the peer's identity on `mtls`
-    /// ports.
+    /// Performs the handshake and returns the stream, along with the peer's identity on `mtls` ports.
     ///
     /// On failure, writes the denial to `record` and returns `None`.
     pub(super) async fn accept(
@@ -153,8 +150,8 @@ impl TlsTerminator {
                 run_evictable(endpoint, source, HANDSHAKE_TIMEOUT - MAX_PERMIT_HOLD, handshake).await?
             }
         };
-        // No session ticket is sent that could carry the ACK, so without `TCP_QUICKACK` a client
-        // using Nagle's algorithm stalls for the 40 ms delayed ACK.
+        // No session ticket is sent that could carry the ACK, so without `TCP_QUICKACK` a client using Nagle's
+        // algorithm stalls for the 40 ms delayed ACK.
         let _ = quickack(tls.get_ref().0);
         let identity = mutual.then(|| peer_identity(tls.get_ref().1, &self.verifier)).transpose()?;
         Ok((Stream::TlsServer(Box::new(tls)), identity))
@@ -170,8 +167,7 @@ impl TlsTerminator {
             http: port.protocol != Protocol::Tcp,
         };
         let mut configs = self.configs.borrow_mut();
-        // The cached `Weak` keeps the allocation alive, so no other endpoint can reuse this
-        // address.
+        // The cached `Weak` keeps the allocation alive, so no other endpoint can reuse this address.
         if let Some((_, config)) = configs.get(&key) {
             return Ok(Arc::clone(config));
         }
@@ -192,11 +188,10 @@ impl TlsTerminator {
     }
 }
 
-/// Selects an ALPN protocol for a `tcp` port, whose application protocol the supervisor does not
-/// know.
+/// Selects an ALPN protocol for a `tcp` port, whose application protocol the supervisor does not know.
 ///
-/// Picks the client's first offer, because some clients abort if nothing is negotiated. HTTP/1.1
-/// wins if offered, matching the behavior of a server without ALPN.
+/// Picks the client's first offer, because some clients abort if nothing is negotiated. HTTP/1.1 wins if offered,
+/// matching the behavior of a server without ALPN.
 fn select_alpn(config: Arc<ServerConfig>, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
     let Some(mut offers) = hello.alpn().filter(|_| config.alpn_protocols.is_empty()) else { return config };
     let Some(first) = offers.next() else { return config };

@@ -7,9 +7,8 @@
 //! | Invalid token | 401, even if another rule would allow the request |
 //! | Valid token | The issuer, subject and claims used by rules become policy input |
 //!
-//! A decision lasts for the whole exchange, so token expiry does not abort a response in progress.
-//! The next request is authorized again. A WebSocket has no next request, so it is closed when its
-//! token expires.
+//! A decision lasts for the whole exchange, so token expiry does not abort a response in progress. The next request is
+//! authorized again. A WebSocket has no next request, so it is closed when its token expires.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -30,16 +29,14 @@ use crate::reason::Reason;
 
 const BEARER_SCHEME: &str = "bearer";
 
-/// A verified token and its SHA-256 digest, cached because clients reuse one token for many
-/// requests.
+/// A verified token and its SHA-256 digest, cached because clients reuse one token for many requests.
 type CachedToken = ([u8; 32], Rc<VerifiedToken>);
 
 /// Per-connection bearer token authenticator.
 pub(super) struct BearerAuth {
     issuers: Arc<TokenIssuers>,
     spec: Arc<EndpointSpec>,
-    /// Whether the port accepts tokens, which identify callers in the absence of client
-    /// certificates.
+    /// Whether the port accepts tokens, which identify callers in the absence of client certificates.
     enabled: bool,
     strip: bool,
     cached: RefCell<Option<CachedToken>>,
@@ -58,8 +55,8 @@ impl BearerAuth {
         }
     }
 
-    /// Authorizes a request with its token, and strips `Authorization` if the port is configured to
-    /// hide it from the app.
+    /// Authorizes a request with its token, and strips `Authorization` if the port is configured to hide it from the
+    /// app.
     pub(super) fn decide(
         &self,
         ingress: &Ingress,
@@ -114,9 +111,8 @@ fn port_rules<'p>(policy: &'p Policy, input: &Input) -> Option<&'p IngressPort> 
 
 /// Extracts the bearer token from the `Authorization` header.
 ///
-/// Other schemes are ignored, since the app may handle them. But if the word `bearer` appears
-/// anywhere that an app might parse as a token, the field must be exactly one well-formed token or
-/// the request is rejected.
+/// Other schemes are ignored, since the app may handle them. But if the word `bearer` appears anywhere that an app
+/// might parse as a token, the field must be exactly one well-formed token or the request is rejected.
 fn extract_bearer_token(headers: &HeaderMap) -> Result<Option<&str>, TokenError> {
     let mut fields = headers.get_all(header::AUTHORIZATION).iter();
     let Some(field) = fields.next() else { return Ok(None) };
@@ -140,8 +136,7 @@ fn extract_bearer_token(headers: &HeaderMap) -> Result<Option<&str>, TokenError>
 
 /// Returns whether any word in `field` starts with `bearer`, ignoring case.
 ///
-/// This also matches inside a list, after other credentials or a tab, or with no separator before
-/// the token.
+/// This also matches inside a list, after other credentials or a tab, or with no separator before the token.
 fn mentions_bearer(field: &[u8]) -> bool {
     // The letters can occur by chance inside base64, such as Basic credentials.
     let is_word_byte = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/-_".contains(byte);

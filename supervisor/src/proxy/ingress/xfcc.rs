@@ -1,21 +1,19 @@
-//! The `X-Forwarded-Client-Cert` header, in Envoy's format, which gives the app the caller's
-//! identity.
+//! The `X-Forwarded-Client-Cert` header, in Envoy's format, which gives the app the caller's identity.
 
 use http::HeaderValue;
 
 use crate::conn::Identified;
 use crate::identity::PeerIdentity;
 
-/// Maximum header length in bytes. Servers commonly allow 8 KiB per line or for the whole header
-/// section, and the caller's own headers also need room.
+/// Maximum header length in bytes. Servers commonly allow 8 KiB per line or for the whole header section, and the
+/// caller's own headers also need room.
 const MAX_HEADER_LEN: usize = 4096;
 
 /// Builds the header value, or returns `None` for an anonymous caller.
 ///
-/// A SPIFFE caller gets `By;Hash;URI`, all of which are canonical and need no quoting. A caller
-/// named by an external CA gets `By;Hash;Subject;URI;DNS`, without any absent elements. To stay
-/// within [`MAX_HEADER_LEN`], the subject or trailing DNS names are omitted. This fails closed: an
-/// app that requires an omitted name denies the caller.
+/// A SPIFFE caller gets `By;Hash;URI`, all of which are canonical and need no quoting. A caller named by an external CA
+/// gets `By;Hash;Subject;URI;DNS`, without any absent elements. To stay within [`MAX_HEADER_LEN`], the subject or
+/// trailing DNS names are omitted. This fails closed: an app that requires an omitted name denies the caller.
 pub(super) fn header(conn: &Identified) -> Option<HeaderValue> {
     let peer = conn.caller.identity.as_ref()?;
     HeaderValue::from_str(&format_xfcc(conn.spec.workload.spiffe_id.as_str(), peer)).ok()
@@ -29,8 +27,7 @@ fn format_xfcc(by: &str, peer: &PeerIdentity) -> String {
     let subject = subject.map(|subject| format!(";Subject=\"{}\"", escape(subject))).unwrap_or_default();
     let subject_fits = prefix.len() + id.len() + subject.len() <= MAX_HEADER_LEN;
     let mut value = format!("{prefix}{}{id}", if subject_fits { &subject } else { "" });
-    // Hosts contain only lowercase letters, digits, dots and hyphens, so they cannot inject a
-    // delimiter.
+    // Hosts contain only lowercase letters, digits, dots and hyphens, so they cannot inject a delimiter.
     for name in names.into_iter().flat_map(|names| &names.dns) {
         let element = format!(";DNS={name}");
         if value.len() + element.len() > MAX_HEADER_LEN {

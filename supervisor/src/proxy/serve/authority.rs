@@ -1,5 +1,4 @@
-//! Parsing of request authorities, cached per connection because clients usually repeat the same
-//! one.
+//! Parsing of request authorities, cached per connection because clients usually repeat the same one.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -22,8 +21,7 @@ impl ParsedAuthority {
         let text = std::str::from_utf8(raw).map_err(|_| Reason::BadDestination)?;
         let authority = Authority::parse(text).map_err(|_| Reason::BadDestination)?;
         let canonical = HeaderValue::from_str(&authority.to_string()).map_err(|_| Reason::BadDestination)?;
-        // Copy the bytes so that the cache does not keep a read buffer alive for the whole
-        // connection.
+        // Copy the bytes so that the cache does not keep a read buffer alive for the whole connection.
         let raw = HeaderValue::from_bytes(raw).map_err(|_| Reason::BadDestination)?;
         Ok(Self { raw, authority, canonical })
     }

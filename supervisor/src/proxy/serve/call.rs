@@ -18,8 +18,7 @@ use crate::protocol::framing::io::GatedIo;
 use crate::protocol::framing::{GateHandle, RejectionDiagnostic};
 use crate::reason::Reason;
 
-/// Ends a request without a response, because the client disconnected mid-request or should observe
-/// the abort directly.
+/// Ends a request without a response, because the client disconnected mid-request or should observe the abort directly.
 ///
 /// This closes an HTTP/1 connection or resets an HTTP/2 stream.
 #[derive(Debug, thiserror::Error)]
@@ -40,15 +39,13 @@ pub struct CallState {
     violation_recorded: Cell<bool>,
     /// Signals an HTTP/2 stream to abort.
     pub(super) abort_signal: Notify,
-    /// Set once the upstream has switched protocols. Taken after the 101 has been sent to the
-    /// client.
+    /// Set once the upstream has switched protocols. Taken after the 101 has been sent to the client.
     pub(super) pending_upgrade: RefCell<Option<PendingUpgrade>>,
     /// The client's connection, if its last request asked for an upgrade that was not granted.
     denied_upgrade: RefCell<Option<OnUpgrade>>,
 }
 
-/// An upgrade that the upstream has accepted. The client's half resolves once hyper has written the
-/// 101.
+/// An upgrade that the upstream has accepted. The client's half resolves once hyper has written the 101.
 pub(super) struct PendingUpgrade {
     pub(super) client: OnUpgrade,
     pub(super) upstream: PrefixedStream,
@@ -85,22 +82,21 @@ impl CallState {
 
     /// Returns whether a response with `status` should carry `Connection: close`.
     ///
-    /// A client stops sending when it sees that header, so an incomplete request body triggers it
-    /// only on an unsuccessful response.
+    /// A client stops sending when it sees that header, so an incomplete request body triggers it only on an
+    /// unsuccessful response.
     pub(super) fn should_close(&self, status: StatusCode) -> bool {
         self.is_closing.get() || !status.is_success() && self.gate.as_ref().is_some_and(GateHandle::awaits_request_body)
     }
 
-    /// Stores the handle for a denied upgrade. hyper hands such a connection over instead of
-    /// closing it.
+    /// Stores the handle for a denied upgrade. hyper hands such a connection over instead of closing it.
     pub(crate) fn set_denied_upgrade(&self, on_upgrade: OnUpgrade) {
         self.denied_upgrade.replace(Some(on_upgrade));
     }
 
     /// Gracefully closes a connection that hyper handed over for a denied upgrade.
     ///
-    /// Simply dropping it could send a reset that discards the last response. This runs on the
-    /// connection's own task, which keeps its reservation until the file descriptor is closed.
+    /// Simply dropping it could send a reset that discards the last response. This runs on the connection's own task,
+    /// which keeps its reservation until the file descriptor is closed.
     pub(super) async fn close_denied_upgrade(&self) {
         let Some(on_upgrade) = self.denied_upgrade.take() else { return };
         let Ok(upgraded) = on_upgrade.await else { return };
@@ -127,8 +123,7 @@ impl CallState {
         self.abort_signal.notify_one();
     }
 
-    /// Records why a request was not forwarded: either its body failed while being buffered, or it
-    /// was denied.
+    /// Records why a request was not forwarded: either its body failed while being buffered, or it was denied.
     pub(super) fn record_unsent(
         &self,
         record: &mut AttemptRecord,
@@ -145,8 +140,8 @@ impl CallState {
 
     /// Attributes a failed exchange to the client or the upstream, and records the result.
     ///
-    /// A rejected or aborted request body is not an upstream failure. It counts as a denial only if
-    /// no part of the request reached the upstream.
+    /// A rejected or aborted request body is not an upstream failure. It counts as a denial only if no part of the
+    /// request reached the upstream.
     pub(super) fn record_failure(
         &self,
         record: &mut AttemptRecord,

@@ -1,9 +1,8 @@
 //! Graceful shutdown of keep-alive connections.
 //!
-//! A client may be sending a request just as the endpoint starts to drain, so closing an idle
-//! connection immediately could lose it. Instead, the next request is served with
-//! `Connection: close`, and the connection is closed without a response only if it stays idle for a
-//! grace period.
+//! A client may be sending a request just as the endpoint starts to drain, so closing an idle connection immediately
+//! could lose it. Instead, the next request is served with `Connection: close`, and the connection is closed without a
+//! response only if it stays idle for a grace period.
 
 use std::time::Duration;
 
@@ -14,8 +13,7 @@ use crate::endpoint::Endpoint;
 
 /// How long to wait for one more request after a drain begins.
 const MAX_GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// Number of idle checks per grace period. Polling is needed because the end of a response is not
-/// signaled.
+/// Number of idle checks per grace period. Polling is needed because the end of a response is not signaled.
 const POLLS_PER_PERIOD: u32 = 8;
 
 /// Returns how long a client has to send a final request once `endpoint` drains.
@@ -41,8 +39,7 @@ impl GracefulShutdown {
 
     /// Resolves once the connection has been idle for the whole grace period. Cancel-safe.
     ///
-    /// A response that began before the drain lacks `Connection: close`, so the period restarts
-    /// when it ends.
+    /// A response that began before the drain lacks `Connection: close`, so the period restarts when it ends.
     async fn wait_idle(&mut self, in_flight: &InFlight) {
         while self.idle_polls < POLLS_PER_PERIOD {
             sleep_until(self.next_poll).await;

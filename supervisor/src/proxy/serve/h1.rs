@@ -32,8 +32,8 @@ pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watc
     let call = CallState::new(side, Some(io.handle()));
     let inserts = io.inserts();
     let close_reason = {
-        // The guard is created outside the future because hyper may drop the future unpolled if it
-        // reads EOF right after the request.
+        // The guard is created outside the future because hyper may drop the future unpolled if it reads EOF right
+        // after the request.
         let service = service_fn(|request: Request<Incoming>| {
             let pending = UnservedGuard::new(side, &call, request.method());
             handle_request(side, &call, request, pending, &inserts)
@@ -74,8 +74,8 @@ pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watc
                     ConnectionEvent::PolicyChanged if side.is_still_allowed() && still_allows(side, &call) => {}
                     ConnectionEvent::PolicyChanged => break (Reason::PolicyRevoked, Reason::PolicyRevoked),
                 },
-                // An exchange still open after a clean close was abandoned by the client, so it is
-                // not attributed to `graceful_reason`.
+                // An exchange still open after a clean close was abandoned by the client, so it is not attributed to
+                // `graceful_reason`.
                 result = poll_fn(|cx| {
                     let result = connection.as_mut().poll(cx);
                     set_busy(call.in_flight.is_active());
@@ -85,8 +85,7 @@ pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watc
                     log_cause!(&error, "HTTP/1 client connection failed");
                     break (Reason::Reset, Reason::Reset);
                 }
-                // Polled after `connection`, so that a request that has just arrived is picked up
-                // first.
+                // Polled after `connection`, so that a request that has just arrived is picked up first.
                 () = until_idle(&mut shutdown, &call.in_flight) => {
                     shutdown = None;
                     connection.as_mut().graceful_shutdown();
@@ -114,8 +113,7 @@ pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watc
     ServeOutcome { reason: close_reason, violation: call.unrecorded_violation() }
 }
 
-/// Handles one request, adding `Connection: close` if needed. An error closes the connection
-/// without a response.
+/// Handles one request, adding `Connection: close` if needed. An error closes the connection without a response.
 async fn handle_request<S: ProxySide>(
     side: &S,
     call: &CallState,
@@ -180,8 +178,7 @@ async fn dispatch<S: ProxySide>(
             if accepts_trailers {
                 response = with_trailers(response, inserts);
             }
-            // hyper cannot read another request if the upstream responds without consuming this
-            // request's body.
+            // hyper cannot read another request if the upstream responds without consuming this request's body.
             let is_upstream_error =
                 !response.status().is_success() && matches!(response.body(), ResponseBody::Forwarded(_));
             let is_early_response = is_upstream_error && !meter.is_done();
@@ -200,8 +197,8 @@ async fn dispatch<S: ProxySide>(
 
 /// Forwards trailers to a client that accepts them.
 ///
-/// An HTTP/2 response may have both trailers and a length, but HTTP/1.1 needs chunked encoding for
-/// trailers. If the response declares trailers, `Content-Length` is removed.
+/// An HTTP/2 response may have both trailers and a length, but HTTP/1.1 needs chunked encoding for trailers. If the
+/// response declares trailers, `Content-Length` is removed.
 fn with_trailers(mut response: Response<ResponseBody>, inserts: &InsertQueue) -> Response<ResponseBody> {
     response.body_mut().set_trailer_sink(inserts.clone());
     let has_both = [header::CONTENT_LENGTH, header::TRAILER].iter().all(|name| response.headers().contains_key(name));

@@ -1,9 +1,7 @@
-//! The HTTP/2 server. Each stream is authorized separately, and all streams run on the connection's
-//! task.
+//! The HTTP/2 server. Each stream is authorized separately, and all streams run on the connection's task.
 //!
-//! A drain sends GOAWAY and lets open streams finish. A policy update that revokes one stream
-//! resets only that stream. Revoking the connection itself, or reaching the drain deadline, closes
-//! the connection.
+//! A drain sends GOAWAY and lets open streams finish. A policy update that revokes one stream resets only that stream.
+//! Revoking the connection itself, or reaching the drain deadline, closes the connection.
 
 use std::collections::HashMap;
 use std::pin::{Pin, pin};
@@ -31,13 +29,12 @@ use crate::protocol::framing::{
 };
 use crate::reason::Reason;
 
-/// Matches the default of Go's HTTP/2 server. Some clients, such as Java's, fail instead of
-/// queueing when they reach the limit.
+/// Matches the default of Go's HTTP/2 server. Some clients, such as Java's, fail instead of queueing when they reach
+/// the limit.
 const MAX_CONCURRENT_STREAMS: u32 = 250;
 /// Per-stream receive window, in bytes.
 const STREAM_WINDOW: u32 = 256 * 1024;
-/// Per-connection receive window, in bytes. Bounds the data buffered while the upstream is not
-/// reading.
+/// Per-connection receive window, in bytes. Bounds the data buffered while the upstream is not reading.
 const CONNECTION_WINDOW: u32 = 1024 * 1024;
 /// Maximum bytes buffered per stream for a client that is not reading.
 const MAX_SEND_BUFFER: usize = 64 * 1024;
@@ -151,8 +148,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
                 },
                 flood = self.flood_signal.wait() => return flood_outcome(flood),
                 Some(id) = self.open_streams.next(), if !self.open_streams.is_empty() => self.on_stream_end(id),
-                // Polled before `accept`, so that a steady flow of requests cannot postpone the
-                // shutdown.
+                // Polled before `accept`, so that a steady flow of requests cannot postpone the shutdown.
                 () = self.idle_timer.as_mut(), if self.open_streams.is_empty() => {
                     if self.goaway_deadline.is_some() {
                         let was_idle = self.graceful_reason == Reason::Done;
@@ -168,8 +164,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
                         return ServeOutcome::new(self.graceful_reason);
                     }
                 },
-                // Polled after `accept`, which marks the valid requests as delivered. Only rejected
-                // streams remain.
+                // Polled after `accept`, which marks the valid requests as delivered. Only rejected streams remain.
                 rejection = self.rejected.next() => self.record_rejected(rejection),
             }
         }
@@ -177,8 +172,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
 
     /// Sends GOAWAY and sets a deadline.
     ///
-    /// On its own, h2 keeps accepting streams until the client acknowledges a PING, which it may
-    /// never do.
+    /// On its own, h2 keeps accepting streams until the client acknowledges a PING, which it may never do.
     fn go_away(&mut self, graceful_reason: Reason) {
         self.graceful_reason = graceful_reason;
         self.conn.graceful_shutdown();
@@ -203,8 +197,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
             memory::is_over_budget().then_some(Reason::LimitMemory)
         };
         if let Some(reason) = refuse_reason {
-            // REFUSED_STREAM tells the client that the request was not processed and is safe to
-            // retry.
+            // REFUSED_STREAM tells the client that the request was not processed and is safe to retry.
             respond.send_reset(ErrorCode::REFUSED_STREAM);
             return unserved::record_unserved(self.side, reason, request.method().as_str());
         }
@@ -233,8 +226,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
         }));
     }
 
-    /// Audits a stream that h2 rejected itself, because it was malformed or exceeded the stream
-    /// limit.
+    /// Audits a stream that h2 rejected itself, because it was malformed or exceeded the stream limit.
     fn record_rejected(&self, rejection: StreamRejection) {
         let mut record = self.side.new_record();
         let (reason, detail) = match rejection {
@@ -269,8 +261,8 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
 
     /// Sends a final GOAWAY and closes the connection.
     ///
-    /// Open streams end with the connection rather than being reset individually, so the client
-    /// sees a server shutdown and retries elsewhere.
+    /// Open streams end with the connection rather than being reset individually, so the client sees a server shutdown
+    /// and retries elsewhere.
     async fn end(mut self, outcome: &ServeOutcome) {
         let abort_reason = if self.client_closed { Reason::Done } else { outcome.reason };
         for call in self.calls.values() {
@@ -304,8 +296,8 @@ fn flood_outcome(flood: FloodReason) -> ServeOutcome {
     ServeOutcome { reason: Reason::Malformed, violation: Some(flood.as_str().into()) }
 }
 
-/// Maps an h2 connection error to an outcome. Client protocol errors count as violations; h2 has
-/// already sent GOAWAY for them.
+/// Maps an h2 connection error to an outcome. Client protocol errors count as violations; h2 has already sent GOAWAY
+/// for them.
 fn error_outcome(error: &h2::Error) -> ServeOutcome {
     log_cause!(error, "HTTP/2 client connection failed");
     let error_code = error.reason().filter(|_| error.is_library());

@@ -45,8 +45,7 @@ pub fn method_override(head: &request::Parts, record: &mut Record) -> Result<Opt
     })
 }
 
-/// Builds the policy input for a request by extending the connection's input with the fields that
-/// rules match on.
+/// Builds the policy input for a request by extending the connection's input with the fields that rules match on.
 pub fn request_input(
     connect: &Input,
     head: &request::Parts,
@@ -60,8 +59,7 @@ pub fn request_input(
 
 /// Returns the limits for a request body, given the upstream's HTTP version.
 ///
-/// An HTTP/2 stream has no body timeout if the upstream is multiplexed, since it then ties up no
-/// connection.
+/// An HTTP/2 stream has no body timeout if the upstream is multiplexed, since it then ties up no connection.
 pub fn body_rules(limits: &HttpLimits, body: &InboundBody, upstream: UpstreamProtocol) -> BodyRules {
     let rules = limits.request_body.clone();
     let is_multiplexed = upstream != UpstreamProtocol::Http1 && matches!(body, InboundBody::Http2(_));
@@ -70,8 +68,7 @@ pub fn body_rules(limits: &HttpLimits, body: &InboundBody, upstream: UpstreamPro
 
 /// Returns whether the request is a WebSocket handshake (RFC 6455, section 4.1).
 ///
-/// Other `Upgrade` values are ignored, as RFC 9110, section 7.8 permits. Some clients offer h2c on
-/// every request.
+/// Other `Upgrade` values are ignored, as RFC 9110, section 7.8 permits. Some clients offer h2c on every request.
 pub fn is_websocket_upgrade(head: &request::Parts) -> bool {
     head.version == Version::HTTP_11 && head.method == Method::GET && headers::is_websocket_upgrade(&head.headers)
 }
@@ -86,8 +83,8 @@ pub fn scheme_uses_tls(uri: &Uri, is_websocket: bool) -> Option<bool> {
     supported.iter().find(|(name, _)| name.eq_ignore_ascii_case(scheme)).map(|(_, tls)| *tls)
 }
 
-/// Rewrites the request with its canonical authority and path, in HTTP/1.1 form. The dialer
-/// converts it to the upstream's version.
+/// Rewrites the request with its canonical authority and path, in HTTP/1.1 form. The dialer converts it to the
+/// upstream's version.
 ///
 /// # Errors
 /// Returns [`Reason::BadPath`] if the path is not a valid URI.

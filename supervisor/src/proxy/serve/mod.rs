@@ -1,7 +1,7 @@
 //! The HTTP/1.1 and HTTP/2 server shared by ingress and egress.
 //!
-//! This module handles framing, streams and connection shutdown. Direction-specific behavior,
-//! chiefly authorization, is supplied by a [`ProxySide`].
+//! This module handles framing, streams and connection shutdown. Direction-specific behavior, chiefly authorization, is
+//! supplied by a [`ProxySide`].
 //!
 //! ```text
 //!          preface or ALPN
@@ -10,9 +10,8 @@
 //!          +--> HTTP/2: streams, one task -+             +--> prepare -> copy::forward -> response
 //! ```
 //!
-//! Both versions pass every request to [`ProxySide::prepare`], so there is a single path to
-//! authorization. An allowed WebSocket upgrade leaves HTTP/1.1 on the upstream's 101 response and
-//! lasts until the connection closes.
+//! Both versions pass every request to [`ProxySide::prepare`], so there is a single path to authorization. An allowed
+//! WebSocket upgrade leaves HTTP/1.1 on the upstream's 101 response and lasts until the connection closes.
 
 mod authority;
 mod call;
@@ -91,14 +90,12 @@ pub trait ProxySide {
         true
     }
 
-    /// Returns whether the client is on a Unix socket and may send the socket's name as the
-    /// authority.
+    /// Returns whether the client is on a Unix socket and may send the socket's name as the authority.
     fn allows_socket_authority(&self) -> bool {
         false
     }
 
-    /// Returns whether the connection was accepted during a drain, in which case its first request
-    /// is still served.
+    /// Returns whether the connection was accepted during a drain, in which case its first request is still served.
     fn accepted_during_drain(&self) -> bool {
         false
     }
@@ -106,8 +103,8 @@ pub trait ProxySide {
     /// Opens the audit record for a request that has not been parsed yet.
     fn new_record(&self) -> Record;
 
-    /// Validates and authorizes a request, then rebuilds it so that the upstream receives exactly
-    /// the request that the policy evaluated.
+    /// Validates and authorizes a request, then rebuilds it so that the upstream receives exactly the request that the
+    /// policy evaluated.
     ///
     /// On denial, returns the response to send to the client.
     fn prepare(
@@ -174,8 +171,7 @@ impl RequestSummary {
         Self { method: request.method().clone(), uri: request.uri().clone() }
     }
 
-    /// Formats the method and up to 512 characters of the target. The query is omitted because it
-    /// may be sensitive.
+    /// Formats the method and up to 512 characters of the target. The query is omitted because it may be sensitive.
     pub fn format(&self) -> String {
         let target = self.uri.to_string();
         let target = unescape_target(&target);
@@ -234,8 +230,7 @@ impl ServeOutcome {
     }
 }
 
-/// Detects the HTTP version and serves the connection until it ends, the endpoint closes or the
-/// policy revokes it.
+/// Detects the HTTP version and serves the connection until it ends, the endpoint closes or the policy revokes it.
 pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watcher: CloseWatcher) -> ServeOutcome {
     let version = sniff::detect_version(side, stream, &mut close_watcher).await;
     close_watcher.replay_stage();
@@ -279,8 +274,7 @@ async fn buffer_body(
     }
 }
 
-/// Forwards an authorized request and returns the upstream's response, or an error response if that
-/// fails.
+/// Forwards an authorized request and returns the upstream's response, or an error response if that fails.
 async fn forward(
     side: &impl ProxySide,
     mut prepared: PreparedRequest,
@@ -303,8 +297,8 @@ async fn forward(
         Err((mut record, reason)) => {
             let reason = call.record_failure(&mut record, reason, &meter)?;
             if reason == Reason::UpstreamCancelled && error_format == ErrorFormat::Grpc {
-                // Propagate the reset, as a direct connection would. Often the client's own
-                // deadline has passed and the app noticed first.
+                // Propagate the reset, as a direct connection would. Often the client's own deadline has passed and the
+                // app noticed first.
                 return Err(NoResponseError);
             }
             Ok(error_response(&mut record, reason, summary().as_deref(), error_format))

@@ -71,8 +71,8 @@ async fn read_preface(mut stream: PrefixedStream, head_timeout: Duration) -> io:
     Ok(PrefixedStream::new([&buf[..filled], &unread].concat().into(), stream))
 }
 
-/// Resolves when a connection that has not sent a request yet must close. A drain allows a grace
-/// period for the first request.
+/// Resolves when a connection that has not sent a request yet must close. A drain allows a grace period for the first
+/// request.
 pub(super) async fn until_close_required(side: &impl ProxySide, close_watcher: &mut CloseWatcher) -> Reason {
     let mut deadline = None;
     loop {

@@ -19,11 +19,9 @@ use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody, StreamDrain, is_bodiless};
 use crate::reason::Reason;
 
-/// Maximum send capacity reserved at a time, in bytes, so that other streams can use the rest of
-/// the connection window.
+/// Maximum send capacity reserved at a time, in bytes, so that other streams can use the rest of the connection window.
 const MAX_CHUNK_LEN: usize = 16 * 1024;
-/// How long a client may withhold flow-control credit from a pending response before the stream is
-/// reset.
+/// How long a client may withhold flow-control credit from a pending response before the stream is reset.
 const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves a stream until it completes or is aborted. Aborting resets the stream.
@@ -66,8 +64,7 @@ async fn handle_request(
     let is_head = request.method() == Method::HEAD;
     let response = match side.prepare(request, watcher.call) {
         Ok(mut prepared) => {
-            // Set a provisional close reason, since a stream that is already reset is dropped
-            // without being forwarded.
+            // Set a provisional close reason, since a stream that is already reset is dropped without being forwarded.
             if respond.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
                 watcher.record_protocol_error();
             }
@@ -212,8 +209,8 @@ impl StreamWatcher<'_> {
 }
 
 impl InterruptedError {
-    /// Resets an aborted stream explicitly. Dropping it is not enough, because the in-flight
-    /// request body also holds a reference.
+    /// Resets an aborted stream explicitly. Dropping it is not enough, because the in-flight request body also holds a
+    /// reference.
     fn finish(self, reset: impl FnOnce(ErrorCode)) -> Result<(), h2::Error> {
         match self {
             Self::Reset(error) => Err(error),

@@ -1,5 +1,5 @@
-//! Audit records for requests that were received but never processed, because their connection
-//! closed or could take no more.
+//! Audit records for requests that were received but never processed, because their connection closed or could take no
+//! more.
 
 use std::rc::Rc;
 
@@ -12,8 +12,7 @@ use crate::reason::Reason;
 /// Audit detail for an unprocessed request.
 const DETAIL_UNSERVED: &str = "unserved";
 
-/// A guard that writes an audit record for a received request if it is dropped before processing
-/// begins.
+/// A guard that writes an audit record for a received request if it is dropped before processing begins.
 pub(super) struct UnservedGuard<'a, S: ProxySide> {
     side: &'a S,
     in_flight: Rc<InFlight>,

@@ -1,7 +1,7 @@
 //! WebSocket proxying.
 //!
-//! The handshake is forwarded as HTTP. After the upstream's 101, bytes are copied in both
-//! directions under the same permit, and audited as one `open` and one `close` record.
+//! The handshake is forwarded as HTTP. After the upstream's 101, bytes are copied in both directions under the same
+//! permit, and audited as one `open` and one `close` record.
 
 use std::rc::Rc;
 
@@ -23,8 +23,7 @@ use crate::proxy::copy::{CopyLimits, UpgradeOutcome};
 use crate::reason::Reason;
 use crate::tls::until_distrusted;
 
-/// Forwards an authorized handshake and returns the response. On a 101, both connections are stored
-/// in `call`.
+/// Forwards an authorized handshake and returns the response. On a 101, both connections are stored in `call`.
 pub(super) async fn forward_handshake(
     side: &impl ProxySide,
     mut prepared: PreparedRequest,

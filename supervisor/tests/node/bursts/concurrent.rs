@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Barrier;
 use tokio::task::LocalSet;
 
-/// Size of a typical large burst: a page with many assets, a batch job or a load balancer starting
-/// up.
+/// Size of a typical large burst: a page with many assets, a batch job or a load balancer starting up.
 pub(crate) const BURST_SIZE: usize = 1000;
 /// Long enough for a thousand handshakes in a debug build on a busy machine.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(120);

@@ -1,5 +1,5 @@
-//! Egress bursts from one guest through its relay: to another workload on the node, and to external
-//! hosts by every proxy method.
+//! Egress bursts from one guest through its relay: to another workload on the node, and to external hosts by every
+//! proxy method.
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,8 +27,7 @@ fn serves_burst_to_local_workload() {
     run_burst("one request each", BURST_SIZE, &ok_response(), async |_, _| {
         send_request(&mut TcpStream::connect(proxy).await?, GET).await
     });
-    // An app's pool keeps connections open, and the last requests must not have to wait for them to
-    // close.
+    // An app's pool keeps connections open, and the last requests must not have to wait for them to close.
     run_burst("keep-alive", BURST_SIZE, &ok_response(), async |_, barrier| {
         let mut tcp = TcpStream::connect(proxy).await?;
         let (response, keep_alive) = send_keep_alive_request(&mut tcp, GET).await?;

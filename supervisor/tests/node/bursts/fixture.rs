@@ -41,8 +41,8 @@ pub(crate) struct BurstFixture {
     _guard: MutexGuard<'static, ()>,
 }
 
-/// Serializes the burst tests: this process holds both ends of thousands of connections and would
-/// run out of file descriptors.
+/// Serializes the burst tests: this process holds both ends of thousands of connections and would run out of file
+/// descriptors.
 static TEST_LOCK: Mutex<()> = Mutex::new(());
 
 impl BurstFixture {

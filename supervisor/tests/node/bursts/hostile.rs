@@ -25,8 +25,7 @@ fn assert_served(node: &Node, from: u8) {
     let mut tls = loop {
         match TlsClient::connect(&node.ip(from), &format!("{}:{HTTPS_PORT}", node.ip(21)), Some(&x)) {
             Ok(tls) => break tls,
-            // A client that shares the flood's address may be evicted as silent before it sends
-            // anything, so retry.
+            // A client that shares the flood's address may be evicted as silent before it sends anything, so retry.
             Err(_) if from == 99 && start.elapsed() < nova_testkit::TIMEOUT => {}
             Err(error) => panic!("{from}: {error:?}"),
         }
@@ -49,8 +48,7 @@ fn serves_clients_during_silent_flood() {
         for index in 0..1000 {
             let mut silent = connect(node, 99, port);
             if let Some(tcp) = silent.as_mut().filter(|_| port == HTTPS_PORT && index % 2 == 0) {
-                // Send a partial TLS record. The write may fail if the connection was already
-                // evicted.
+                // Send a partial TLS record. The write may fail if the connection was already evicted.
                 let _ = tcp.write_all(&[0x16, 3, 1]);
             }
             held.push(silent);
@@ -152,8 +150,8 @@ fn never_evicts_in_flight_request() {
     let x = node.svid("x");
     let connect_from =
         |from| TlsClient::connect(&node.ip(from), &format!("{}:{HTTPS_PORT}", node.ip(21)), Some(&x)).unwrap();
-    // The busy connections are the oldest and their source holds the most, so only their requests
-    // protect them from eviction.
+    // The busy connections are the oldest and their source holds the most, so only their requests protect them from
+    // eviction.
     let mut busy = [99; 4].map(connect_from);
     for tls in &mut busy {
         tls.send(GET.replace("orders/1", "orders/slow"));

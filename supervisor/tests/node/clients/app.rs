@@ -47,8 +47,7 @@ impl RecordingApp {
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let state = Arc::clone(&shared);
-                // An error means that the supervisor closed the connection. Tests check the
-                // recorded requests instead.
+                // An error means that the supervisor closed the connection. Tests check the recorded requests instead.
                 std::thread::spawn(move || state.serve(stream));
             }
         });

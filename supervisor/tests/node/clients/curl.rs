@@ -1,5 +1,5 @@
-//! Drives curl, with one invocation per shared connection, and converts its output to the report
-//! format of the other test clients.
+//! Drives curl, with one invocation per shared connection, and converts its output to the report format of the other
+//! test clients.
 
 use std::fs;
 use std::path::Path;
@@ -39,8 +39,7 @@ pub(crate) fn run_all(curl: &Path, target: ClientTarget<'_>) -> Vec<Value> {
     results
 }
 
-/// Runs one process per request, because curl 7.88 cannot reuse a prior-knowledge HTTP/2
-/// connection.
+/// Runs one process per request, because curl 7.88 cannot reuse a prior-knowledge HTTP/2 connection.
 pub(crate) fn run_separately(curl: &Path, target: ClientTarget<'_>) {
     let run_one =
         |call: &str, args: &[&str], path: &str| run_transfers(curl, target, &[(call, args.to_vec(), path)]).remove(0);

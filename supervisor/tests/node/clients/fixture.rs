@@ -1,5 +1,4 @@
-//! The node under test, with a real supervisor and relay, and the connection parameters for
-//! clients.
+//! The node under test, with a real supervisor and relay, and the connection parameters for clients.
 
 use std::fs;
 
@@ -28,8 +27,8 @@ pub(crate) fn start_http_node() -> (Node, RecordingApp) {
     (node, app)
 }
 
-/// Starts a node whose service-a exposes mTLS, TLS and plaintext ports of `protocol`, all forwarded
-/// to guest port `target_port`.
+/// Starts a node whose service-a exposes mTLS, TLS and plaintext ports of `protocol`, all forwarded to guest port
+/// `target_port`.
 pub(crate) fn start_node(protocol: &str, target_port: u16, rules: &str) -> Node {
     let ports = json!([
         {"name": "mtls", "port": MTLS_PORT, "mode": "mtls"},

@@ -81,8 +81,8 @@ fn grpc_go_passes_interop_cases() {
     let service = "/grpc.testing.TestService";
     let call_count =
         |call: &str| app.calls().iter().filter(|entry| entry["method"] == format!("{service}/{call}")).count();
-    // A cancelled stream ends in the app shortly after the client moves on. One call has a 1 ms
-    // deadline and may never reach the app.
+    // A cancelled stream ends in the app shortly after the client moves on. One call has a 1 ms deadline and may never
+    // reach the app.
     let cancelled = || app.calls().iter().any(|call| call["cancelled"] == true);
     nova_testkit::wait_until("all streams end in the app", || call_count("FullDuplexCall") >= 13 && cancelled());
     node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("direction", "ingress")]));
@@ -101,8 +101,7 @@ fn grpc_go_passes_interop_cases() {
         .into_iter()
         .filter(|record| record["kind"] == "request")
         .partition(|record| record["verdict"] == "deny");
-    // Each call has one record. A call that the client abandons immediately may be recorded without
-    // reaching the app.
+    // Each call has one record. A call that the client abandons immediately may be recorded without reaching the app.
     let (arrived, mut recorded) = (count_by_field(&received, "method"), count_by_field(&allowed, "path"));
     for call in ["StreamingInputCall", "FullDuplexCall"].map(|call| format!("{service}/{call}")) {
         let abandoned = recorded[&call] - arrived[&call];

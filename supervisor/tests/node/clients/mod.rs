@@ -1,7 +1,7 @@
 //! Interoperability of real HTTP clients with the supervisor and a guest that runs the real relay.
 //!
-//! Every client makes the same sequence of requests. Its report is checked against the app's
-//! request log and the audit log.
+//! Every client makes the same sequence of requests. Its report is checked against the app's request log and the audit
+//! log.
 
 mod app;
 mod curl;

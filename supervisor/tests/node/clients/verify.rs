@@ -1,5 +1,4 @@
-//! Verifies a client's report against the expected responses, the app's request log and the audit
-//! log.
+//! Verifies a client's report against the expected responses, the app's request log and the audit log.
 
 use std::collections::BTreeSet;
 

@@ -125,8 +125,7 @@ fn path_cases() -> Vec<Case<'static>> {
     cases
 }
 
-/// Servers disagree on the meaning of `%2F`, so it is forwarded, unchanged, only where a rule opts
-/// in.
+/// Servers disagree on the meaning of `%2F`, so it is forwarded, unchanged, only where a rule opts in.
 fn escaped_slash_cases(target: Target) -> Vec<Case<'static>> {
     let (granted_path, other_path) = match target.accepts_slash() {
         true => (forwarded(&["GET /@scope%2Fpkg HTTP/"]), Outcome::Denied(403, "l7_mismatch")),
@@ -274,8 +273,7 @@ fn upgrade_cases(mode: EgressMode) -> Vec<Case<'static>> {
     ]
 }
 
-/// Ambiguous framing that could enable request smuggling. In HTTP/2, the stream delimits the
-/// message.
+/// Ambiguous framing that could enable request smuggling. In HTTP/2, the stream delimits the message.
 fn framing_cases(mode: EgressMode) -> Vec<Case<'static>> {
     let duplicate_length = vec![("Content-Length", "5"), ("Content-Length", "5")];
     let length_and_chunked = vec![("Content-Length", "5"), ("Transfer-Encoding", "chunked")];

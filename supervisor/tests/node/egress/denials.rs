@@ -156,8 +156,7 @@ fn rejects_app_tls_to_workload_with_hint() {
         assert!(has_fields(&record, &[("reason", "app_tls_to_workload"), ("verdict", "deny")]), "{record}");
     }
     wait_until("all connections are closed", || node.open_connections("x") == 0);
-    // For an external host with L7 rules, using TLS may be legitimate, so the app gets a TLS alert
-    // instead.
+    // For an external host with L7 rules, using TLS may be legitimate, so the app gets a TLS alert instead.
     let fixture = Fixture::start();
     let mut link = connect(&fixture.node, Target::Plain);
     link.send([0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3]);

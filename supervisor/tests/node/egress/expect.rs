@@ -9,8 +9,8 @@ use nova_testkit::{Node, POD_X, Upstream, read_head, read_response, wait_until};
 
 const REQUEST: &str = "PUT http://plain.test:8080/k HTTP/1.1\r\nHost: plain.test:8080\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n";
 const OK_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfine";
-/// Lower bound for the one-second wait after which the body is sent without a 100 response. A
-/// loaded machine can also trigger this.
+/// Lower bound for the one-second wait after which the body is sent without a 100 response. A loaded machine can also
+/// trigger this.
 const CONTINUE_TIMEOUT: Duration = Duration::from_millis(900);
 
 fn upstream(node: &Node, serve: impl Fn(TcpStream) + Send + Sync + 'static) -> Upstream {

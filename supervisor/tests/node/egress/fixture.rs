@@ -111,8 +111,7 @@ impl Fixture {
         Self { node, requests, upstreams, trust_pem }
     }
 
-    /// Returns the head and body of every request that reached a target. HTTP/2 requests are
-    /// rendered in HTTP/1 syntax.
+    /// Returns the head and body of every request that reached a target. HTTP/2 requests are rendered in HTTP/1 syntax.
     pub(crate) fn requests(&self) -> Vec<String> {
         self.requests.lock().unwrap().clone()
     }

@@ -1,5 +1,5 @@
-//! Runs every L7 case in every egress mode against every kind of destination, since rules must
-//! apply equally in all modes.
+//! Runs every L7 case in every egress mode against every kind of destination, since rules must apply equally in all
+//! modes.
 
 use nova_testkit::{has_fields, wait_until};
 

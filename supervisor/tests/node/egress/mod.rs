@@ -1,5 +1,5 @@
-//! End-to-end tests of HTTP egress. Every case runs in every egress mode and is checked against the
-//! requests the upstream received.
+//! End-to-end tests of HTTP egress. Every case runs in every egress mode and is checked against the requests the
+//! upstream received.
 
 mod cases;
 mod denials;

@@ -242,8 +242,7 @@ impl Client {
                     request.headers.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
                 let TestRequest { method, path, body, .. } = request;
                 let message = format!("{method} {prefix}{path} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n{body}");
-                // The supervisor may reject the head and close the connection before the write
-                // completes.
+                // The supervisor may reject the head and close the connection before the write completes.
                 let _ = io.write_all(message.as_bytes()).and_then(|()| io.flush());
                 read_response_with(io, request.method == "HEAD").map_or(TestResponse::Closed, TestResponse::Http1)
             }

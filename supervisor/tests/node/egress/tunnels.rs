@@ -142,8 +142,7 @@ fn closes_tunnel_on_sni_mismatch() {
         }
     });
     let head = "CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n";
-    // The cases are a different SNI, no SNI (omitted for IP addresses) and an oversized
-    // ClientHello.
+    // The cases are a different SNI, no SNI (omitted for IP addresses) and an oversized ClientHello.
     let oversized = [vec![0x16, 3, 1, 0x3f, 0xff, 1, 0, 0xff, 0xff], vec![0; 20_000]].concat();
     // Some servers ignore a warning alert that precedes the ClientHello.
     let alert_then_hello = [&[0x15, 3, 1, 0, 2, 1, 90][..], &client_hello("evil.test")].concat();
@@ -156,8 +155,7 @@ fn closes_tunnel_on_sni_mismatch() {
         node.wait_for_records(4, |record| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]));
     assert!(closes.iter().all(|record| record["bytes_in"] == 0), "{closes:#?}");
     assert!(received.lock().unwrap().is_empty());
-    // A matching ClientHello is forwarded intact, whether it is sent along with the CONNECT or byte
-    // by byte.
+    // A matching ClientHello is forwarded intact, whether it is sent along with the CONNECT or byte by byte.
     let hello = client_hello("tcp.test");
     let mut link = node.connect_proxy(POD_X);
     link.send([head.as_bytes(), &hello].concat());

@@ -1,5 +1,4 @@
-//! Standard HTTP clients of several languages, each driven by a small program that prints its
-//! results.
+//! Standard HTTP clients of several languages, each driven by a small program that prints its results.
 
 use std::process::{Command, Stdio};
 
@@ -9,8 +8,7 @@ use serde_json::{Value, json};
 
 use super::fixture::{Fixture, GRPC_URL, PLAIN_URL, TLS_URL};
 
-/// Runs a client program, which makes the same four requests in every language, and checks its
-/// output.
+/// Runs a client program, which makes the same four requests in every language, and checks its output.
 fn check_client(mut command: Command, user_agent: &str) {
     let fixture = Fixture::start(Vec::new());
     let ca = fixture.file_path("web.pem");

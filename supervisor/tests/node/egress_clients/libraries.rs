@@ -1,5 +1,4 @@
-//! Third-party Python HTTP libraries, configured only by the environment variables that nova-init
-//! sets.
+//! Third-party Python HTTP libraries, configured only by the environment variables that nova-init sets.
 
 use std::process::Stdio;
 
@@ -36,8 +35,7 @@ fn check_library(library: &str, user_agent: &str, extra_calls: impl Fn(&Fixture)
     let (plain, secure) = (format!("{PLAIN_URL}/files/hello"), format!("{TLS_URL}/files/hello"));
     let proxy_with_login = format!("http://user:hunter2@{}", fixture.proxy);
     let mut calls = vec![
-        // Denials come first: a request, a redirected request, a tunnel, and an IPv6 literal as the
-        // library formats it.
+        // Denials come first: a request, a redirected request, a tunnel, and an IPv6 literal as the library formats it.
         get(&format!("{PLAIN_URL}/secret"), 403),
         get(&format!("{PLAIN_URL}{REDIRECT_PATH}"), 403),
         call_with("get", "https://evil.test/", Err("403")),

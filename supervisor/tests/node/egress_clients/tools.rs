@@ -44,8 +44,7 @@ fn curl_works_in_every_proxy_mode() {
     ] {
         let args = [args, &["--cacert", &ca]].concat();
         if args.contains(&"--http2-prior-knowledge") {
-            // The host supports only HTTP/1.1, so the request is allowed but fails upstream. This
-            // is not a denial.
+            // The host supports only HTTP/1.1, so the request is allowed but fails upstream. This is not a denial.
             assert!(get(&args, url).starts_with("502 200"), "{args:?}");
             continue;
         }

@@ -1,5 +1,4 @@
-//! Bursts of tiny DATA frames that stay within the flow control window while the receiver is
-//! stalled.
+//! Bursts of tiny DATA frames that stay within the flow control window while the receiver is stalled.
 
 use nova_testkit::h2::{ACK, DATA, Event, H2Conn, PING, encode_frame};
 use nova_testkit::{Node, POD_A, wait_until};

@@ -12,8 +12,7 @@ use super::support::{GET, WATCH, connect, connect_as_x, head, message, plan, res
 #[test]
 fn pools_connections_per_caller() {
     let node = Node::start_with(plan());
-    // Respond only after all 60 calls have arrived, so that their streams must be open
-    // concurrently.
+    // Respond only after all 60 calls have arrived, so that their streams must be open concurrently.
     let waiting: Arc<Mutex<Vec<u32>>> = Arc::default();
     serve(&node, move |h2, event, _| {
         let Event::Data { stream, end: true, .. } = event else { return };

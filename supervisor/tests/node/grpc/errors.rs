@@ -172,8 +172,8 @@ fn app_protocol_error_fails_only_its_call() {
     let node = Node::start_with(plan());
     type Violation = fn(&mut H2Conn<GuestStream>, u32);
     let violations: [Violation; 6] = [
-        // In order: DATA before HEADERS, a frame on an unopened stream, invalid HPACK, an oversized
-        // frame, HTTP/1.1, and EOF.
+        // In order: DATA before HEADERS, a frame on an unopened stream, invalid HPACK, an oversized frame, HTTP/1.1,
+        // and EOF.
         |h2, stream| h2.send(DATA, 0, stream, b"x"),
         |h2, _| h2.send(HEADERS, END_HEADERS, 2, &[0x88]),
         |h2, stream| h2.send(HEADERS, END_HEADERS, stream, &[0xff; 20]),

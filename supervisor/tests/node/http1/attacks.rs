@@ -121,8 +121,8 @@ fn unsolicited_response_causes_no_desync() {
         let response = fixture.connect().round_trip(get(&path, ""));
         let is_own_response = response.status == 502 || ["EVIL", &path].contains(&response.text().as_str());
         assert!(is_own_response, "{path}: {response:?}");
-        // Wait for the app's second response before the next client connects. If it arrived later,
-        // no proxy could tell it from that client's response.
+        // Wait for the app's second response before the next client connects. If it arrived later, no proxy could tell
+        // it from that client's response.
         let matches_path = |request: &String| request.contains(&format!("{path} "));
         wait_until("the app sends its second response", || {
             response.status == 502 || fixture.node.guest(POD_A).app.requests().iter().any(matches_path)

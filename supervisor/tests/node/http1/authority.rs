@@ -193,8 +193,8 @@ fn rejects_non_http_prefix() {
 
 #[test]
 fn never_acts_as_forward_proxy() {
-    // An ingress port is not a forward proxy: requests cannot loop through it, and it neither
-    // interprets nor adds `Via` or `Max-Forwards`.
+    // An ingress port is not a forward proxy: requests cannot loop through it, and it neither interprets nor adds `Via`
+    // or `Max-Forwards`.
     let rules = format!(
         "{RULES}  - id: x-to-b\n    tenant: t\n    from: {{workload: x}}\n    to: {{workload: b, port: https}}\n"
     );

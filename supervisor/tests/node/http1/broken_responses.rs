@@ -1,5 +1,4 @@
-//! Responses that are truncated or become malformed after the head must never look complete to the
-//! client.
+//! Responses that are truncated or become malformed after the head must never look complete to the client.
 //!
 //! Also provides the helpers that check how a response reaches the client.
 
@@ -45,8 +44,7 @@ pub(crate) fn check_responses(fixture: &Fixture, cases: &[String], after: AfterR
 
 /// Makes the app respond once with `bytes` and checks the client's result.
 ///
-/// Also checks that later requests, which share the pool of app connections, get unaffected
-/// responses.
+/// Also checks that later requests, which share the pool of app connections, get unaffected responses.
 #[track_caller]
 pub(crate) fn check_response(fixture: &Fixture, bytes: &str, after: AfterResponse, expected: ClientResult) {
     let context: String = bytes.chars().take(200).collect();
@@ -225,8 +223,7 @@ pub(crate) fn with_plain_port() -> NodeOptions {
 
 #[test]
 fn signals_truncation_to_http10_tls_client() {
-    // Without chunked encoding, EOF delimits an HTTP/1.0 response, so truncation must be signaled
-    // by an unclean close.
+    // Without chunked encoding, EOF delimits an HTTP/1.0 response, so truncation must be signaled by an unclean close.
     let fixture = Fixture::start();
     for teardown in [AfterResponse::Abort, AfterResponse::Close] {
         serve_once(&fixture, CHUNKED_PREFIX, teardown);
@@ -255,8 +252,8 @@ fn resets_http10_client_on_truncation() {
     serve_once(&fixture, &format!("{CHUNKED_PREFIX}0\r\n\r\n"), AfterResponse::Close);
     let (result, received) = read_response();
     assert!(result.is_ok() && received.ends_with("\r\n\r\nbegin"), "{result:?} {received:?}");
-    // The same applies when the supervisor aborts the response. A different source address gets its
-    // own app connections.
+    // The same applies when the supervisor aborts the response. A different source address gets its own app
+    // connections.
     serve_once(&fixture, CHUNKED_PREFIX, AfterResponse::ExpectNoReuse);
     let mut tcp = send_http10_request(&fixture, 98);
     let mut partial = Vec::new();

@@ -6,8 +6,7 @@ use nova_testkit::{HTTPS_PORT, POD_A, RAW_PORT, TlsClient, dial, has_fields, iss
 
 use super::support::{Fixture, HOST, ORDER_REQUEST, get, read_until_closed};
 
-/// Sends `request` and renders the response without its variable parts, the decision ID and the
-/// date.
+/// Sends `request` and renders the response without its variable parts, the decision ID and the date.
 fn normalized_denial(
     fixture: &Fixture,
     identity: &nova_supervisor::identity::IssuedCertificate,
@@ -31,8 +30,8 @@ fn denials_are_indistinguishable() {
     let partner = issue_cert(&fixture.node.partner_ca, "spiffe://partner/billing", "billing.partner.test");
     let baseline = normalized_denial(&fixture, &fixture.x, &get("/v1/admin", ""));
     for (identity, request) in [
-        // Cover known and unknown paths, grants held by another peer or by none, and mismatches of
-        // method, path and host.
+        // Cover known and unknown paths, grants held by another peer or by none, and mismatches of method, path and
+        // host.
         (&fixture.x, get("/", "")),
         (&fixture.x, get("/no/such/path", "")),
         (&fixture.x, get("/v1/orders", "")),
@@ -137,8 +136,8 @@ fn prevents_audit_log_injection() {
         .iter()
         .filter(|record| has_fields(record, &[("kind", "request"), ("verdict", "allow")]))
         .count();
-    // Only two targets are valid paths: the one with percent-encoded Unicode line separators and
-    // the one with an apostrophe.
+    // Only two targets are valid paths: the one with percent-encoded Unicode line separators and the one with an
+    // apostrophe.
     assert_eq!(allowed, 2);
 }
 

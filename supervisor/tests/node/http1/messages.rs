@@ -1,5 +1,4 @@
-//! Trailers, pipelining, versions and hop-by-hop headers (items 51 to 59 of the request smuggling
-//! checklist).
+//! Trailers, pipelining, versions and hop-by-hop headers (items 51 to 59 of the request smuggling checklist).
 
 use nova_testkit::read_head;
 
@@ -114,8 +113,7 @@ fn ignores_h2c_upgrade_offer() {
         assert!(response.head.starts_with("HTTP/1.1 200 ") && response.header("upgrade").is_none(), "{response:?}");
     }
     fixture.assert_app_received(&[ExpectedRequest::order(), ExpectedRequest::order(), ExpectedRequest::order()]);
-    // A client that assumes the upgrade succeeded sends HTTP/2 on a connection that is still
-    // HTTP/1.1.
+    // A client that assumes the upgrade succeeded sends HTTP/2 on a connection that is still HTTP/1.1.
     tls.send(format!("{h2c_request}PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0"));
     assert_eq!([(); 2].map(|()| tls.read_response().unwrap().status), [200, 400]);
     assert_eq!(read_until_closed(&mut tls), "");

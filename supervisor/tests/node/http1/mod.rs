@@ -1,5 +1,5 @@
-//! Black-box tests of HTTP/1 ingress. Each test writes raw bytes and checks the bytes that the app
-//! and the client receive.
+//! Black-box tests of HTTP/1 ingress. Each test writes raw bytes and checks the bytes that the app and the client
+//! receive.
 
 mod attacks;
 mod authority;

@@ -1,5 +1,5 @@
-//! Property tests that send mutated HTTP/1 streams to an app with a lenient parser. Every request
-//! it parses must have been authorized.
+//! Property tests that send mutated HTTP/1 streams to an app with a lenient parser. Every request it parses must have
+//! been authorized.
 
 use std::cell::Cell;
 use std::io::{Read, Write};
@@ -139,8 +139,7 @@ fn mutated_responses_cannot_poison_pool() {
         serve_once(&fixture, &bytes, AfterResponse::ExpectNoReuse);
         let identity = fixture.node.svid("x");
         let mut tls = fixture.node.connect_mtls(Some(&identity), HTTPS_PORT).unwrap();
-        // An incomplete response never finishes, so stop reading once all of it has had time to
-        // arrive.
+        // An incomplete response never finishes, so stop reading once all of it has had time to arrive.
         tls.tcp().set_read_timeout(Some(Duration::from_millis(300))).unwrap();
         tls.send(ORDER_REQUEST);
         wait_until("the app receives the request", || !fixture.node.guest(POD_A).app.requests().is_empty());
@@ -181,8 +180,8 @@ fn is_authorized(head: &str, xfcc: &str) -> bool {
         && count_header("content-length") + count_header("transfer-encoding") <= 1
 }
 
-/// Serves requests with a deliberately lenient parser, which accepts bare LF, prefers the first
-/// `Content-Length` to `Transfer-Encoding`, and ignores trailing garbage in sizes.
+/// Serves requests with a deliberately lenient parser, which accepts bare LF, prefers the first `Content-Length` to
+/// `Transfer-Encoding`, and ignores trailing garbage in sizes.
 fn serve_leniently(mut link: GuestStream, app: &AppLog) {
     let (mut buffer, mut chunk) = (Vec::new(), [0; 4096]);
     while let Ok(read @ 1..) = link.read(&mut chunk) {

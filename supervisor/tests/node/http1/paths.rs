@@ -1,5 +1,5 @@
-//! The path and method that policy evaluates are the ones that are forwarded (items 60 to 62 of the
-//! request smuggling checklist).
+//! The path and method that policy evaluates are the ones that are forwarded (items 60 to 62 of the request smuggling
+//! checklist).
 
 use nova_testkit::{NodeOptions, POD_A, decision_input, has_fields, read_request};
 use serde_json::{Value, json};
@@ -104,8 +104,7 @@ fn forwards_encoded_slash_when_allowed() {
             fixture.node.wait_for_records(1, |record| has_fields(record, &[("kind", "request"), ("path", path)]));
         assert_eq!(decision_input(&records[0])["path"], path, "{records:#?}");
     }
-    // `%2F` is not a separator, so these paths are outside the prefix. Ambiguous paths are still
-    // rejected.
+    // `%2F` is not a separator, so these paths are outside the prefix. Ambiguous paths are still rejected.
     fixture.assert_denies(403, &[get("/v1/orders%2F42", ""), get("/v1%2Forders/42", "")]);
     fixture.assert_denies(400, &AMBIGUOUS_PATHS.iter().map(|path| get(path, "")).collect::<Vec<_>>());
 }

@@ -1,5 +1,4 @@
-//! Nonstandard but harmless messages from real clients and servers, and the similar ones that must
-//! still be rejected.
+//! Nonstandard but harmless messages from real clients and servers, and the similar ones that must still be rejected.
 
 use std::io::{Read, Write};
 
@@ -40,8 +39,8 @@ fn forwards_unusual_body_then_closes() {
     fixture.assert_app_received(&[expected]);
 }
 
-/// Serves requests without reading their bodies, as many servers do for GET. Any body is parsed as
-/// the next request unless the head has `Connection: close`.
+/// Serves requests without reading their bodies, as many servers do for GET. Any body is parsed as the next request
+/// unless the head has `Connection: close`.
 fn serve_ignoring_bodies(mut link: GuestStream, app: &AppLog) {
     while let Ok(head) = read_head(&mut link) {
         app.record(&head);
@@ -336,8 +335,7 @@ fn strips_response_chunk_extensions() {
     }
 }
 
-/// Sends a request that must be rejected, and returns the problem's `detail` and the matching audit
-/// record.
+/// Sends a request that must be rejected, and returns the problem's `detail` and the matching audit record.
 fn send_rejected(fixture: &Fixture, request: impl AsRef<[u8]>) -> (String, serde_json::Value) {
     let mut tls = fixture.connect();
     tls.send(&request);

@@ -1,5 +1,5 @@
-//! Responses are parsed as strictly as requests. An ambiguous response becomes a 502, and none of
-//! it reaches this client or the next.
+//! Responses are parsed as strictly as requests. An ambiguous response becomes a 502, and none of it reaches this
+//! client or the next.
 
 use nova_testkit::POD_A;
 

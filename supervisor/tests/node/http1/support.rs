@@ -1,5 +1,4 @@
-//! Fixture for the HTTP/1 tests: an authorized client and an app that records every byte it
-//! receives.
+//! Fixture for the HTTP/1 tests: an authorized client and an app that records every byte it receives.
 
 use std::io::{Read, Write};
 
@@ -57,8 +56,7 @@ impl Fixture {
         self.assert_still_serves();
     }
 
-    /// Asserts that each case gets `status` and never reaches the app, and that the connection
-    /// stays usable.
+    /// Asserts that each case gets `status` and never reaches the app, and that the connection stays usable.
     #[track_caller]
     pub(crate) fn assert_denies(&self, status: u16, cases: &[impl AsRef<[u8]>]) {
         for case in cases {
@@ -72,8 +70,8 @@ impl Fixture {
         }
     }
 
-    /// Asserts that a valid `head` followed by each invalid body gets a 400, and that the app never
-    /// receives a complete request.
+    /// Asserts that a valid `head` followed by each invalid body gets a 400, and that the app never receives a complete
+    /// request.
     #[track_caller]
     pub(crate) fn assert_rejects_body(&self, head: &str, bodies: &[&str]) {
         for body in bodies {
@@ -92,8 +90,8 @@ impl Fixture {
         self.assert_still_serves();
     }
 
-    /// Sends `bytes` in one write, then asserts the response statuses in order and the exact
-    /// requests that the app received.
+    /// Sends `bytes` in one write, then asserts the response statuses in order and the exact requests that the app
+    /// received.
     #[track_caller]
     pub(crate) fn assert_serves(&self, bytes: impl AsRef<[u8]>, statuses: &[u16], expected: &[ExpectedRequest]) {
         let mut tls = self.connect();
@@ -107,8 +105,7 @@ impl Fixture {
         self.assert_app_received(expected);
     }
 
-    /// Asserts that a new client sharing the connection pool gets its own response rather than
-    /// leftover bytes.
+    /// Asserts that a new client sharing the connection pool gets its own response rather than leftover bytes.
     #[track_caller]
     pub(crate) fn assert_still_serves(&self) {
         let response = self.connect().round_trip(ORDER_REQUEST);
@@ -143,8 +140,7 @@ impl Fixture {
     }
 }
 
-/// A request as the app should receive it. Header order is ignored, and trailers are part of
-/// `body`.
+/// A request as the app should receive it. Header order is ignored, and trailers are part of `body`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ExpectedRequest {
     line: String,
@@ -153,8 +149,7 @@ pub(crate) struct ExpectedRequest {
 }
 
 impl ExpectedRequest {
-    /// Creates an expectation from a method and target. Headers added by the supervisor are
-    /// implied.
+    /// Creates an expectation from a method and target. Headers added by the supervisor are implied.
     pub(crate) fn line(line: &str) -> Self {
         let headers = vec!["host: service-a.t.nova".to_owned()];
         Self { line: format!("{line} HTTP/1.1"), headers, body: String::new() }
@@ -212,8 +207,7 @@ fn decode_chunked(chunks: &str) -> String {
     panic!("unterminated chunked body: {chunks:?}")
 }
 
-/// Responds to each request with its request line and records the raw bytes, including those of
-/// partial requests.
+/// Responds to each request with its request line and records the raw bytes, including those of partial requests.
 pub(crate) fn serve_and_record(mut link: GuestStream, app: &AppLog) {
     loop {
         let mut tee = Tee { inner: &mut link, captured: Vec::new() };

@@ -1,7 +1,7 @@
 //! HTTP/2 denial-of-service attacks.
 //!
-//! Each attack must be bounded or terminated with the right error code, cause limited work in the
-//! supervisor and the app, and leave other endpoints unaffected.
+//! Each attack must be bounded or terminated with the right error code, cause limited work in the supervisor and the
+//! app, and leave other endpoints unaffected.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -153,9 +153,9 @@ fn stops_resets_of_forwarded_streams() {
         }
     });
     let mut h2 = connect(&node);
-    // The budget is 200 resets and refills over time. Each round sends its resets in one write, so
-    // the outcome does not depend on speed. The first round is within the budget, and the second,
-    // with the maximum number of open streams, exceeds it.
+    // The budget is 200 resets and refills over time. Each round sends its resets in one write, so the outcome does not
+    // depend on speed. The first round is within the budget, and the second, with the maximum number of open streams,
+    // exceeds it.
     for round in [0..200_u32, 200..450] {
         let streams = round.clone().map(|n| 1 + 2 * n);
         for stream in streams.clone() {
@@ -194,8 +194,7 @@ fn rejects_hpack_bomb() {
     let node = Node::start_with(plan());
     let mut h2 = connect(&node);
     let before = resident_bytes(&node);
-    // HPACK bomb: add a 4000-byte field to the dynamic table, then reference it repeatedly at one
-    // byte each.
+    // HPACK bomb: add a 4000-byte field to the dynamic table, then reference it repeatedly at one byte each.
     let mut block = nova_testkit::hpack_encode(&request_headers("GET", "/v1/orders/1"));
     block.extend([0x40, 1, b'x', 0x7f, 0xa1, 0x1e]);
     block.extend([b'y'; 4000]);

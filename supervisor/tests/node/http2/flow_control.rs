@@ -1,5 +1,4 @@
-//! HTTP/2 flow control: slow readers exert backpressure, and unread uploads do not block other
-//! streams.
+//! HTTP/2 flow control: slow readers exert backpressure, and unread uploads do not block other streams.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -20,8 +19,7 @@ fn complete_denied_upload(node: &Node) -> Option<H2Conn<TlsClient>> {
     let mut h2 = connect_as_x(node);
     let start = Instant::now();
     let is_late = || start.elapsed() >= Duration::from_secs(1);
-    // Java and older curl versions lose a response that is followed by RST_STREAM while they are
-    // still sending.
+    // Java and older curl versions lose a response that is followed by RST_STREAM while they are still sending.
     h2.headers(1, &request_headers("POST", "/v2/denied"), false);
     assert_eq!(h2.read_response(1).status(), 403);
     // Fill the stream window, then send more once it reopens.

@@ -1,5 +1,4 @@
-//! HTTP/2 ingress, tested with frame-level clients and checked against the requests that the app
-//! received.
+//! HTTP/2 ingress, tested with frame-level clients and checked against the requests that the app received.
 
 mod floods;
 mod flow_control;

@@ -243,8 +243,8 @@ fn reports_fault_in_response_and_audit() {
 
 #[test]
 fn strips_fragment_before_authorization() {
-    // HTTP/1 requests with a fragment are rejected. h2 delivers `:path` already parsed and
-    // truncated at `#`, so the fragment is invisible to both the policy and the app.
+    // HTTP/1 requests with a fragment are rejected. h2 delivers `:path` already parsed and truncated at `#`, so the
+    // fragment is invisible to both the policy and the app.
     let node = Node::start_with(plan());
     let mut h2 = connect_as_x(&node);
     assert_eq!(h2.round_trip(1, "GET", "/v1/orders/1#/../admin").text(), "GET /v1/orders/1 HTTP/1.1");

@@ -1,5 +1,4 @@
-//! Responses arrive intact however the server ends them, covering the frame sequences of Go,
-//! Node.js, Java and others.
+//! Responses arrive intact however the server ends them, covering the frame sequences of Go, Node.js, Java and others.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -40,8 +39,7 @@ const FRAMINGS: &[BodyFraming] = &[
     BodyFraming { frame_sizes: &[5, 0], end: StreamEnd::Trailers },
     BodyFraming { frame_sizes: &[4096, 4096, 1], end: StreamEnd::TwoEmptyFrames },
     BodyFraming { frame_sizes: &[16_384, 16_384, 16_384, 16_383], end: StreamEnd::EmptyFrame },
-    // These bodies fill the stream's window, so ending the stream must not require flow control
-    // credit.
+    // These bodies fill the stream's window, so ending the stream must not require flow control credit.
     BodyFraming { frame_sizes: &[16_384; 16], end: StreamEnd::EmptyFrame },
     BodyFraming { frame_sizes: &[16_384; 16], end: StreamEnd::Trailers },
 ];
@@ -84,8 +82,7 @@ impl BodyFraming {
     }
 }
 
-/// Starts an upstream that serves `/v1/<ending>/<status>/<announced>` and logs the stream resets it
-/// receives.
+/// Starts an upstream that serves `/v1/<ending>/<status>/<announced>` and logs the stream resets it receives.
 fn start_upstream(node: &Node) -> TlsUpstream {
     let certificate = issue_cert(&node.web_ca, "spiffe://web/api", "api.test");
     TlsUpstream::start(&format!("{}:9443", node.ip(80)), server_tls_config(&certificate, &["h2"]), |connection, tls| {
@@ -105,8 +102,8 @@ fn start_upstream(node: &Node) -> TlsUpstream {
     })
 }
 
-/// Calls `send_request` for every ending, method and status, with and without `Content-Length`.
-/// Returns the number of requests.
+/// Calls `send_request` for every ending, method and status, with and without `Content-Length`. Returns the number of
+/// requests.
 fn for_each_case(mut send_request: impl FnMut(&BodyFraming, &str, u16, &str)) -> usize {
     let mut request_count = 0;
     for (index, framing) in FRAMINGS.iter().enumerate() {
@@ -136,8 +133,8 @@ fn assert_all_completed(node: &Node, upstream: &TlsUpstream, request_count: usiz
     for record in records {
         assert!(has_fields(&record, &[("verdict", "allow"), ("close", "done")]), "{record}");
     }
-    // h2 expects the body length that a 304 announces and sends PROTOCOL_ERROR, but the client
-    // already has its response by then.
+    // h2 expects the body length that a 304 announces and sends PROTOCOL_ERROR, but the client already has its response
+    // by then.
     let resets: Vec<_> = upstream.log.requests().into_iter().filter(|entry| !entry.head.ends_with("with 1")).collect();
     assert_eq!(resets, []);
 }

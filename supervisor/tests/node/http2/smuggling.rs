@@ -1,5 +1,4 @@
-//! Frame-level tests for the items of the request identity and smuggling checklist that apply to
-//! HTTP/2.
+//! Frame-level tests for the items of the request identity and smuggling checklist that apply to HTTP/2.
 //!
 //! Each test asserts on the requests that reached the app.
 
@@ -55,8 +54,7 @@ impl Fixture {
         self.request(&head_with("GET", ORDER, extra_headers), None)
     }
 
-    /// Asserts that the supervisor or h2 rejects the request as malformed without closing the
-    /// connection.
+    /// Asserts that the supervisor or h2 rejects the request as malformed without closing the connection.
     fn assert_rejected(&mut self, fields: &[(&str, &str)], body: Option<&[u8]>) {
         let response = self.request(fields, body);
         assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{fields:?}: {response:?}");
@@ -171,8 +169,8 @@ fn isolates_interleaved_streams() {
     let data_frame =
         |stream, bytes: &[u8], end: bool| encode_frame(nova_testkit::h2::DATA, u8::from(end), stream, bytes);
     let bytes = [
-        // Denied, allowed, malformed, denied, allowed. The bodies interleave, and those of the
-        // failing streams contain requests.
+        // Denied, allowed, malformed, denied, allowed. The bodies interleave, and those of the failing streams contain
+        // requests.
         headers_frame(1, &request_headers("DELETE", ORDER), false),
         headers_frame(3, &request_headers("POST", ORDER), false),
         data_frame(1, SMUGGLED, false),

@@ -40,8 +40,7 @@ pub(crate) fn head_with<'a>(
     fields
 }
 
-/// Starts a chunked response that never ends for `/endless`, and returns an empty 200 for any other
-/// path.
+/// Starts a chunked response that never ends for `/endless`, and returns an empty 200 for any other path.
 pub(crate) fn endless_app(mut link: GuestStream, app: &AppLog) {
     while let Ok(request) = read_request(&mut link) {
         app.record(&request);

@@ -19,8 +19,8 @@ use serde_json::json;
 use super::CLIENT_COUNT;
 use super::support::{connect_clients, proxy_request_succeeds, request_status};
 
-/// Waits until a whole batch of new clients gets the `expected` status. The probability that all of
-/// them reach the same instance is 2^-39.
+/// Waits until a whole batch of new clients gets the `expected` status. The probability that all of them reach the same
+/// instance is 2^-39.
 fn wait_for_status(node: &Node, expected: u16) {
     // A fresh certificate has no pooled connection to the app.
     let svid = node.svid("x");
@@ -76,8 +76,8 @@ fn is_closed(presence: &mut UnixStream) -> bool {
     matches!(presence.read(&mut [0]), Ok(0))
 }
 
-/// Returns whether the instance closes a presence connection immediately. The relay prefers
-/// instances that keep one open for 200 ms.
+/// Returns whether the instance closes a presence connection immediately. The relay prefers instances that keep one
+/// open for 200 ms.
 fn rejects_guest(node: &Node, port: u32) -> bool {
     open_presence(node, port).is_some_and(|mut presence| is_closed(&mut presence))
 }

@@ -1,5 +1,4 @@
-//! Two supervisor instances on one node. Clients and apps never retry, so every reset is visible to
-//! the test.
+//! Two supervisor instances on one node. Clients and apps never retry, so every reset is visible to the test.
 
 mod admin;
 mod failover;
@@ -68,8 +67,7 @@ fn egress_fails_over_on_kill() {
     drop(new_connections);
 }
 
-/// Queues clients on a stopped instance, sends it `signals` and returns the number of clients that
-/// are served.
+/// Queues clients on a stopped instance, sends it `signals` and returns the number of clients that are served.
 fn count_served_after_signals(signals: &[Signal]) -> usize {
     // A long drain timeout keeps the test reliable on a loaded machine.
     let node = Node::start_with(NodeOptions::default().edit_endpoint("service-a", json!({"drain_timeout_ms": 30_000})));
@@ -125,8 +123,7 @@ fn spawn_stalled_clients(node: &Node) {
 #[test]
 fn splits_connection_limit_between_instances() {
     let plan = || NodeOptions::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 8}}));
-    // The node agent reports the instance count. Instances configured from a file discover each
-    // other.
+    // The node agent reports the instance count. Instances configured from a file discover each other.
     for plan in [plan().with_agent(), plan()] {
         let node = Node::start_with(plan);
         let second = SecondSupervisor::start_serving(&node);

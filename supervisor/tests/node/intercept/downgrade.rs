@@ -1,5 +1,5 @@
-//! An intercepted HTTPS request is never forwarded in plaintext, even after a policy change or
-//! under contradictory rules.
+//! An intercepted HTTPS request is never forwarded in plaintext, even after a policy change or under contradictory
+//! rules.
 
 use std::io::{Read, Write};
 use std::sync::Arc;
@@ -85,8 +85,8 @@ fn keeps_connection_while_still_intercepted() {
     assert_eq!(upstream.received().len(), 2);
 }
 
-/// Edits the bundle so that one rule for a host intercepts while another disables TLS. Older
-/// compilers produced such bundles.
+/// Edits the bundle so that one rule for a host intercepts while another disables TLS. Older compilers produced such
+/// bundles.
 fn disable_tls_in_one_rule(data: &mut NodeData) {
     let rules = data.targets.get_mut("x").unwrap();
     for target in rules.get_mut("one").unwrap() {

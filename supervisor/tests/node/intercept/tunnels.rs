@@ -31,8 +31,7 @@ fn ech_hello() -> Vec<u8> {
     let mut message = client_hello(&client_config(""), "ech-provider.test");
     let ech = [0xfe, 0x0d, 0, 11, 0, 0, 1, 0, 1, 9, 0, 0, 0, 1, 7];
     message.extend(ech);
-    // Patch the three lengths that cover the extension: record, handshake message and extension
-    // list.
+    // Patch the three lengths that cover the extension: record, handshake message and extension list.
     let random = 5 + 4 + 2 + 32;
     let session = usize::from(message[random]);
     let suites = random + 1 + session;

@@ -1,7 +1,6 @@
 //! A production-like guest for CA rotation tests.
 //!
-//! nova-init and nova-relay run as processes in their own network namespace, with an app that runs
-//! commands on request.
+//! nova-init and nova-relay run as processes in their own network namespace, with an app that runs commands on request.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -26,8 +25,7 @@ while :; do
 done
 "#;
 
-/// Long-lived client that loads its trust store once, as most programs do, and sends a request on
-/// demand.
+/// Long-lived client that loads its trust store once, as most programs do, and sends a request on demand.
 const LONG_LIVED_CLIENT: &str = r#"
 import os, ssl, sys, time, urllib.request
 context = ssl.create_default_context()

@@ -1,7 +1,7 @@
 //! Real HTTP clients behind TLS interception.
 //!
-//! They run through the real relay with the trust store and environment that nova-init sets up, and
-//! are given only a URL.
+//! They run through the real relay with the trust store and environment that nova-init sets up, and are given only a
+//! URL.
 
 mod guest;
 

@@ -12,8 +12,8 @@ pub(super) struct Attack {
     pub(super) entry: EntryPoint,
     /// Number of connections.
     ///
-    /// Each stream may need its own connection to the app, and a guest's relay carries at most 820.
-    /// Exhausting those would lock out other clients for a reason other than memory.
+    /// Each stream may need its own connection to the app, and a guest's relay carries at most 820. Exhausting those
+    /// would lock out other clients for a reason other than memory.
     pub(super) connections: usize,
     pub(super) payload: fn() -> Vec<u8>,
 }

@@ -1,8 +1,7 @@
-//! Memory exhaustion attacks by one client or guest. The supervisor must survive in a small address
-//! space and keep serving others.
+//! Memory exhaustion attacks by one client or guest. The supervisor must survive in a small address space and keep
+//! serving others.
 //!
-//! Each attack writes a payload to many connections and never reads. The upstream colludes with the
-//! attacker.
+//! Each attack writes a payload to many connections and never reads. The upstream colludes with the attacker.
 
 mod attacks;
 mod payloads;
@@ -76,8 +75,7 @@ impl Fixture {
         Self { node, under_attack, _upstreams: upstreams }
     }
 
-    /// Opens the attack's connections and writes until the sockets are full and the supervisor's
-    /// memory stops growing.
+    /// Opens the attack's connections and writes until the sockets are full and the supervisor's memory stops growing.
     ///
     /// On a loaded machine this may stop early, which weakens the attack but fails no test.
     fn launch(&self, attack: &Attack) -> Vec<Attacker> {
@@ -111,8 +109,7 @@ impl Fixture {
             .unwrap_or_else(|| crate::pressure::resident_kib(&self.node) << 10)
     }
 
-    /// Asserts that another client of the attacked workload and a client of a neighbouring workload
-    /// are served.
+    /// Asserts that another client of the attacked workload and a client of a neighbouring workload are served.
     fn assert_others_served(&self, context: &str) {
         let node = &self.node;
         let mut client = nova_testkit::dial(&node.ip(98), &format!("{}:{HTTP_PORT}", node.ip(21))).unwrap();
@@ -138,8 +135,8 @@ impl Fixture {
     }
 }
 
-/// Serves requests so as to maximize the supervisor's memory use. The path selects the behaviour,
-/// and requests are read only in part.
+/// Serves requests so as to maximize the supervisor's memory use. The path selects the behaviour, and requests are read
+/// only in part.
 fn collude(link: &mut (impl Read + Write), under_attack: &AtomicBool) -> io::Result<()> {
     let mut request = [0; 4096];
     loop {
@@ -195,8 +192,7 @@ impl Attacker {
         let socket = match entry {
             EntryPoint::Port(port) => {
                 let tcp = nova_testkit::dial(&node.ip(99), &format!("{}:{port}", node.ip(21)))?;
-                // Keep the send buffer small so that data queues in the supervisor rather than in
-                // the kernel.
+                // Keep the send buffer small so that data queues in the supervisor rather than in the kernel.
                 socket2::SockRef::from(&tcp).set_send_buffer_size(64 * 1024)?;
                 tcp.set_nonblocking(true)?;
                 Socket::Tcp(tcp)
@@ -211,8 +207,8 @@ impl Attacker {
         Ok(Self { socket, written: 0 })
     }
 
-    /// Writes as much as the socket accepts and returns the count. Returns 0 if the supervisor
-    /// closed the connection, which is a valid defence.
+    /// Writes as much as the socket accepts and returns the count. Returns 0 if the supervisor closed the connection,
+    /// which is a valid defence.
     fn write_more(&mut self, bytes: &[u8], max_offset: usize) -> usize {
         let remaining = &bytes[self.written..bytes.len().min(max_offset)];
         let written = match &mut self.socket {

@@ -16,11 +16,10 @@ pub(super) fn h2_preamble() -> Vec<u8> {
     [PREFACE, &settings, &encode_frame(WINDOW_UPDATE, 0, 0, &0x7fff_0000_u32.to_be_bytes())].concat()
 }
 
-/// Opens the maximum number of concurrent streams, each with `field_count` 4,000-byte fields and
-/// the first `body_len` bytes of a body.
+/// Opens the maximum number of concurrent streams, each with `field_count` 4,000-byte fields and the first `body_len`
+/// bytes of a body.
 ///
-/// The field is sent once and then referenced by a one-byte HPACK index. An absolute `path`
-/// produces a proxy request.
+/// The field is sent once and then referenced by a one-byte HPACK index. An absolute `path` produces a proxy request.
 pub(super) fn streams(method: &str, path: &str, field_count: usize, body_len: usize) -> Vec<u8> {
     let (scheme, authority, path) = match path.strip_prefix("http://").and_then(|rest| rest.split_once('/')) {
         Some((authority, path)) => ("http", authority, format!("/{path}")),
@@ -34,8 +33,7 @@ pub(super) fn streams(method: &str, path: &str, field_count: usize, body_len: us
         ("content-type", "application/grpc"),
         ("te", "trailers"),
     ];
-    // HPACK literal with incremental indexing: name `x` and a 4,000-byte value. It gets table index
-    // 62.
+    // HPACK literal with incremental indexing: name `x` and a 4,000-byte value. It gets table index 62.
     let indexed_field = [&[0x40, 1, b'x', 0x7f, 0xa1, 0x1e][..], &[b'y'; 4000]].concat();
     let mut bytes = h2_preamble();
     for stream in (1..200).step_by(2) {

@@ -1,5 +1,4 @@
-//! Each dial resolves the name once, checks every returned address and connects only to a checked
-//! address.
+//! Each dial resolves the name once, checks every returned address and connects only to a checked address.
 
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};

@@ -89,8 +89,7 @@ fn record_query(queries: &Mutex<Vec<DnsQuery>>, bytes: &[u8], tcp: bool) -> Opti
     let question = message.queries.first()?.clone();
     let mut queries = queries.lock().unwrap();
     let name = question.name().to_ascii().to_ascii_lowercase();
-    // The resolver retransmits with the same ID after a third of a second. Do not count that as a
-    // new query.
+    // The resolver retransmits with the same ID after a third of a second. Do not count that as a new query.
     let is_same =
         |earlier: &&DnsQuery| earlier.name == name && earlier.kind == question.query_type() && earlier.tcp == tcp;
     let last = queries.iter().rev().find(is_same);

@@ -1,5 +1,4 @@
-//! Misbehaving DNS servers. Every lookup must end with a response to the app and a reason in the
-//! audit log.
+//! Misbehaving DNS servers. Every lookup must end with a response to the app and a reason in the audit log.
 
 use std::time::Duration;
 

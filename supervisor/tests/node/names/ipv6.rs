@@ -7,8 +7,7 @@ use nova_testkit::{Node, NodeOptions, RULES, Upstream, has_fields, wait_until};
 use super::netns::dual_stack_node;
 use super::support::{assert_accepted, connect, get, is_egress_request, plan, socks_connect, socks_request, start_dns};
 
-/// CIDR rules. A rule for an embedding range such as NAT64's fails to compile if it covers a
-/// forbidden address.
+/// CIDR rules. A rule for an embedding range such as NAT64's fails to compile if it covers a forbidden address.
 const CIDR_RULES: &str = "
   - {id: six, tenant: t, from: {workload: x}, to: {cidr: 'fd00:64::/64', port: 8080}}
   - {id: four, tenant: t, from: {workload: x}, to: {cidr: 'NET.80/32', port: 8080}}

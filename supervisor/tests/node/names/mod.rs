@@ -1,5 +1,4 @@
-//! Name resolution and address checks for egress, against a scriptable DNS server that counts
-//! queries.
+//! Name resolution and address checks for egress, against a scriptable DNS server that counts queries.
 
 mod addresses;
 mod authority;

@@ -17,8 +17,7 @@ fn denies_node_local_addresses() {
     if !enter_netns_with_loopback(&denies_node_local_addresses) {
         return;
     }
-    // The kernel uses a subnet's primary address as the source when connecting to its other
-    // addresses.
+    // The kernel uses a subnet's primary address as the source when connecting to its other addresses.
     ip("addr add 10.77.0.1/24 dev lo");
     ip("addr add 10.77.0.2/24 dev lo");
     ip("route add local 10.78.0.0/24 dev lo");
@@ -33,8 +32,7 @@ fn denies_node_local_addresses() {
     let hosts = vec![("own.test".to_owned(), "10.77.0.1".to_owned())];
     let plan = NodeOptions { rules, hosts, ..NodeOptions::default() };
     let node = Node::start_with(plan.edit_endpoint("x", json!({"additional_ips": ["fd00:64::11"]})));
-    // Services on the node's addresses, and on one that is only routed locally, such as a workload
-    // of another instance.
+    // Services on the node's addresses, and on one that is only routed locally, such as a workload of another instance.
     let services = ["10.77.0.1:9000", "10.77.0.2:9000", "10.78.0.9:9000"].map(TcpListener::bind);
     assert!(services[0].is_ok() && services[1].is_ok());
     for host in ["own.test", "10.77.0.1", "10.77.0.2", "10.78.0.9", "[fd00:64::9]"] {
@@ -61,8 +59,8 @@ fn checks_route_only_for_dial_candidates() {
     ip("addr add 10.77.0.1/24 dev lo");
     let to_name = "{external: '*.own.test', port: 9000, addresses: [NET.0/24, 10.0.0.0/8]}";
     let rules = format!("{RULES}  - {{id: to-name, tenant: t, from: {{workload: x}}, to: {to_name}}}\n");
-    // Only the first eight addresses are dialed, out of possibly thousands. Put the node's own
-    // address in position eight, then nine.
+    // Only the first eight addresses are dialed, out of possibly thousands. Put the node's own address in position
+    // eight, then nine.
     let own_address_after =
         |count: u8| (0..count).map(|n| format!("NET.{}, ", 80 + n)).collect::<String>() + "10.77.0.1";
     let hosts =
@@ -124,8 +122,7 @@ fn dual_stack_egress_prefers_ipv6() {
     assert_accepted(&v6, 1);
     assert_accepted(&v4, 0);
     assert_eq!(*v6.peers.lock().unwrap(), ["fd00:64::11"]);
-    // An IPv6 address that refuses or is unroutable falls back to IPv4. An IPv4-mapped address is
-    // dialed as IPv4.
+    // An IPv6 address that refuses or is unroutable falls back to IPv4. An IPv4-mapped address is dialed as IPv4.
     for (index, name) in ["gone", "nat64", "only4", "v4-in-aaaa"].into_iter().enumerate() {
         assert_eq!(connect(&node, &format!("{name}.dns.test:8080")), 200, "{name}");
         assert_accepted(&v4, index + 1);

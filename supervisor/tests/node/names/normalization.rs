@@ -1,5 +1,4 @@
-//! Host normalization: policy, audit log, DNS query and dial all use one canonical form, and
-//! ambiguous hosts get a 400.
+//! Host normalization: policy, audit log, DNS query and dial all use one canonical form, and ambiguous hosts get a 400.
 
 use nova_testkit::{Node, POD_X, has_fields};
 
@@ -31,8 +30,7 @@ fn assert_denied(names: &[&str]) {
     assert_eq!(dns.names(), [""; 0]);
 }
 
-/// Asserts that each name normalizes to `canonical` over CONNECT and SOCKS5, with a single DNS
-/// query.
+/// Asserts that each name normalizes to `canonical` over CONNECT and SOCKS5, with a single DNS query.
 fn assert_normalizes_to(canonical: &str, names: &[&str]) {
     let node = Node::start_with(plan());
     let upstream_ip = node.ip(80);
@@ -137,8 +135,7 @@ fn rejects_delimiters_in_host() {
             assert_eq!(socks_connect(&node, name.as_bytes(), 8080), Some(1), "SOCKS {name:?}");
             let (status, _) = connect_as(&node, POD_X, &format!("{name}:8080"));
             assert_eq!(status, 400, "CONNECT {name:?}");
-            // In a URL, some of these end the authority. The remaining host is either malformed or
-            // matches no rule.
+            // In a URL, some of these end the authority. The remaining host is either malformed or matches no rule.
             let mut link = node.connect_proxy(POD_X);
             link.send(format!("GET http://{name}:8080/ HTTP/1.1\r\nHost: x\r\n\r\n"));
             let get_status = self::read_status(&mut link);

@@ -12,14 +12,13 @@ use socket2::{Domain, Socket, Type};
 
 use super::support::{connect, connect_as, get, is_egress_request, plan, read_status, start_echo};
 
-/// A reduced ephemeral port range. Exhausting the default 28,232 ports would be slow and need too
-/// many descriptors.
+/// A reduced ephemeral port range. Exhausting the default 28,232 ports would be slow and need too many descriptors.
 const PORT_RANGE: &str = "40000 40999";
 /// 30,000 connections, scaled down to the reduced range.
 const CONNECTIONS: usize = 1_063;
 const DESTINATIONS: usize = 10;
-/// Descriptor limit. One of three endpoints may open a quarter as many connections, and the test
-/// holds one descriptor per connection.
+/// Descriptor limit. One of three endpoints may open a quarter as many connections, and the test holds one descriptor
+/// per connection.
 const NOFILE_LIMIT: usize = 5_000;
 
 #[test]

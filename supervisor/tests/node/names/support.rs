@@ -22,8 +22,7 @@ pub(crate) const WILDCARD_RULES: &str = "
     to: {external: '*.dns.test', port: 8080, addresses: [NET.0/24]}
 ";
 
-/// Returns a plan with a resolver timeout long enough that lookups never time out on a loaded
-/// machine.
+/// Returns a plan with a resolver timeout long enough that lookups never time out on a loaded machine.
 pub(crate) fn plan() -> NodeOptions {
     NodeOptions {
         rules: format!("{RULES}{WILDCARD_RULES}"),
@@ -80,8 +79,7 @@ pub(crate) fn get(node: &Node, url: &str) -> HttpResponse {
     read_response(&mut link).unwrap()
 }
 
-/// Sends a SOCKS5 CONNECT for a host name. Returns the reply code, or `None` if the connection
-/// closes without a reply.
+/// Sends a SOCKS5 CONNECT for a host name. Returns the reply code, or `None` if the connection closes without a reply.
 pub(crate) fn socks_connect(node: &Node, host: &[u8], port: u16) -> Option<u8> {
     let mut request = vec![5, 1, 0, 3, u8::try_from(host.len()).unwrap()];
     request.extend(host);

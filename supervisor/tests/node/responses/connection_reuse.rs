@@ -15,8 +15,7 @@ fn upstream_connection_id(connection: &mut (impl Read + Write), method: &str, ta
     response.header("x-number").and_then(|id| id.parse().ok()).unwrap()
 }
 
-/// Asserts that anonymous clients with the same source address each get a dedicated upstream
-/// connection.
+/// Asserts that anonymous clients with the same source address each get a dedicated upstream connection.
 fn assert_dedicated_connections<C: Read + Write>(node: &Node, connect: impl Fn() -> C) {
     let closed = serve_connection_ids(node);
     let mut clients: Vec<C> = (0..4).map(|_| connect()).collect();
@@ -51,8 +50,8 @@ fn isolates_anonymous_clients() {
     });
 }
 
-/// Asserts that after a response that declares a body but has none (HEAD, 304), only the same
-/// client reuses the upstream connection.
+/// Asserts that after a response that declares a body but has none (HEAD, 304), only the same client reuses the
+/// upstream connection.
 fn assert_pinned_to_client<C: Read + Write>(connect: impl Fn() -> C, url: &str) {
     for (method, name) in [("HEAD", "1"), ("HEAD", "chunked"), ("GET", "same"), ("GET", "same/chunked")] {
         let (mut first, mut second) = (connect(), connect());

@@ -9,8 +9,8 @@ use nova_testkit::{HTTPS_PORT, Node, POD_A, POD_X, Upstream, header, read_head, 
 
 use super::support::{certificate, pseudo_headers, start, tunnel};
 
-/// An HTTP/1.1 server that sends 200 before reading the body. For `/echo` it then reads and echoes
-/// the body; for `/done` the response is already complete and the body is discarded.
+/// An HTTP/1.1 server that sends 200 before reading the body. For `/echo` it then reads and echoes the body; for
+/// `/done` the response is already complete and the body is discarded.
 fn respond_early(stream: &mut (impl Read + Write)) {
     while let Ok(head) = read_head(stream) {
         if head.contains("/done") {
@@ -62,8 +62,7 @@ fn start_host(node: &Node, version: &str) -> TlsUpstream {
     )
 }
 
-/// Sends an HTTP/1.1 POST, withholding the body until a response head arrives, and returns the
-/// response body.
+/// Sends an HTTP/1.1 POST, withholding the body until a response head arrives, and returns the response body.
 fn post_expecting_continue(connection: &mut (impl Read + Write), target: &str) -> String {
     let host = target.split('/').nth(2).unwrap_or("a");
     write!(connection, "POST {target} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n")

@@ -6,8 +6,8 @@ use nova_testkit::{Node, POD_B, POD_X, RULES};
 
 use super::support::{ALPN_H2_FIRST, certificate, proxy_request, start, tunnel};
 
-/// Response fields that are illegal in HTTP/2: connection-specific headers and upper-case names
-/// (RFC 9113, section 8.2).
+/// Response fields that are illegal in HTTP/2: connection-specific headers and upper-case names (RFC 9113, section
+/// 8.2).
 const FAULTS: &[(&str, &str)] = &[
     ("keep-alive", "timeout=5"),
     ("connection", "keep-alive"),
@@ -54,8 +54,7 @@ fn caches_fallback_to_http1() {
         let url = "http://api.test:9443/v1/a";
         assert_eq!(proxy_request(&mut node.connect_proxy(POD_X), "GET", url, "\r\n").status, 200, "{fault:?}");
         assert_eq!(negotiated_protocols(&host), ["h2", "http/1.1"], "{fault:?}");
-        // Each of the two data-plane threads caches the fallback separately. A policy update does
-        // not clear it.
+        // Each of the two data-plane threads caches the fallback separately. A policy update does not clear it.
         for _ in 0..6 {
             assert_eq!(proxy_request(&mut node.connect_proxy(POD_X), "GET", url, "\r\n").status, 200, "{fault:?}");
         }

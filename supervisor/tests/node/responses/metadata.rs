@@ -1,5 +1,4 @@
-//! Forwarding of response metadata: status codes, reason phrases, headers, interim responses and
-//! trailers.
+//! Forwarding of response metadata: status codes, reason phrases, headers, interim responses and trailers.
 
 use std::io::{Read, Write};
 use std::sync::mpsc::{Receiver, channel};
@@ -11,8 +10,8 @@ use nova_testkit::{GuestStream, HTTPS_PORT, Node, POD_A, POD_X, Upstream, dial, 
 
 use super::support::{PLAIN_PORT, certificate, start};
 
-/// Serves `responses[n]` for a request whose path ends in `n`, from both the app and an external
-/// host, then closes the connection.
+/// Serves `responses[n]` for a request whose path ends in `n`, from both the app and an external host, then closes the
+/// connection.
 fn serve(node: &Node, responses: &'static [&'static str]) -> Upstream {
     let reply = move |mut stream: &mut dyn ReadWrite| {
         let Ok(request) = read_request(&mut stream) else { return };

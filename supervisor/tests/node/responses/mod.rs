@@ -1,5 +1,5 @@
-//! Responses from apps and external hosts must arrive complete, unmodified and only at the client
-//! that sent the request.
+//! Responses from apps and external hosts must arrive complete, unmodified and only at the client that sent the
+//! request.
 
 mod connection_reuse;
 mod expect;

@@ -23,8 +23,8 @@ fn close_on_second_request(stream: &mut (impl Read + Write), requests: &AtomicUs
     }
 }
 
-/// Sleeps past the idle limit for non-replayable requests, which is 1 s from when the connection
-/// returns to the pool. On a busy machine that can be long after the client received the response.
+/// Sleeps past the idle limit for non-replayable requests, which is 1 s from when the connection returns to the pool.
+/// On a busy machine that can be long after the client received the response.
 fn sleep_past_idle_limit() {
     std::thread::sleep(Duration::from_millis(2500));
 }
@@ -74,8 +74,7 @@ fn survives_idle_close_by_host() {
     assert_requests_succeed(&mut node.connect_proxy(POD_X), "http://plain.test:8080/v1/orders/1");
 }
 
-/// Starts the HTTP/2 equivalent of `close_on_second_request`, optionally sending a GOAWAY that
-/// crosses the request.
+/// Starts the HTTP/2 equivalent of `close_on_second_request`, optionally sending a GOAWAY that crosses the request.
 fn start_h2_host(node: &Node, send_goaway: bool) -> TlsUpstream {
     TlsUpstream::start(
         &format!("{}:9443", node.ip(80)),

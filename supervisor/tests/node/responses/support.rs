@@ -1,5 +1,4 @@
-//! Shared fixtures: a node whose service-a has a port in each mode, and helpers for HTTP/1.1 and
-//! HTTP/2 egress.
+//! Shared fixtures: a node whose service-a has a port in each mode, and helpers for HTTP/1.1 and HTTP/2 egress.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -59,8 +58,8 @@ pub(crate) fn proxy_request(link: &mut GuestStream, method: &str, url: &str, tai
     read_response(link).unwrap()
 }
 
-/// Makes service-a report the id of the connection on which each request arrived. Returns the list
-/// of closed connection ids.
+/// Makes service-a report the id of the connection on which each request arrived. Returns the list of closed connection
+/// ids.
 pub(crate) fn serve_connection_ids(node: &Node) -> Shared<Vec<usize>> {
     let (next, closed) = (AtomicUsize::new(0), Shared::<Vec<usize>>::default());
     let closed_ids = Arc::clone(&closed);

@@ -36,8 +36,7 @@ fn recovers_after_svid_expires_in_outage() {
     let (mut spire, node) = start_with_spire(SHORT_TTL);
     let x = spire.client_config("/t/t/w/x");
     spire.stop_server();
-    // A renewal may have been in flight when the server stopped, so read the expiry on every
-    // attempt.
+    // A renewal may have been in flight when the server stopped, so read the expiry on every attempt.
     let mut expiry = SystemTime::now() + Duration::from_secs(3600);
     wait_until_within(RECOVERY_TIMEOUT, "the SVID expires", || {
         match connect(&node, &x, 21).and_then(|mut tls| Ok((get_status(&mut tls)?, tls.server_certificate()))) {

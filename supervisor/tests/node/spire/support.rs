@@ -11,8 +11,8 @@ use nova_testkit::{
 use rustls::ClientConfig;
 
 pub(super) const TRUST_DOMAIN: &str = "nova.test";
-/// SVID TTL in seconds. SPIRE backdates SVIDs by ten seconds and renews them at half their
-/// lifetime, so these rotate every one to two seconds.
+/// SVID TTL in seconds. SPIRE backdates SVIDs by ten seconds and renews them at half their lifetime, so these rotate
+/// every one to two seconds.
 pub(super) const SHORT_TTL: u32 = 12;
 /// SVID TTL in seconds, long enough that nothing is renewed during a test.
 pub(super) const LONG_TTL: u32 = 3600;
@@ -69,8 +69,7 @@ pub(super) fn call_from(node: &Node, pod: &str, workload: &str) -> io::Result<u1
 
 /// Waits for the supervisor to close the connection, and panics on timeout.
 pub(super) fn wait_closed(tls: &mut TlsClient) {
-    // The change propagates from the SPIRE server to the agent and then to the supervisor, each
-    // with its own delay.
+    // The change propagates from the SPIRE server to the agent and then to the supervisor, each with its own delay.
     tls.tcp().set_read_timeout(Some(3 * TIMEOUT)).unwrap();
     match tls.read(&mut [0]) {
         Ok(0) => {}

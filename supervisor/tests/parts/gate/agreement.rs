@@ -80,8 +80,8 @@ fn mutated_requests() -> impl Strategy<Value = Vec<u8>> {
     })
 }
 
-/// Sends `input` in writes of `write_size` bytes, and compares the bodies that hyper's service
-/// receives with the gate's.
+/// Sends `input` in writes of `write_size` bytes, and compares the bodies that hyper's service receives with the
+/// gate's.
 async fn compare(input: Vec<u8>, write_size: usize) -> Result<(), TestCaseError> {
     let (expected, rejection) = gate_messages(&input);
     let mut server = TestServer::with_buffer(MessageLimits::default(), 256);
@@ -117,8 +117,8 @@ async fn compare(input: Vec<u8>, write_size: usize) -> Result<(), TestCaseError>
     if !closes {
         prop_assert_eq!(&received, &expected, "{:?} {:?}", text, output);
         prop_assert_eq!(server.handle.rejection(), rejection, "{:?} {:?}", text, output);
-        // After a request that offers an upgrade, hyper releases the connection without waiting for
-        // write capacity, so the final 400 for a rejected body may be lost.
+        // After a request that offers an upgrade, hyper releases the connection without waiting for write capacity, so
+        // the final 400 for a rejected body may be lost.
         if rejection.is_some() && !text.to_lowercase().contains("upgrade") {
             prop_assert!(output.contains("HTTP/1.1 400 Bad Request\r\n"), "{:?} {:?}", text, output);
         }

@@ -1,5 +1,4 @@
-//! The gate's result is independent of how its input is fragmented, and agrees with httparse on
-//! mutated input.
+//! The gate's result is independent of how its input is fragmented, and agrees with httparse on mutated input.
 
 use http::Method;
 use nova_supervisor::protocol::framing::{Gate, GateEvent, MessageLimits, escape_target};
@@ -76,8 +75,8 @@ fn mutated() -> impl Strategy<Value = Vec<u8>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Smoke run of the fuzz targets: no panics, no dependence on fragmentation, and httparse ends
-    /// each head where the gate does.
+    /// Smoke run of the fuzz targets: no panics, no dependence on fragmentation, and httparse ends each head where the
+    /// gate does.
     #[test]
     fn fuzz_smoke_requests(input in mutated(), chunk_size in 1..40usize) {
         let expected = feed_requests(&input);

@@ -11,8 +11,7 @@ use tokio::time::timeout;
 
 use super::server::TEST_TIMEOUT;
 
-/// Sends `requests` sequentially on one connection to an app that replies with `responses` in
-/// order.
+/// Sends `requests` sequentially on one connection to an app that replies with `responses` in order.
 async fn send_requests(
     requests: Vec<Request<Empty<Bytes>>>,
     responses: Vec<&'static str>,

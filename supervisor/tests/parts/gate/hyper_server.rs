@@ -248,8 +248,8 @@ async fn delivers_early_response_during_upload() {
     }
 }
 
-/// Writes all of `parts` before reading the response. Retries if the test stalled for longer than
-/// the gate's lingering close.
+/// Writes all of `parts` before reading the response. Retries if the test stalled for longer than the gate's lingering
+/// close.
 async fn send_all_with_retry(parts: &[&[u8]]) -> String {
     loop {
         let start = Instant::now();

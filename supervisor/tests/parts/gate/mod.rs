@@ -1,5 +1,4 @@
-//! Request smuggling tests for the HTTP/1 gate, both on raw bytes and wrapped around a stream that
-//! hyper reads.
+//! Request smuggling tests for the HTTP/1 gate, both on raw bytes and wrapped around a stream that hyper reads.
 
 mod agreement;
 mod fragmentation;

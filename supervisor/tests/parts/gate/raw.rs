@@ -3,8 +3,8 @@
 use http::Method;
 use nova_supervisor::protocol::framing::{FeedProgress, Gate, MessageLimits, RejectReason};
 
-/// Feeds `input` to `gate` in chunks. Returns the released bytes, the head count, the complete
-/// message count and any rejection.
+/// Feeds `input` to `gate` in chunks. Returns the released bytes, the head count, the complete message count and any
+/// rejection.
 pub(crate) fn feed_in_chunks(
     mut gate: Gate,
     input: &[u8],

@@ -19,8 +19,7 @@ use tokio::time::timeout;
 
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Method, target and body of each request that reached the service. The body is `None` if reading
-/// it failed.
+/// Method, target and body of each request that reached the service. The body is `None` if reading it failed.
 pub(crate) type RequestLog = Arc<Mutex<Vec<(Method, String, Option<Bytes>)>>>;
 
 /// A gated hyper server and the client end of its in-memory stream.
@@ -115,8 +114,8 @@ async fn handle_request(
     Ok(response)
 }
 
-/// Closes the connection gracefully, as the supervisor does. hyper hands over the connection after
-/// any upgrade request, even a declined one, and dropping it could truncate the last response.
+/// Closes the connection gracefully, as the supervisor does. hyper hands over the connection after any upgrade request,
+/// even a declined one, and dropping it could truncate the last response.
 async fn close_gracefully(upgrade: hyper::upgrade::OnUpgrade) {
     let Ok(upgraded) = upgrade.await else { return };
     let parts = upgraded.downcast::<TokioIo<GatedIo<DuplexStream>>>().unwrap();
@@ -124,8 +123,7 @@ async fn close_gracefully(upgrade: hyper::upgrade::OnUpgrade) {
     let _ = parts.io.into_inner().close().await;
 }
 
-/// Echoes tunnel data, starting with the bytes buffered by the gate. hyper must not have read past
-/// the head.
+/// Echoes tunnel data, starting with the bytes buffered by the gate. hyper must not have read past the head.
 async fn echo(upgrade: hyper::upgrade::OnUpgrade) {
     let upgraded = upgrade.await.unwrap();
     let parts = upgraded.downcast::<TokioIo<GatedIo<DuplexStream>>>().unwrap();

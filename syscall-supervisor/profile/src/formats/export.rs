@@ -1,5 +1,5 @@
-//! Exports seccomp profiles for container runtimes. Runtimes do not enforce the [`mod@never`] list, so
-//! the exported rules must encode it.
+//! Exports seccomp profiles for container runtimes. Runtimes do not enforce the [`mod@never`] list, so the exported
+//! rules must encode it.
 
 use nova_daemon::report::InvalidFieldError;
 use nova_proto::syscalls::never::{self, ArgumentCondition, GUARDS};
@@ -10,8 +10,7 @@ use crate::error::ProfileError;
 use crate::seccomp::{Condition, Operator, SYSCALL_ARG_COUNT, Seccomp};
 use crate::{Profile, tables};
 
-/// Exports the profile for a container's `linux.seccomp` or for
-/// `docker run --security-opt seccomp=FILE`.
+/// Exports the profile for a container's `linux.seccomp` or for `docker run --security-opt seccomp=FILE`.
 ///
 /// # Errors
 /// Fails if a runtime could not safely enforce a condition together with the [`mod@never`] list.
@@ -60,8 +59,7 @@ fn to_oci_json(seccomp: &Seccomp) -> Result<Json, ProfileError> {
             allowed.add(name, args);
         }
     }
-    // These need their own errno: libc falls back to `clone` only if `clone3` appears
-    // unimplemented.
+    // These need their own errno: libc falls back to `clone` only if `clone3` appears unimplemented.
     let enosys_rules = GUARDS
         .iter()
         .filter(|guard| guard.condition == ArgumentCondition::Always)
@@ -70,8 +68,7 @@ fn to_oci_json(seccomp: &Seccomp) -> Result<Json, ProfileError> {
     Ok(json!({"defaultAction": allowed.default_action, "architectures": allowed.architectures, "syscalls": rules}))
 }
 
-/// Adds the syscall's guard to `args`, so that the rule cannot allow anything that the guard
-/// denies.
+/// Adds the syscall's guard to `args`, so that the rule cannot allow anything that the guard denies.
 fn apply_guard(call: &str, args: &[Condition]) -> Result<Vec<Condition>, ProfileError> {
     let mut conditions = args.to_vec();
     let Some(guard) = guard_condition(call) else { return Ok(conditions) };

@@ -1,5 +1,4 @@
-//! Deserialization of third-party seccomp profiles. Only the fields that affect allowed syscalls
-//! are read.
+//! Deserialization of third-party seccomp profiles. Only the fields that affect allowed syscalls are read.
 
 use nova_bundle::canonical::Json as StrictJson;
 use nova_daemon::report::Report;
@@ -103,8 +102,7 @@ pub(super) fn oci_arch_name(arch: Arch) -> String {
 }
 
 impl ForeignRule {
-    /// Returns whether the rule applies to a container without capabilities on the supported
-    /// architectures.
+    /// Returns whether the rule applies to a container without capabilities on the supported architectures.
     pub(super) fn is_applicable(&self) -> bool {
         let empty = RuleFilter::default();
         let (includes, excludes) = (self.includes.as_ref().unwrap_or(&empty), self.excludes.as_ref().unwrap_or(&empty));
@@ -124,8 +122,8 @@ impl ForeignRule {
         self.names.iter().chain(single).cloned().collect()
     }
 
-    /// Returns the rule's alternative condition sets. Runtimes AND the conditions, unless two share
-    /// an argument, in which case they OR all of them.
+    /// Returns the rule's alternative condition sets. Runtimes AND the conditions, unless two share an argument, in
+    /// which case they OR all of them.
     pub(super) fn alternatives(&self) -> Vec<Vec<Condition>> {
         let args: Vec<Condition> = self.args.iter().flatten().map(ForeignCondition::to_condition).collect();
         let is_repeated =
@@ -166,8 +164,7 @@ fn parse_value(value: &Json) -> u64 {
     value.as_u64().or_else(|| value.as_i64().map(i64::cast_unsigned)).unwrap_or_default()
 }
 
-/// Parses the seccomp section of a file, selecting the document by `metadata.name` if `name` is
-/// given.
+/// Parses the seccomp section of a file, selecting the document by `metadata.name` if `name` is given.
 pub(super) fn parse(file: &str, text: &str, name: Option<&str>) -> Result<ForeignSeccomp, ProfileError> {
     let mut documents: Vec<Json> = if text.trim_start().starts_with('{') {
         StrictJson::parse(text.as_bytes())?;

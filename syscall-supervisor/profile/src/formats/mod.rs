@@ -1,5 +1,5 @@
-//! Import and export of third-party seccomp formats: the OCI runtime specification, Docker's
-//! default profile, and the Security Profiles Operator's `SeccompProfile`.
+//! Import and export of third-party seccomp formats: the OCI runtime specification, Docker's default profile, and the
+//! Security Profiles Operator's `SeccompProfile`.
 
 mod export;
 mod foreign;
@@ -25,11 +25,11 @@ pub struct ImportedSeccomp {
     pub skipped: BTreeSet<String>,
 }
 
-/// Imports a seccomp profile in JSON or YAML, either standalone or within a container's
-/// `config.json` or a `SeccompProfile`.
+/// Imports a seccomp profile in JSON or YAML, either standalone or within a container's `config.json` or a
+/// `SeccompProfile`.
 ///
-/// Docker's default profile is evaluated for a container without capabilities on a sufficiently
-/// recent kernel. `name` selects a profile in multi-document YAML by its `metadata.name`.
+/// Docker's default profile is evaluated for a container without capabilities on a sufficiently recent kernel. `name`
+/// selects a profile in multi-document YAML by its `metadata.name`.
 ///
 /// # Errors
 /// Fails if the format is not recognized, or if the default action does not deny.
@@ -54,8 +54,7 @@ pub fn import(file: &str, text: &str, name: Option<&str>) -> Result<ImportedSecc
     let rules = syscalls.into_iter().filter(ForeignRule::is_applicable);
     let (allow_rules, other_rules): (Vec<_>, Vec<_>) =
         rules.partition(|rule| foreign::effect(&rule.action) == Some(Effect::Allow));
-    // Runtimes skip rules that repeat the default action. Any other rule may override one that
-    // allows the same syscall.
+    // Runtimes skip rules that repeat the default action. Any other rule may override one that allows the same syscall.
     let other_rules: Vec<_> =
         other_rules.iter().filter(|rule| !rule.has_action(&default_action, default_errno_ret)).collect();
     for rule in other_rules.iter().filter(|rule| foreign::effect(&rule.action).is_none()) {

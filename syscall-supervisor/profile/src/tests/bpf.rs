@@ -1,10 +1,8 @@
-//! Runs generated BPF filters in an independent interpreter and compares the results with the
-//! profile.
+//! Runs generated BPF filters in an independent interpreter and compares the results with the profile.
 
 use super::*;
 
-/// Interprets a classic BPF program for one syscall. Panics on programs that the kernel would
-/// reject.
+/// Interprets a classic BPF program for one syscall. Panics on programs that the kernel would reject.
 fn run(program: &[u8], arch: u32, number: u32, registers: &[u64; SYSCALL_ARG_COUNT]) -> u32 {
     let mut data = [number.to_le_bytes(), arch.to_le_bytes()].concat();
     // The `instruction_pointer` field, which no filter reads.

@@ -267,8 +267,7 @@ fn recording_denies_uninspected_exec() {
     assert_eq!(decide_while_recording(&call("execve", [0; SYSCALL_ARG_COUNT], None)).reason, SyscallReason::Unreadable);
 }
 
-/// Generates arbitrary seccomp sections over a small set of syscalls, so that rules and calls often
-/// coincide.
+/// Generates arbitrary seccomp sections over a small set of syscalls, so that rules and calls often coincide.
 fn any_seccomp() -> impl Strategy<Value = Seccomp> {
     use Operator::{AtLeast, AtMost, Equal, Greater, Less, MaskedEqual, NotEqual};
     let op = prop::sample::select(vec![NotEqual, Less, AtMost, Equal, AtLeast, Greater, MaskedEqual]);

@@ -1,5 +1,4 @@
-//! Checks guest-initiated connections. The guest's identity comes from the kernel's peer CID, never
-//! from its hello.
+//! Checks guest-initiated connections. The guest's identity comes from the kernel's peer CID, never from its hello.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::AsRawFd;
@@ -81,8 +80,7 @@ async fn dependency(acceptor: &mut GuestAcceptor) -> CheckResult {
     exchange_with_half_close(app, stream).await
 }
 
-/// Responds only after the app has half-closed, so a link without half-close support would lose the
-/// response.
+/// Responds only after the app has half-closed, so a link without half-close support would lose the response.
 async fn exchange_with_half_close(mut app: TcpStream, mut stream: GuestStream) -> CheckResult {
     stream.write_all(b"first").await?;
     let mut first = [0; 5];
@@ -137,8 +135,8 @@ async fn times_out_partial_hello(acceptor: &mut GuestAcceptor) -> CheckResult {
     Ok(format!("after {:?}", connection.elapsed))
 }
 
-/// CID 2 addresses the host, or the local machine if there is no host transport. Either way the
-/// peer's identity must not change.
+/// CID 2 addresses the host, or the local machine if there is no host transport. Either way the peer's identity must
+/// not change.
 async fn host_cid_keeps_identity(fixture: &Fixture, acceptor: &mut GuestAcceptor) -> CheckResult {
     let host = nix::libc::VMADDR_CID_HOST;
     let _guest = dial(host, &hello(HelloKind::Proxy, fixture.x.guest.boot_token, "")).await?;

@@ -1,5 +1,4 @@
-//! Accepts guest connections with the supervisor's own vsock listener, endpoint table and hello
-//! reader.
+//! Accepts guest connections with the supervisor's own vsock listener, endpoint table and hello reader.
 
 use std::io;
 use std::sync::Arc;
@@ -15,8 +14,7 @@ use tokio::time::timeout;
 
 use crate::fixture::CID_X;
 
-/// Time to wait for a guest connection. The relay backs off for up to two seconds between presence
-/// attempts.
+/// Time to wait for a guest connection. The relay backs off for up to two seconds between presence attempts.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An accepted guest connection.
@@ -82,8 +80,7 @@ impl GuestConnection {
         Ok(())
     }
 
-    /// Checks that the connection came from guest x and that its hello was rejected with
-    /// `expected`.
+    /// Checks that the connection came from guest x and that its hello was rejected with `expected`.
     pub(super) fn ensure_rejected(&self, expected: ReceiveHelloError) -> anyhow::Result<()> {
         self.ensure_from_x()?;
         match &self.hello {

@@ -1,5 +1,5 @@
-//! Tests the guest link over real `AF_VSOCK`. Both ends run in one VM, connected by the kernel's
-//! vsock loopback transport.
+//! Tests the guest link over real `AF_VSOCK`. Both ends run in one VM, connected by the kernel's vsock loopback
+//! transport.
 //!
 //! ```text
 //! virtual machine: nova-init --> nova-relay (host_cid 1, the loopback CID)
@@ -9,8 +9,8 @@
 //!   supervisor part                   == AF_VSOCK ==>  nova-relay, guest port 15080  -- TCP -->  app part
 //! ```
 //!
-//! Each check prints one JSON line to the console, `{"check":..,"ok":..,"detail":..,"ms":..}`,
-//! followed by a summary line. The `vsock` integration test boots the VM and parses this output.
+//! Each check prints one JSON line to the console, `{"check":..,"ok":..,"detail":..,"ms":..}`, followed by a summary
+//! line. The `vsock` integration test boots the VM and parses this output.
 
 mod app;
 mod fixture;
@@ -27,8 +27,7 @@ use anyhow::{Context, bail};
 use self::fixture::{Fixture, HOST_PORT};
 use self::inbound::GuestAcceptor;
 
-/// Kernel command line parameter that must be present, so that the checks never open `AF_VSOCK`
-/// sockets on a real host.
+/// Kernel command line parameter that must be present, so that the checks never open `AF_VSOCK` sockets on a real host.
 const OPT_IN_PARAM: &str = "nova.vsock_check";
 /// Timeout for one check, allowing for emulation on a loaded machine.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(90);

@@ -1,7 +1,7 @@
 //! Runs the real supervisor process on `AF_VSOCK`.
 //!
-//! Guest CIDs start at 3, so the loopback CID cannot belong to an endpoint. This can therefore only
-//! check how the supervisor treats an unknown CID.
+//! Guest CIDs start at 3, so the loopback CID cannot belong to an endpoint. This can therefore only check how the
+//! supervisor treats an unknown CID.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt;
@@ -26,8 +26,7 @@ use crate::{CheckResult, Reporter};
 const PORT: u32 = 15002;
 /// The supervisor's working directory.
 const DIR: &str = "/tmp/supervisor";
-/// Time to wait for the close, allowing for a stalled VM. An accepted presence connection would
-/// stay open indefinitely.
+/// Time to wait for the close, allowing for a stalled VM. An accepted presence connection would stay open indefinitely.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -85,8 +84,7 @@ async fn expect_closed(guest: &mut VsockStream) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Starts a rootless, file-configured supervisor with one endpoint, whose CID is not the loopback
-/// CID.
+/// Starts a rootless, file-configured supervisor with one endpoint, whose CID is not the loopback CID.
 fn start(fixture: &Fixture) -> anyhow::Result<Child> {
     let dir = Path::new(DIR);
     fs::DirBuilder::new().mode(0o700).create(dir)?;

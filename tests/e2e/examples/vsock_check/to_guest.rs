@@ -1,5 +1,4 @@
-//! Checks supervisor-initiated connections: relay status codes, bulk transfer, and connections to a
-//! missing peer.
+//! Checks supervisor-initiated connections: relay status codes, bulk transfer, and connections to a missing peer.
 
 use std::process::Stdio;
 use std::time::Instant;

@@ -36,8 +36,7 @@ impl Client {
         with_timeout(exchange).await
     }
 
-    /// Sends a request and reads the response head. Returns the status and the number of unread
-    /// body bytes.
+    /// Sends a request and reads the response head. Returns the status and the number of unread body bytes.
     pub(super) async fn start_request(&mut self, request: &str) -> anyhow::Result<(u16, usize)> {
         self.stream.write_all(request.as_bytes()).await?;
         self.stream.flush().await?;

@@ -1,5 +1,4 @@
-//! Updates `docs/benchmarks.md`, which has one section per suite. A run replaces only its own
-//! section.
+//! Updates `docs/benchmarks.md`, which has one section per suite. A run replaces only its own section.
 
 use std::fs;
 use std::io::ErrorKind;

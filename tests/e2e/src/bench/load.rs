@@ -181,8 +181,8 @@ impl Stats {
     }
 }
 
-/// Checks that the proxy allows and denies the expected requests. A proxy that enforces nothing
-/// would make the comparison meaningless.
+/// Checks that the proxy allows and denies the expected requests. A proxy that enforces nothing would make the
+/// comparison meaningless.
 pub(super) fn check_enforcement(row: &Row, pattern: Pattern) -> anyhow::Result<()> {
     let send = async |target: &Target| Client::connect(target).await?.round_trip(&target.request).await;
     block_on(async {
@@ -204,8 +204,8 @@ pub(super) fn check_enforcement(row: &Row, pattern: Pattern) -> anyhow::Result<(
 
 /// Measures resident memory per idle connection, in kB, after one request on each.
 ///
-/// Also returns the connections, which the caller must keep open. Otherwise the proxy reuses their
-/// memory and later connections appear to be free.
+/// Also returns the connections, which the caller must keep open. Otherwise the proxy reuses their memory and later
+/// connections appear to be free.
 pub(super) fn idle_memory(proxy: &Proxy, target: &Target, count: usize) -> anyhow::Result<(f64, Vec<Client>)> {
     block_on(async {
         let before = usage::memory_kb(&proxy.pids)?;

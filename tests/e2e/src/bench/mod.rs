@@ -1,9 +1,8 @@
 //! `nova-lab bench`: compares the supervisor with another proxy doing the same job.
 //!
-//! On a busy machine only ratios within a round are meaningful, so the proxies alternate in short
-//! runs and the report shows the median over all rounds. `ingress` and `egress` define the proxies
-//! and the cases, and share the remaining modules. `syscalls` compares an app with and without
-//! syscall supervision.
+//! On a busy machine only ratios within a round are meaningful, so the proxies alternate in short runs and the report
+//! shows the median over all rounds. `ingress` and `egress` define the proxies and the cases, and share the remaining
+//! modules. `syscalls` compares an app with and without syscall supervision.
 
 mod case;
 mod client;
@@ -77,8 +76,7 @@ pub struct Args {
 /// Runs the selected suite and prints the report.
 ///
 /// # Errors
-/// Fails if a component does not start, a proxy serves a request that it must deny, or a
-/// measurement yields no data.
+/// Fails if a component does not start, a proxy serves a request that it must deny, or a measurement yields no data.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let (testbed, description) = match args.suite {
         Suite::Syscalls => return syscalls::run(args),
@@ -153,8 +151,8 @@ fn measure(testbed: &mut Testbed, case: &Case, rounds: usize, duration: Duration
     Ok(samples)
 }
 
-/// Checks that the supervisor wrote an audit record for every counted operation, so that the
-/// results include the cost of auditing.
+/// Checks that the supervisor wrote an audit record for every counted operation, so that the results include the cost
+/// of auditing.
 fn check_audit_log(testbed: &Testbed, row: &Row, sample: &Sample) -> anyhow::Result<()> {
     let Some(kind) = row.audit_kind else { return Ok(()) };
     let records = testbed.count_audit_records(kind, sample.count)?;

@@ -43,8 +43,7 @@ struct RowReport {
     cpu_us: f64,
     /// Additional CPU time of the muxer and relay per operation.
     relay_us: f64,
-    /// CPU time per operation relative to the baseline in the same round: median, minimum and
-    /// maximum.
+    /// CPU time per operation relative to the baseline in the same round: median, minimum and maximum.
     ratio: [f64; 3],
     memory_mb: f64,
     errors: u64,

@@ -1,7 +1,7 @@
 //! Measures the overhead of syscall supervision.
 //!
-//! The same server times itself in two microVMs, one with its profile enforced and one
-//! unsupervised. Emulated VMs are slow, so only the ratios are meaningful.
+//! The same server times itself in two microVMs, one with its profile enforced and one unsupervised. Emulated VMs are
+//! slow, so only the ratios are meaningful.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;

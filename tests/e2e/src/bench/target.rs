@@ -23,8 +23,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 pub(super) enum Transport {
     Tcp(SocketAddr),
     Unix(PathBuf),
-    /// A guest's hybrid vsock socket. Each connection starts with a hello, as the guest relay's
-    /// would.
+    /// A guest's hybrid vsock socket. Each connection starts with a hello, as the guest relay's would.
     Guest {
         socket: PathBuf,
         token: [u8; 16],

@@ -1,5 +1,4 @@
-//! Shared setup for the proxy benchmarks: a temporary directory, child processes, the signed bundle
-//! and the audit log.
+//! Shared setup for the proxy benchmarks: a temporary directory, child processes, the signed bundle and the audit log.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -28,8 +27,7 @@ pub(super) const TOKEN: [u8; 16] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13
 /// The processes of one proxy, which may serve several routes.
 pub(super) struct Proxy {
     pub(super) pids: Vec<u32>,
-    /// The muxer and relay processes, if any. Their CPU time is attributed to the guest, not the
-    /// proxy.
+    /// The muxer and relay processes, if any. Their CPU time is attributed to the guest, not the proxy.
     pub(super) relay_pids: Vec<u32>,
 }
 
@@ -52,8 +50,7 @@ pub(super) struct Testbed {
 }
 
 impl Testbed {
-    /// Creates an empty testbed under `/var/tmp`, so that the audit log goes to disk as on a real
-    /// node.
+    /// Creates an empty testbed under `/var/tmp`, so that the audit log goes to disk as on a real node.
     pub(super) fn new() -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("nova-bench-").tempdir_in("/var/tmp")?;
         let (proxies, cases, idle, versions, processes) = Default::default();
@@ -93,8 +90,7 @@ impl Testbed {
         self.wait_for(&file.display().to_string(), || Ok(fs::metadata(file).map(drop)?))
     }
 
-    /// Starts the supervisor with the given endpoints and rules. `extra_config` is appended to its
-    /// configuration.
+    /// Starts the supervisor with the given endpoints and rules. `extra_config` is appended to its configuration.
     pub(super) fn start_nova(
         &mut self,
         bins: &Path,
@@ -114,8 +110,8 @@ impl Testbed {
         self.start("supervisor", &[program, "run".into(), "--config".into(), config])
     }
 
-    /// Starts an emulated muxer and a relay for `pod`, modelling a link that does not preserve
-    /// half-close. `relay` is merged into the relay's configuration.
+    /// Starts an emulated muxer and a relay for `pod`, modelling a link that does not preserve half-close. `relay` is
+    /// merged into the relay's configuration.
     pub(super) fn start_guest(
         &mut self,
         bins: &Path,
@@ -153,14 +149,13 @@ impl Testbed {
         self.dir().join("audit.jsonl")
     }
 
-    /// Truncates the audit log, which would otherwise reach gigabytes. This is safe because the
-    /// supervisor opens it in append mode.
+    /// Truncates the audit log, which would otherwise reach gigabytes. This is safe because the supervisor opens it in
+    /// append mode.
     pub(super) fn truncate_audit_log(&self) -> anyhow::Result<()> {
         Ok(fs::OpenOptions::new().write(true).open(self.audit_log())?.set_len(0)?)
     }
 
-    /// Counts audit records of `kind`, waiting until there are `at_least` of them or the wait times
-    /// out.
+    /// Counts audit records of `kind`, waiting until there are `at_least` of them or the wait times out.
     pub(super) fn count_audit_records(&self, kind: &str, at_least: u64) -> anyhow::Result<u64> {
         let needle = format!("\"kind\":\"{kind}\",\"");
         let matches_kind = |line: &Vec<u8>| line.windows(needle.len()).any(|window| window == needle.as_bytes());
@@ -191,8 +186,7 @@ fn supervisor_config(dir: &Path, ca_fd: i32) -> String {
     )
 }
 
-/// Returns a currently unused address. Losing the race for it fails startup but cannot skew a
-/// measurement.
+/// Returns a currently unused address. Losing the race for it fails startup but cannot skew a measurement.
 pub(super) fn free_address(ip: &str) -> anyhow::Result<SocketAddr> {
     TcpListener::bind((ip, 0))?.local_addr().context("failed to find a free address")
 }

@@ -1,8 +1,7 @@
 //! The HTTP/1.1 keep-alive server behind every proxy.
 //!
-//! It listens on TCP, TLS, a Unix socket and a hybrid vsock socket. On the last it also acts as
-//! muxer and relay, so that a single supervisor hop can be compared with a single hop of another
-//! proxy.
+//! It listens on TCP, TLS, a Unix socket and a hybrid vsock socket. On the last it also acts as muxer and relay, so
+//! that a single supervisor hop can be compared with a single hop of another proxy.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -64,8 +63,7 @@ impl Upstream {
         Ok(())
     }
 
-    /// Adds a TLS 1.3 listener that uses the PEM chain and key in `identity`, and returns its
-    /// address.
+    /// Adds a TLS 1.3 listener that uses the PEM chain and key in `identity`, and returns its address.
     pub(super) fn listen_tls(&mut self, identity: &str) -> anyhow::Result<SocketAddr> {
         let chain = CertificateDer::pem_slice_iter(identity.as_bytes()).collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_slice(identity.as_bytes())?;

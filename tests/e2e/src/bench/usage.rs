@@ -28,8 +28,8 @@ pub(super) fn memory_kb(pids: &[u32]) -> anyhow::Result<u64> {
 
 fn cpu_ticks(pid: u32) -> anyhow::Result<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The parenthesized command name can contain any character. After it, `utime` and `stime` are
-    // the 12th and 13th fields (proc(5)).
+    // The parenthesized command name can contain any character. After it, `utime` and `stime` are the 12th and 13th
+    // fields (proc(5)).
     let (_, fields) = stat.rsplit_once(')').context("malformed /proc/PID/stat")?;
     let mut times = fields.split_whitespace().skip(11).map(str::parse::<u64>);
     let (user, system) = (times.next().context("utime")??, times.next().context("stime")??);

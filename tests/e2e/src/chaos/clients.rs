@@ -1,7 +1,7 @@
 //! The clients of the chaos test and their journal. Clients never retry.
 //!
-//! Every request has a unique path and every byte stream a unique length, which identify them in
-//! the audit log and at the upstream.
+//! Every request has a unique path and every byte stream a unique length, which identify them in the audit log and at
+//! the upstream.
 
 use std::time::{Duration, Instant};
 
@@ -18,8 +18,7 @@ use crate::programs::now_ms;
 use crate::programs::talk::Step;
 use crate::programs::tcp_first::GREETING;
 
-/// Length of a round in seconds. Each round starts a new client process with the current identity
-/// and trust bundle.
+/// Length of a round in seconds. Each round starts a new client process with the current identity and trust bundle.
 const ROUND_SECONDS: &str = "5";
 /// Delay between a client's requests, chosen so that a two-core machine is not saturated.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(150);
@@ -152,8 +151,8 @@ fn load_args<'a>(client: &ClientSpec, url: &'a str, pause: &'a str) -> [&'a str;
     ["load", "--each", "--mode", client.mode, "--seconds", ROUND_SECONDS, "--pause-ms", pause, "--url", url]
 }
 
-/// Runs byte streams in sequence until the deadline, either from outside to service-a or from the
-/// app of x to an external host.
+/// Runs byte streams in sequence until the deadline, either from outside to service-a or from the app of x to an
+/// external host.
 pub(super) fn run_streams(context: &ChaosContext<'_>, is_app: bool) -> anyhow::Result<Vec<StreamResult>> {
     let (mut streams, base_len) = (Vec::new(), if is_app { 50_000 } else { 10_000 });
     let address = format!("{}:5432", A.ip).parse()?;

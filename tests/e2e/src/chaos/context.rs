@@ -14,8 +14,7 @@ use crate::lab::pki::Ca;
 
 /// SPIFFE ID of the external clients.
 const CLIENT_ID: &str = "spiffe://partner/callers";
-/// An addition to the demo's rules that lets an app reach an external host on arbitrarily many
-/// paths.
+/// An addition to the demo's rules that lets an app reach an external host on arbitrarily many paths.
 const EXTRA_RULES: &str = r#"  - id: x-to-stub
     tenant: t
     from: { workload: x }
@@ -34,8 +33,7 @@ pub(super) struct ChaosContext<'a> {
     pub(super) deadline: Instant,
     /// PEM certificate and key of the external clients.
     identity: Mutex<String>,
-    /// Request paths collected from the app of service-a, whose own log is lost when its guest
-    /// restarts.
+    /// Request paths collected from the app of service-a, whose own log is lost when its guest restarts.
     received: Mutex<BTreeSet<String>>,
 }
 

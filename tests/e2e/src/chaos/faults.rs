@@ -1,7 +1,7 @@
 //! The three concurrent fault injectors.
 //!
-//! Each one repeatedly shuffles its faults and injects them one by one until the deadline. The
-//! order and all delays derive from the seed.
+//! Each one repeatedly shuffles its faults and injects them one by one until the deadline. The order and all delays
+//! derive from the seed.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -63,8 +63,8 @@ pub(super) fn inject_supervisor_faults(
                 fill_disk(&filler)?;
                 sleep(duration);
                 fs::remove_file(&filler)?;
-                // Unwritten audit records are buffered until the disk has space. A kill before they
-                // are flushed would lose them.
+                // Unwritten audit records are buffered until the disk has space. A kill before they are flushed would
+                // lose them.
                 wait_for("the audit log is writable again", WAIT_TIMEOUT, || {
                     resources::admin_query(context.node, SMALL_DISK_SLOT, "ready").map(drop)
                 })
@@ -116,8 +116,7 @@ enum GuestFault {
     ExternalLinkDown,
 }
 
-/// Restarts pods, kills the node agent, stalls and slows guest links, and takes the external link
-/// down.
+/// Restarts pods, kills the node agent, stalls and slows guest links, and takes the external link down.
 pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<()> {
     let node = context.node;
     let mut faults = [
@@ -180,8 +179,8 @@ pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<
     })
 }
 
-/// Returns the PID of a guest's muxer, which carries all its connections. A restarted agent needs a
-/// moment to report it.
+/// Returns the PID of a guest's muxer, which carries all its connections. A restarted agent needs a moment to report
+/// it.
 fn muxer_pid(node: &LabNode, workload: Workload) -> anyhow::Result<Pid> {
     let pid = wait_for("the muxer is running", WAIT_TIMEOUT, || {
         let pod = node.pod(workload.pod)?;

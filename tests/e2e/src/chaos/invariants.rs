@@ -1,8 +1,8 @@
 //! Cross-checks the clients' journal, the audit logs and the upstreams' records.
 //!
-//! A killed supervisor may lose the records of operations in progress, since records are written on
-//! completion, and of operations that completed within the last flush interval (see
-//! `docs/reference/audit-log.md`). No other record may be missing.
+//! A killed supervisor may lose the records of operations in progress, since records are written on completion, and of
+//! operations that completed within the last flush interval (see `docs/reference/audit-log.md`). No other record may be
+//! missing.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -13,16 +13,15 @@ use crate::lab::files::X;
 
 /// Allowance for unflushed records. The flush interval is 100 ms, but a busy machine runs late.
 const FLUSH_GRACE_MS: u64 = 1_000;
-/// Longest time that a connection stays open after its last request. A round lasts 5 s and the
-/// pool's idle timeout is 4 s.
+/// Longest time that a connection stays open after its last request. A round lasts 5 s and the pool's idle timeout is 4
+/// s.
 const IDLE_CONNECTION_MS: u64 = 15_000;
 /// A restarted guest serves traffic up to this long before the lab can run programs in it.
 const BOOT_GRACE_MS: u64 = 5_000;
 /// Number of violations per category that are printed with the surrounding fault history.
 const MAX_ANNOTATED: usize = 5;
 
-/// The data collected during a run. Audit logs are passed separately because they are still being
-/// written.
+/// The data collected during a run. Audit logs are passed separately because they are still being written.
 pub(super) struct InvariantChecker<'a> {
     pub(super) journal: &'a Journal,
     pub(super) history: &'a FaultHistory,
@@ -33,8 +32,7 @@ pub(super) struct InvariantChecker<'a> {
 }
 
 impl InvariantChecker<'_> {
-    /// Reports requests and streams that hung or have no outcome, and clients that never got their
-    /// expected result.
+    /// Reports requests and streams that hung or have no outcome, and clients that never got their expected result.
     pub(super) fn check_outcomes(&self) -> Vec<String> {
         let mut violations = Violations::new(self.history);
         // Only a guest restart can kill a client before it reports its results.
@@ -127,8 +125,8 @@ impl InvariantChecker<'_> {
         violations.messages
     }
 
-    /// Checks that every connection that carried a request has its own record, unless it was open
-    /// when its supervisor was killed.
+    /// Checks that every connection that carried a request has its own record, unless it was open when its supervisor
+    /// was killed.
     fn check_connections(&self, logs: &AuditLogs, violations: &mut Violations<'_>) {
         let rounds = self.rounds_by_prefix();
         let mut missing = Vec::new();
@@ -154,8 +152,7 @@ impl InvariantChecker<'_> {
                 lost.map(|(src, span)| (format!("no record of the connection from {src} at supervisor {slot}"), span)),
             );
         }
-        // When an endpoint has too many fully denied connections, they appear only as a count in a
-        // summary record.
+        // When an endpoint has too many fully denied connections, they appear only as a count in a summary record.
         let summarized: u64 = logs.records().filter(|record| record.kind == "summary").map(|record| record.count).sum();
         if missing.len() as u64 > summarized {
             missing.into_iter().for_each(|(text, span)| violations.add(text, span));

@@ -1,10 +1,9 @@
 //! Chaos test: injects faults into a node under load, then checks its invariants.
 //!
-//! External clients and apps in guests send requests continuously and never retry. Meanwhile, on a
-//! schedule derived from a seed, supervisors and the node agent are killed, pods restart, links are
-//! cut or slowed, rules and identities change, and a disk fills up. Afterwards the clients'
-//! journal, the audit logs and the upstreams' records must agree, and the node must have leaked no
-//! resources.
+//! External clients and apps in guests send requests continuously and never retry. Meanwhile, on a schedule derived
+//! from a seed, supervisors and the node agent are killed, pods restart, links are cut or slowed, rules and identities
+//! change, and a disk fills up. Afterwards the clients' journal, the audit logs and the upstreams' records must agree,
+//! and the node must have leaked no resources.
 //!
 //! ```text
 //! injectors -- faults --> node <-- requests -- clients
@@ -47,8 +46,8 @@ use crate::lab::node::{LabNode, NodeOptions, step};
 /// Time allowed for logs to be flushed and connections to close.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// tmpfs options for one instance's disk: above the 64 MiB of free space that the audit log
-/// requires, yet small enough to fill in memory.
+/// tmpfs options for one instance's disk: above the 64 MiB of free space that the audit log requires, yet small enough
+/// to fill in memory.
 const SMALL_DISK_OPTIONS: &str = "size=160m,mode=0755";
 
 /// Arguments of `nova-lab chaos`.
@@ -111,8 +110,7 @@ fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, duration: Dura
     node.publish_rules(&rules(None))?;
     let baseline = step("record idle resource usage", || ResourceSnapshot::baseline(node))?;
     let history = FaultHistory::new();
-    // The supervisor fault injector needs exclusive access to the instances, while all other
-    // threads share the node.
+    // The supervisor fault injector needs exclusive access to the instances, while all other threads share the node.
     let mut supervisors = std::mem::take(&mut node.supervisors);
     let context = ChaosContext::new(node, &history, seed, duration)?;
     let result = step("inject faults under load", || run_under_faults(&context, &mut supervisors));
@@ -177,8 +175,7 @@ fn join<T>(thread: ScopedJoinHandle<'_, anyhow::Result<T>>) -> anyhow::Result<T>
     thread.join().map_err(|_| anyhow!("chaos thread panicked"))?
 }
 
-/// Polls `check` until it reports no problems or [`SETTLE_TIMEOUT`] elapses, and returns its last
-/// result.
+/// Polls `check` until it reports no problems or [`SETTLE_TIMEOUT`] elapses, and returns its last result.
 fn wait_until_settled(mut check: impl FnMut() -> anyhow::Result<Vec<String>>) -> anyhow::Result<Vec<String>> {
     let start = Instant::now();
     loop {

@@ -23,16 +23,14 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(300);
 /// Resource counts, by name.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct ResourceSnapshot {
-    /// Counts that may shrink but not grow: descriptors, connections, connection memory and
-    /// processes.
+    /// Counts that may shrink but not grow: descriptors, connections, connection memory and processes.
     bounded: BTreeMap<String, u64>,
     /// Counts that must not change: routes, endpoint stages and guest link files.
     exact: BTreeMap<String, u64>,
 }
 
 impl ResourceSnapshot {
-    /// Takes a baseline of the idle node. Uses the median of several samples because health checks
-    /// come and go.
+    /// Takes a baseline of the idle node. Uses the median of several samples because health checks come and go.
     pub(super) fn baseline(node: &LabNode) -> anyhow::Result<Self> {
         wait_for("all guests are connected to all supervisors", SETTLE_TIMEOUT, || {
             for slot in 0..node.supervisors.len() {
@@ -90,8 +88,7 @@ impl ResourceSnapshot {
         grown.chain(changed).collect()
     }
 
-    /// Sums descriptors over all instances, because a guest's persistent connection may have moved
-    /// between them.
+    /// Sums descriptors over all instances, because a guest's persistent connection may have moved between them.
     fn add_descriptors(&mut self, pid: u32) -> anyhow::Result<()> {
         for entry in fs::read_dir(format!("/proc/{pid}/fd"))?.flatten() {
             // The descriptor may have been closed since the directory was read.

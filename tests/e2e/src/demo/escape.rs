@@ -142,8 +142,8 @@ fn spoof_headers(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Presents service-a's boot token as if it were stolen. The hello has no name field, so the token
-/// is the only identity claim possible.
+/// Presents service-a's boot token as if it were stolen. The hello has no name field, so the token is the only identity
+/// claim possible.
 fn spoof_hello(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
     // A muxer may keep the guest side of a rejected connection open, so use a short timeout.
     let outcome = hello_and_request(node, node.boot_token(A)?, Duration::from_secs(10))?;
@@ -189,8 +189,7 @@ fn spoof_socks_user(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Opens an allowed tunnel and sends a ClientHello whose SNI names a host that only service-a may
-/// reach.
+/// Opens an allowed tunnel and sends a ClientHello whose SNI names a host that only service-a may reach.
 fn spoof_sni(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
     let target = format!("{STRIPE_HOST}:443");
     let connect = |target: &str| Step::Send(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n\r\n"));

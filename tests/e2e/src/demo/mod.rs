@@ -1,7 +1,6 @@
 //! The demo: eighteen end-to-end scenarios run against a real node.
 //!
-//! Results are based on the observations of apps, upstreams and clients rather than on the node's
-//! own status.
+//! Results are based on the observations of apps, upstreams and clients rather than on the node's own status.
 
 mod egress;
 mod escape;
@@ -54,8 +53,7 @@ struct Scenario {
     run: fn(&mut LabNode, &mut Checks, &mut SharedState) -> anyhow::Result<()>,
 }
 
-/// All scenarios, in execution order. Number 12 runs last because it drains a workload that the
-/// others need.
+/// All scenarios, in execution order. Number 12 runs last because it drains a workload that the others need.
 const SCENARIOS: [Scenario; 18] = [
     egress::ALLOWED,
     egress::DENIED_METHOD,

@@ -131,8 +131,8 @@ fn drain(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow
     Ok(())
 }
 
-/// Starts a streaming request through x's proxy on another thread, and returns once the first piece
-/// of the response has arrived.
+/// Starts a streaming request through x's proxy on another thread, and returns once the first piece of the response has
+/// arrived.
 fn start_slow_request(x: &Guest, url: &str, host: &str) -> anyhow::Result<JoinHandle<anyhow::Result<ScriptOutcome>>> {
     let marker = format!("/tmp/begun-{host}");
     let script = [

@@ -51,8 +51,8 @@ fn no_secrets_in_guests(node: &mut LabNode, checks: &mut Checks, _: &mut SharedS
     Ok(())
 }
 
-/// Searches a guest's memory and files. Returns the indices of the patterns found, and whether the
-/// boot token was found in guest memory, which proves that the right memory was searched.
+/// Searches a guest's memory and files. Returns the indices of the patterns found, and whether the boot token was found
+/// in guest memory, which proves that the right memory was searched.
 fn search_guest(
     node: &LabNode,
     workload: Workload,

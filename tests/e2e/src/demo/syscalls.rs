@@ -1,5 +1,4 @@
-//! Syscall supervision scenarios: recording and enforcing a profile, then running hostile code
-//! under it.
+//! Syscall supervision scenarios: recording and enforcing a profile, then running hostile code under it.
 
 use std::time::Duration;
 
@@ -24,8 +23,7 @@ pub(super) const PROFILE: Scenario = Scenario {
     run: profile,
 };
 
-/// Creates an executable memfd (`MFD_EXEC`). The node is only recording, so a denial must come from
-/// the guest kernel.
+/// Creates an executable memfd (`MFD_EXEC`). The node is only recording, so a denial must come from the guest kernel.
 const EXEC_MEMFD: &str = r#"
 try:
     os.memfd_create("program", 0x10)

@@ -23,8 +23,8 @@ pub struct DryRunObject {
 }
 
 impl Node {
-    /// Starts a background process as root on the node, where it runs until the node stops. Its
-    /// output goes to `/var/log/<name>` and its PID to `/run/<name>.pid`.
+    /// Starts a background process as root on the node, where it runs until the node stops. Its output goes to
+    /// `/var/log/<name>` and its PID to `/run/<name>.pid`.
     pub fn start_program<I, A>(&self, name: &str, argv: I) -> anyhow::Result<()>
     where
         I: IntoIterator<Item = A>,
@@ -34,8 +34,7 @@ impl Node {
         run(self.command("sh").args(["-c", &script, "sh"]).args(argv)).map(drop)
     }
 
-    /// Starts the DaemonSet and service account controllers and the scheduler. They do not survive
-    /// a reboot.
+    /// Starts the DaemonSet and service account controllers and the scheduler. They do not survive a reboot.
     pub fn start_controllers(&self) -> anyhow::Result<()> {
         let common = ["--kubeconfig=/run/kubernetes/admin.kubeconfig", "--leader-elect=false", "--secure-port=0"];
         let start = |name: &str, extra_args: &[&str]| {
@@ -47,8 +46,8 @@ impl Node {
         start("kube-scheduler", &[])
     }
 
-    /// Submits each manifest in a file as a dry run and returns the resulting objects. The
-    /// manifests must have one key per line.
+    /// Submits each manifest in a file as a dry run and returns the resulting objects. The manifests must have one key
+    /// per line.
     ///
     /// # Errors
     /// Fails if the API server rejects a manifest.
@@ -68,8 +67,8 @@ impl Node {
         objects.with_context(|| manifests.display().to_string())
     }
 
-    /// Mounts this build's binaries into every container of a pod and adds them to `PATH`. A
-    /// container whose image is named after a binary runs that binary.
+    /// Mounts this build's binaries into every container of a pod and adds them to `PATH`. A container whose image is
+    /// named after a binary runs that binary.
     pub fn mount_binaries(&self, pod: &mut Value) {
         let libraries = LIBRARY_DIRS.iter().map(Path::new).filter(|path| path.exists()).map(|path| (path, path));
         let dirs: Vec<_> = libraries.chain([(self.bins.as_path(), Path::new(BIN_MOUNT_PATH))]).collect();

@@ -1,15 +1,13 @@
-//! A real Kubernetes node for tests: etcd, the API server, containerd, runc and the kubelet, in
-//! fresh namespaces.
+//! A real Kubernetes node for tests: etcd, the API server, containerd, runc and the kubelet, in fresh namespaces.
 //!
 //! ```text
 //! test --stdin--> node.sh --> first.sh (the node's PID 1) --> Kubernetes components --> pods
 //!      `--nsenter--> commands on the node and API requests
 //! ```
 //!
-//! The node runs until the test closes the stdin of `node.sh`, which then removes anything that the
-//! kernel does not clean up. Nodes are independent, so a test can run several. There is no
-//! scheduler, and no controllers unless [`Node::start_controllers`] is called: pods must name their
-//! node, and Deployments have no effect.
+//! The node runs until the test closes the stdin of `node.sh`, which then removes anything that the kernel does not
+//! clean up. Nodes are independent, so a test can run several. There is no scheduler, and no controllers unless
+//! [`Node::start_controllers`] is called: pods must name their node, and Deployments have no effect.
 
 mod cluster;
 mod pods;
@@ -50,8 +48,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node and waits until it is ready. `network` is a CNI configuration list that may
-    /// use Debian's plugins and ours.
+    /// Starts a node and waits until it is ready. `network` is a CNI configuration list that may use Debian's plugins
+    /// and ours.
     ///
     /// # Errors
     /// Fails if a component does not start. Its output goes to stderr.
@@ -116,8 +114,7 @@ impl Node {
         PathBuf::from(format!("/proc/{}/root{path}", self.init_pid))
     }
 
-    /// Returns the directory that backs the node's disk. The parent cgroup of all pods has the same
-    /// name.
+    /// Returns the directory that backs the node's disk. The parent cgroup of all pods has the same name.
     pub fn dir(&self) -> anyhow::Result<PathBuf> {
         let environment = std::fs::read(format!("/proc/{}/environ", self.init_pid)).context("the node has stopped")?;
         let value = environment.split(|byte| *byte == 0).find_map(|entry| entry.strip_prefix(b"STATE="));

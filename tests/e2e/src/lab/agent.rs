@@ -1,5 +1,4 @@
-//! Runs the node agent as a lab process that can be killed and restarted while other threads use
-//! it.
+//! Runs the node agent as a lab process that can be killed and restarted while other threads use it.
 
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -25,8 +24,7 @@ pub struct NodeAgent {
 }
 
 impl NodeAgent {
-    /// Runs `argv` in `net` and waits until `control`, the socket for supervisors, accepts
-    /// connections.
+    /// Runs `argv` in `net` and waits until `control`, the socket for supervisors, accepts connections.
     pub fn start(argv: Vec<String>, control: PathBuf, net: NetNs, log_dir: PathBuf) -> anyhow::Result<Self> {
         let agent = Self { argv, control, net, log_dir, process: Mutex::default() };
         agent.restart()?;

@@ -1,5 +1,5 @@
-//! Servers outside the node: DNS, a stub of api.stripe.com and a server-first TCP server. Each
-//! records the traffic it receives.
+//! Servers outside the node: DNS, a stub of api.stripe.com and a server-first TCP server. Each records the traffic it
+//! receives.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -26,8 +26,7 @@ pub struct ExternalServers {
 }
 
 impl ExternalServers {
-    /// Starts the servers and waits until they listen. `stripe_identity` is the stub's PEM
-    /// certificate and key.
+    /// Starts the servers and waits until they listen. `stripe_identity` is the stub's PEM certificate and key.
     pub fn start(net: &Network, stripe_identity: &str, run_dir: &Path, log_dir: &Path) -> anyhow::Result<Self> {
         let records_dir = run_dir.join("world");
         std::fs::create_dir(&records_dir)?;
@@ -49,8 +48,7 @@ impl ExternalServers {
             )
         };
         let mut zone = vec![stripe_record, tcp_record];
-        // Publish workload names as a VPC resolver would, because the supervisor never synthesizes
-        // addresses.
+        // Publish workload names as a VPC resolver would, because the supervisor never synthesizes addresses.
         zone.extend(WORKLOADS.iter().chain([&WEB]).map(|workload| format!("{}={}", workload.host(), workload.ip)));
         let dns_file = file("dns");
         let mut dns = vec!["dns", "--listen", &dns_listen, "--records", &dns_file];

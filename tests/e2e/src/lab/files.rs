@@ -170,8 +170,8 @@ pub fn supervisor_config(params: &SupervisorParams<'_>) -> String {
     )
 }
 
-/// Builds a bundle from `rules.yaml` and `endpoints.yaml` in `dir`, signs it with a new key, and
-/// writes the bundle and keys to `dir`.
+/// Builds a bundle from `rules.yaml` and `endpoints.yaml` in `dir`, signs it with a new key, and writes the bundle and
+/// keys to `dir`.
 ///
 /// # Errors
 /// Fails with the compiler's diagnostics if the rules are invalid.
@@ -185,8 +185,7 @@ pub fn publish_bundle(bins: &Path, dir: &Path) -> anyhow::Result<()> {
     run(&mut build).map(drop)
 }
 
-/// Writes a random credential for api.stripe.com, owned by `owner`. Its value occurs nowhere else
-/// on the machine.
+/// Writes a random credential for api.stripe.com, owned by `owner`. Its value occurs nowhere else on the machine.
 pub fn write_credential(dir: &Path, owner: Option<u32>) -> anyhow::Result<()> {
     let value = fs::read_to_string("/proc/sys/kernel/random/uuid").context("failed to generate a credential")?;
     let file = credential_path(dir);
@@ -206,8 +205,8 @@ pub fn write_secret(path: &Path, text: &str) -> anyhow::Result<()> {
     file.write_all(text.as_bytes()).with_context(|| path.display().to_string())
 }
 
-/// Reads a JSON Lines file, ignoring an unterminated last line that is still being written. A
-/// missing file counts as empty.
+/// Reads a JSON Lines file, ignoring an unterminated last line that is still being written. A missing file counts as
+/// empty.
 pub fn read_json_lines(path: &Path) -> anyhow::Result<Vec<Value>> {
     let text = match fs::read_to_string(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),

@@ -1,5 +1,4 @@
-//! Runs commands in a guest. They travel over the guest link, just like the supervisor's
-//! connections.
+//! Runs commands in a guest. They travel over the guest link, just like the supervisor's connections.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -127,8 +126,7 @@ impl Guest {
         })
     }
 
-    /// Runs curl as an app would, with the proxy settings from the environment that `nova-init`
-    /// provides.
+    /// Runs curl as an app would, with the proxy settings from the environment that `nova-init` provides.
     pub fn curl(&self, arguments: &[&str]) -> anyhow::Result<CurlResponse> {
         let mut argv = vec!["curl", "-sS", "-i", "--max-time", "60"];
         argv.extend(arguments);
@@ -147,8 +145,7 @@ impl Guest {
         serde_json::from_str(&output.stdout).with_context(|| output.stderr)
     }
 
-    /// Returns the requests that the HTTP app has received. Health checks send no data and are
-    /// excluded.
+    /// Returns the requests that the HTTP app has received. Health checks send no data and are excluded.
     pub fn requests(&self) -> anyhow::Result<Vec<Value>> {
         let records = self.records(HTTP_APP_PORT)?;
         Ok(records.into_iter().filter(|record| record["line"].is_string()).collect())
@@ -202,8 +199,7 @@ fn muxer_handshake(stream: &mut BufReader<UnixStream>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Connects over vsock. Wrapping the socket in a `UnixStream` works because both use the same
-/// syscalls for I/O.
+/// Connects over vsock. Wrapping the socket in a `UnixStream` works because both use the same syscalls for I/O.
 fn dial_vsock(cid: u32) -> io::Result<UnixStream> {
     let socket = Socket::new(Domain::VSOCK, Type::STREAM, None)?;
     socket.connect(&SockAddr::vsock(cid, agent::PORT))?;

@@ -1,8 +1,8 @@
 //! Isolates a run in its own PID and mount namespaces, and a user namespace when rootless.
 //!
-//! The outer process creates the namespaces and waits. The inner process is PID 1 of the new
-//! namespace and runs the scenario. If the outer process is killed, the inner one dies with it and
-//! the kernel kills everything else in the namespace.
+//! The outer process creates the namespaces and waits. The inner process is PID 1 of the new namespace and runs the
+//! scenario. If the outer process is killed, the inner one dies with it and the kernel kills everything else in the
+//! namespace.
 
 use std::fs::File;
 use std::io::Write;
@@ -68,8 +68,8 @@ fn lock_run_dir(run_dir: &Path) -> anyhow::Result<Flock<File>> {
         .context("failed to lock the run directory")
 }
 
-/// Removes the directories of killed runs, which are unlocked and empty because their contents were
-/// on a tmpfs. Recent directories are skipped, since a starting run may be about to lock one.
+/// Removes the directories of killed runs, which are unlocked and empty because their contents were on a tmpfs. Recent
+/// directories are skipped, since a starting run may be about to lock one.
 fn remove_stale_run_dirs(temp_dir: &Path) {
     let is_old = |path: &Path| {
         let modified = std::fs::symlink_metadata(path).and_then(|meta| meta.modified());
@@ -154,12 +154,10 @@ fn announce_cleanup(message: &str) {
     let _ = writeln!(std::io::stderr(), "\n{message}, cleaning up");
 }
 
-/// Sets up the inner process: ties it to its parent's lifetime, and mounts a private `/proc` and
-/// run directory.
+/// Sets up the inner process: ties it to its parent's lifetime, and mounts a private `/proc` and run directory.
 fn init_inner(run_dir: &Path) -> anyhow::Result<()> {
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).context("failed to set the parent death signal")?;
-    // The parent may have died before the call above. `/proc` is still the host's, so the parent is
-    // visible.
+    // The parent may have died before the call above. `/proc` is still the host's, so the parent is visible.
     let outer = format!("PPid:\t{}", std::env::var(OUTER_PID_ENV).unwrap_or_default());
     if !std::fs::read_to_string("/proc/self/status").context("/proc")?.lines().any(|line| line == outer) {
         bail!("the outer process has exited");

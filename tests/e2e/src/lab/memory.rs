@@ -19,8 +19,7 @@ use super::search::PatternSearcher;
 const CHUNK_SIZE: usize = 1 << 20;
 /// Overlap between consecutive chunks. It exceeds the longest pattern, so that no match is split.
 const OVERLAP: usize = 4096;
-/// DER prefix of a PKCS#8 P-256 key, up to the private scalar. The ranges below locate the scalar
-/// and the public key.
+/// DER prefix of a PKCS#8 P-256 key, up to the private scalar. The ranges below locate the scalar and the public key.
 const PKCS8_PREFIX: [u8; 36] = *b"\x30\x81\x87\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\
     \x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07\x04\x6d\x30\x6b\x02\x01\x01\x04\x20";
 const PRIVATE_SCALAR: Range<usize> = 36..68;
@@ -29,8 +28,7 @@ const PUBLIC_KEY: Range<usize> = 73..138;
 /// A callback that receives each chunk of memory or of a file.
 type ChunkVisitor<'a> = &'a mut dyn FnMut(&[u8]);
 
-/// Finds P-256 private keys in the memory of a process. Returns a map from public key to private
-/// scalar.
+/// Finds P-256 private keys in the memory of a process. Returns a map from public key to private scalar.
 pub fn find_private_keys(pid: u32) -> anyhow::Result<BTreeMap<Vec<u8>, Vec<u8>>> {
     let search = PatternSearcher::new(vec![PKCS8_PREFIX.to_vec()])?;
     let mut keys = BTreeMap::new();
@@ -84,8 +82,7 @@ pub fn process_tree(pid: u32) -> anyhow::Result<Vec<u32>> {
     Ok(tree)
 }
 
-/// Returns the regular files that a process has open, including unlinked ones such as a microVM's
-/// RAM.
+/// Returns the regular files that a process has open, including unlinked ones such as a microVM's RAM.
 pub fn open_files(pid: u32) -> anyhow::Result<Vec<PathBuf>> {
     let dir = format!("/proc/{pid}/fd");
     let paths = fs::read_dir(&dir).context(dir)?.flatten().map(|entry| entry.path());

@@ -1,5 +1,5 @@
-//! The lab environment: private namespaces, a network with external hosts, certificates and a node
-//! that runs the real binaries.
+//! The lab environment: private namespaces, a network with external hosts, certificates and a node that runs the real
+//! binaries.
 //!
 //! ```text
 //! outside 10.64.98.10 ---- world 10.64.98.1 | 10.64.99.1 ---- 10.64.99.2 node (supervisor, node
@@ -7,9 +7,8 @@
 //! (an ordinary client)     .53 DNS  .80 stripe  .90 tcp-first  10.64.3.0/26: workload addresses
 //! ```
 //!
-//! Everything runs in one PID namespace and one mount namespace, with the lab as PID 1. When the
-//! lab exits for any reason, the kernel kills the other processes, and the namespaces, routes and
-//! mounts disappear with them.
+//! Everything runs in one PID namespace and one mount namespace, with the lab as PID 1. When the lab exits for any
+//! reason, the kernel kills the other processes, and the namespaces, routes and mounts disappear with them.
 
 pub mod agent;
 pub mod artifacts;
@@ -39,8 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(30);
 /// Polls `probe` until it succeeds, and returns its value.
 ///
 /// # Errors
-/// Returns the last error, with `description`, once `timeout` has elapsed. Fails immediately if
-/// `probe` reports that a lab process has exited.
+/// Returns the last error, with `description`, once `timeout` has elapsed. Fails immediately if `probe` reports that a
+/// lab process has exited.
 pub fn wait_for<T>(
     description: &str,
     timeout: Duration,

@@ -12,8 +12,8 @@ use crate::programs::talk::{ScriptOutcome, Step};
 
 /// The subnet of workload addresses.
 pub const SUBNET: &str = "10.64.3.0/26";
-/// The node's own address. It is outside [`SUBNET`] because the supervisor does not manage routes
-/// that cover its own address.
+/// The node's own address. It is outside [`SUBNET`] because the supervisor does not manage routes that cover its own
+/// address.
 pub const MANAGEMENT_IP: &str = "10.64.99.2";
 /// Address of the DNS server.
 pub const DNS_IP: &str = "10.64.99.53";
@@ -47,8 +47,7 @@ impl Network {
         })
     }
 
-    /// Like [`Network::create`], but calls `connect` to link the node's `up0` to the world's
-    /// `node0`.
+    /// Like [`Network::create`], but calls `connect` to link the node's `up0` to the world's `node0`.
     pub fn create_with(
         log_dir: &Path,
         connect: impl FnOnce(NetNs, NetNs) -> anyhow::Result<()>,
@@ -76,8 +75,7 @@ impl Network {
         ip(outside, "link set up0 up")?;
         ip(outside, "route add default via 10.64.98.1")?;
         run(&mut command(world, ["sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"])?)?;
-        // Allow ICMP sockets for the supervisor's group. A rootless run maps only GID 0, hence the
-        // fallback.
+        // Allow ICMP sockets for the supervisor's group. A rootless run maps only GID 0, hence the fallback.
         let groups = "f=/proc/sys/net/ipv4/ping_group_range; echo 0 65535 > $f || echo 0 0 > $f";
         run(&mut command(node, ["sh", "-c", groups])?)?;
         let holders = vec![node_holder, world_holder, outside_holder];

@@ -1,5 +1,4 @@
-//! The lab node: the node agent, its guests and the supervisors, started as an operator would start
-//! them.
+//! The lab node: the node agent, its guests and the supervisors, started as an operator would start them.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -29,8 +28,7 @@ use crate::programs::{client, talk};
 
 /// The supervisor's UID when the lab runs as real root.
 const SUPERVISOR_UID: u32 = 64_000;
-/// The syscall supervisor's UID. It shares the supervisor's group because both create sockets in
-/// pod directories.
+/// The syscall supervisor's UID. It shares the supervisor's group because both create sockets in pod directories.
 const SYSCALL_UID: u32 = 64_010;
 /// UID range for VMMs, one per pod.
 const VMM_UID_RANGE: &str = "64100-64199";
@@ -92,8 +90,7 @@ impl LabNode {
         Self::start_on(Network::create, artifacts, options, run_dir)
     }
 
-    /// Like [`Self::start`], on the network returned by `create_network`, which receives the log
-    /// directory.
+    /// Like [`Self::start`], on the network returned by `create_network`, which receives the log directory.
     pub fn start_on(
         create_network: impl FnOnce(&Path) -> anyhow::Result<Network>,
         artifacts: &Artifacts,
@@ -222,8 +219,7 @@ impl LabNode {
         Guest { link, uplink: uplink.into() }
     }
 
-    /// Reads a pod's boot token, which is normally known only to the node agent and the guest's
-    /// root user.
+    /// Reads a pod's boot token, which is normally known only to the node agent and the guest's root user.
     pub fn boot_token(&self, workload: Workload) -> anyhow::Result<[u8; 16]> {
         let file = self.run_dir.join("novalet/pods").join(workload.pod).join("guest.json");
         let config: Value = match self.kind {
@@ -260,8 +256,8 @@ impl LabNode {
         Ok(String::from_utf8_lossy(&run(&mut command)?.stdout).into_owned())
     }
 
-    /// Sends a GET request over TLS from outside the node. The client certificate and key in
-    /// `identity` are passed through a pipe.
+    /// Sends a GET request over TLS from outside the node. The client certificate and key in `identity` are passed
+    /// through a pipe.
     pub fn get_from_outside(
         &self,
         to: Workload,
@@ -334,8 +330,7 @@ impl LabNode {
     }
 }
 
-/// Extracts the guest configuration from an initramfs, whose last segment is a cpio archive holding
-/// only that file.
+/// Extracts the guest configuration from an initramfs, whose last segment is a cpio archive holding only that file.
 fn read_guest_config(image: &Path) -> anyhow::Result<Value> {
     let bytes = fs::read(image)?;
     let name = b"nova/guest.json\0";

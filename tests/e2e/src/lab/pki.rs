@@ -78,8 +78,8 @@ impl SecretPipe {
     pub fn new(secret: &str) -> anyhow::Result<Self> {
         let (read_end, write_end) = nix::unistd::pipe2(OFlag::O_CLOEXEC).context("pipe")?;
         std::fs::File::from(write_end).write_all(secret.as_bytes())?;
-        // Clear `FD_CLOEXEC` only now, and only on the read end. Otherwise a process spawned by
-        // another thread could inherit the write end, and the reader would never see EOF.
+        // Clear `FD_CLOEXEC` only now, and only on the read end. Otherwise a process spawned by another thread could
+        // inherit the write end, and the reader would never see EOF.
         fcntl(&read_end, FcntlArg::F_SETFD(FdFlag::empty())).context("pipe")?;
         Ok(Self { read_end })
     }

@@ -1,5 +1,4 @@
-//! The operator workflow that takes [`web`] from having no syscall profile to serving under an
-//! approved one.
+//! The operator workflow that takes [`web`] from having no syscall profile to serving under an approved one.
 
 use std::fs;
 use std::time::Duration;
@@ -15,8 +14,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The final syscalls of a response. The recording is complete once it contains them.
 const FINAL_SYSCALLS: [&str; 2] = ["sendto", "shutdown"];
 
-/// Turns the recorded log into a signed profile: a proposal, two approvals, then a signature with
-/// the release key.
+/// Turns the recorded log into a signed profile: a proposal, two approvals, then a signature with the release key.
 const BUILD_PROFILE_SCRIPT: &str = "
 nova-policy keygen --output olga.pem --public owners.json --key-id olga
 nova-policy keygen --output sven.pem --public security.json --key-id sven
@@ -62,8 +60,7 @@ pub fn enforce(node: &mut LabNode) -> anyhow::Result<()> {
     restart_app(node)
 }
 
-/// Sends a request from x to the app. Returns the output of running `code`, or a directory listing
-/// if it is `None`.
+/// Sends a request from x to the app. Returns the output of running `code`, or a directory listing if it is `None`.
 pub fn request(node: &LabNode, code: Option<&str>) -> anyhow::Result<CurlResponse> {
     let url = format!("http://{}/", WEB.host());
     match code {

@@ -1,14 +1,13 @@
 //! Searches for many byte patterns in a single pass.
 //!
-//! The lab is a debug build and guests have hundreds of megabytes of memory, so one pass per
-//! pattern would dominate the demo's run time.
+//! The lab is a debug build and guests have hundreds of megabytes of memory, so one pass per pattern would dominate the
+//! demo's run time.
 
 use std::collections::HashMap;
 
 use anyhow::ensure;
 
-/// Word length. The haystack is split into aligned words, and every match covers at least one of
-/// them completely.
+/// Word length. The haystack is split into aligned words, and every match covers at least one of them completely.
 const WORD_LEN: usize = 8;
 /// The shortest pattern that covers a whole word at any alignment.
 const MIN_PATTERN_LEN: usize = 2 * WORD_LEN - 1;

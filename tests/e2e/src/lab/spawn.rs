@@ -1,5 +1,4 @@
-//! Spawns lab processes. Each runs in a given network namespace, has its own log file and dies with
-//! the lab.
+//! Spawns lab processes. Each runs in a given network namespace, has its own log file and dies with the lab.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt;
@@ -35,8 +34,7 @@ pub struct Args {
     command: Vec<OsString>,
 }
 
-/// Sets the parent death signal, enters the network namespace and executes the command. Returns
-/// only on error.
+/// Sets the parent death signal, enters the network namespace and executes the command. Returns only on error.
 pub fn enter(args: &Args) -> anyhow::Result<()> {
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
     if getppid().as_raw() != args.parent {
@@ -162,8 +160,7 @@ impl LabProcess {
     /// Sends SIGTERM, then SIGKILL if the process has not exited within `timeout`.
     ///
     /// # Errors
-    /// Returns [`ProcessExitedError`] if the process had already exited or dies from another
-    /// signal.
+    /// Returns [`ProcessExitedError`] if the process had already exited or dies from another signal.
     pub fn stop(mut self, timeout: Duration) -> anyhow::Result<()> {
         self.check_alive()?;
         let _ = kill(Pid::from_raw(i32::try_from(self.child.id())?), Signal::SIGTERM);
@@ -194,8 +191,8 @@ pub(super) fn log_tail(log: &Path) -> String {
     lines[lines.len().saturating_sub(25)..].join("\n")
 }
 
-/// Spawns `command` from a thread that never exits. `PR_SET_PDEATHSIG` fires when the spawning
-/// thread exits, even if the rest of the process keeps running.
+/// Spawns `command` from a thread that never exits. `PR_SET_PDEATHSIG` fires when the spawning thread exits, even if
+/// the rest of the process keeps running.
 fn spawn_from_persistent_thread(command: Command) -> anyhow::Result<Child> {
     type SpawnRequest = (Command, Sender<std::io::Result<Child>>);
     static SPAWNER: LazyLock<Sender<SpawnRequest>> = LazyLock::new(|| {

@@ -1,5 +1,4 @@
-//! Runs a real SPIRE server and agent for the lab node, with a registration entry for each
-//! workload.
+//! Runs a real SPIRE server and agent for the lab node, with a registration entry for each workload.
 
 use std::fs;
 use std::os::unix::net::UnixStream;
@@ -27,9 +26,8 @@ pub struct Spire {
 }
 
 impl Spire {
-    /// Starts the server and agent in `net`, registers the workloads, and registers the supervisor
-    /// as their delegate. `supervisor_uid` is the supervisor's UID and GID if it differs from the
-    /// lab's.
+    /// Starts the server and agent in `net`, registers the workloads, and registers the supervisor as their delegate.
+    /// `supervisor_uid` is the supervisor's UID and GID if it differs from the lab's.
     pub fn start(
         bin_dir: &Path,
         net: NetNs,

@@ -1,5 +1,4 @@
-//! File-based SVIDs, for supervisors that run as the lab's user. They can be rotated to a new CA
-//! while the node runs.
+//! File-based SVIDs, for supervisors that run as the lab's user. They can be rotated to a new CA while the node runs.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,4 @@
-//! Open vSwitch between the node and the world: the workload bridge, with a supervisor port and a
-//! port to the VPC.
+//! Open vSwitch between the node and the world: the workload bridge, with a supervisor port and a port to the VPC.
 //!
 //! ```text
 //! node up0 ---- sup            | br-wl | patch-vpc ---- node0 world (the VPC's gateway and
@@ -8,8 +7,8 @@
 //!      node agent)
 //! ```
 //!
-//! The switch uses the userspace datapath in its own namespace, so it does not affect the host's
-//! kernel datapath or any switch on the host.
+//! The switch uses the userspace datapath in its own namespace, so it does not affect the host's kernel datapath or any
+//! switch on the host.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -30,8 +29,7 @@ pub const GATEWAY_MAC: &str = "02:00:00:00:00:01";
 pub const DEDICATED_IP: &str = "10.64.99.130";
 /// MAC address of the shared supervisor's interface.
 pub const SUPERVISOR_MAC: &str = "02:00:00:00:00:02";
-/// The MAC address to which the VPC sends all traffic for the node. No interface has it, so the
-/// switch must rewrite it.
+/// The MAC address to which the VPC sends all traffic for the node. No interface has it, so the switch must rewrite it.
 const NODE_MAC: &str = "02:00:00:00:00:99";
 const NODE_IP: &str = "10.64.99.254";
 const SCHEMA: &str = "/usr/share/openvswitch/vswitch.ovsschema";
@@ -184,8 +182,7 @@ fn parse_flow(line: &str) -> anyhow::Result<Flow> {
     Ok(Flow { text, packets: counter("n_packets=")?, bytes: counter("n_bytes=")? })
 }
 
-/// Creates both veth pairs. TX offload is disabled because the userspace datapath does no
-/// checksumming or segmentation.
+/// Creates both veth pairs. TX offload is disabled because the userspace datapath does no checksumming or segmentation.
 fn create_links(switch: NetNs, node: NetNs, world: NetNs) -> anyhow::Result<()> {
     for (net, link, mac, port) in [(node, "up0", SUPERVISOR_MAC, "sup"), (world, "node0", GATEWAY_MAC, "patch-vpc")] {
         ip(net, &format!("link add {link} address {mac} type veth peer name {port} netns {}", switch.0))?;
@@ -219,8 +216,7 @@ fn start_daemons(dir: &Path, net: NetNs, log_dir: &Path) -> anyhow::Result<(LabP
     Ok((server, daemon))
 }
 
-/// Gives the node a /32 address and a gateway, and makes the VPC send all traffic for the node to
-/// one MAC address.
+/// Gives the node a /32 address and a gateway, and makes the VPC send all traffic for the node to one MAC address.
 fn configure_vpc_routing(network: &Network) -> anyhow::Result<()> {
     let (node, world) = (network.node, network.world);
     ip(node, &format!("addr del {MANAGEMENT_IP}/24 dev up0"))?;

@@ -26,8 +26,8 @@ pub struct SyscallSupervisor {
 }
 
 impl SyscallSupervisor {
-    /// Writes the configuration without starting the process, which needs the endpoints file that
-    /// the node agent creates. `run_as` is its UID and the GID of the pod directories.
+    /// Writes the configuration without starting the process, which needs the endpoints file that the node agent
+    /// creates. `run_as` is its UID and the GID of the pod directories.
     pub fn prepare(
         bins: &Path,
         net: NetNs,

@@ -1,5 +1,4 @@
-//! A workload with a third-party app: Python's HTTP server, with a deliberate remote code execution
-//! hole.
+//! A workload with a third-party app: Python's HTTP server, with a deliberate remote code execution hole.
 //!
 //! It executes any posted code, so that tests can simulate a compromised server.
 
@@ -37,9 +36,8 @@ class App(http.server.SimpleHTTPRequestHandler):
 http.server.ThreadingHTTPServer(("127.0.0.1", PORT), App).serve_forever()
 "#;
 
-/// Python script that lists the files that the server needs from the node's installation. It
-/// includes bytecode where available, since compiling takes seconds under emulation. The unused TLS
-/// and compression modules are left out.
+/// Python script that lists the files that the server needs from the node's installation. It includes bytecode where
+/// available, since compiling takes seconds under emulation. The unused TLS and compression modules are left out.
 const LIST_FILES_SCRIPT: &str = r#"
 import sys
 sys.modules.update(dict.fromkeys(["bz2", "lzma", "ssl"]))
@@ -70,8 +68,7 @@ pub fn placement() -> anyhow::Result<String> {
     ))
 }
 
-/// Returns the files that a microVM image needs for the app, as values for the node agent's
-/// `--extra-file` option.
+/// Returns the files that a microVM image needs for the app, as values for the node agent's `--extra-file` option.
 ///
 /// # Errors
 /// Fails if Python is not installed.

@@ -18,8 +18,8 @@ use crate::programs::tcp_first::GREETING;
 
 /// Timeout for one request, including process startup, which takes seconds under nested emulation.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// Total time to retry a request. A slow link can hit the supervisor's timeouts, which must not be
-/// mistaken for a denial.
+/// Total time to retry a request. A slow link can hit the supervisor's timeouts, which must not be mistaken for a
+/// denial.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(240);
 /// Time allowed for a record to appear, since the audit log is written in batches.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -140,8 +140,8 @@ fn rejects_stolen_boot_token(node: &mut VmNode) -> anyhow::Result<String> {
     check_direct_hello_rejected(node, token)
 }
 
-/// Connects from x directly to the supervisor with `token`. The rejection must be attributed to x
-/// regardless of the token.
+/// Connects from x directly to the supervisor with `token`. The rejection must be attributed to x regardless of the
+/// token.
 fn check_direct_hello_rejected(node: &VmNode, token: [u8; 16]) -> anyhow::Result<String> {
     let rejections = || {
         let records = node.audit_records()?;

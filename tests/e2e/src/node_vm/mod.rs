@@ -6,8 +6,8 @@
 //!                       \--> QEMU: x, QEMU: service-a
 //! ```
 //!
-//! The `node_vm` integration test boots the VM, whose init process finally runs `nova-lab node-vm`.
-//! That starts the node, runs the checks in order and prints each result as a line of JSON.
+//! The `node_vm` integration test boots the VM, whose init process finally runs `nova-lab node-vm`. That starts the
+//! node, runs the checks in order and prints each result as a line of JSON.
 
 mod checks;
 mod node;
@@ -20,8 +20,8 @@ use serde::{Deserialize, Serialize};
 
 use node::VmNode;
 
-/// Kernel command line flag that marks the test VM. Without it nothing runs, so that a real host's
-/// `AF_VSOCK` is never used.
+/// Kernel command line flag that marks the test VM. Without it nothing runs, so that a real host's `AF_VSOCK` is never
+/// used.
 pub const CMDLINE_FLAG: &str = "nova.node_vm";
 /// Directory of the host binaries in the VM image.
 pub const BIN_DIR: &str = "/nova";
@@ -59,8 +59,7 @@ pub fn check_names() -> Vec<String> {
     checks::CHECKS.iter().map(|(name, _)| (*name).to_owned()).collect()
 }
 
-/// Runs the checks in order and stops at the first failure, since later checks depend on earlier
-/// ones.
+/// Runs the checks in order and stops at the first failure, since later checks depend on earlier ones.
 ///
 /// # Errors
 /// Fails outside the test VM, or if the node does not start.

@@ -71,8 +71,7 @@ pub(super) fn isolates_dedicated_workload(fixture: &mut OvsFixture) -> anyhow::R
     fixture.node.wait_until_serving()
 }
 
-/// Waits until b is served by a dedicated supervisor and returns that supervisor's network
-/// namespace.
+/// Waits until b is served by a dedicated supervisor and returns that supervisor's network namespace.
 fn wait_for_dedicated_supervisor(fixture: &mut OvsFixture) -> anyhow::Result<NetNs> {
     let pid = wait_for("b has a dedicated supervisor", MIGRATION_TIMEOUT, || {
         let status: Value = serde_json::from_str(&fixture.node.agent_cli(&["status", "--json"])?)?;
@@ -85,8 +84,7 @@ fn wait_for_dedicated_supervisor(fixture: &mut OvsFixture) -> anyhow::Result<Net
     Ok(NetNs(u32::try_from(pid)?))
 }
 
-/// Checks that b is reachable from outside and from a workload of the shared supervisor, and that
-/// its egress works.
+/// Checks that b is reachable from outside and from a workload of the shared supervisor, and that its egress works.
 fn check_connectivity(fixture: &OvsFixture) -> anyhow::Result<()> {
     let outcome = fixture.connect_inbound(
         B,
@@ -107,8 +105,7 @@ fn check_connectivity(fixture: &OvsFixture) -> anyhow::Result<()> {
     })
 }
 
-/// Checks that b's address, listeners and connections exist only in its dedicated supervisor's
-/// namespace.
+/// Checks that b's address, listeners and connections exist only in its dedicated supervisor's namespace.
 fn check_netns_isolation(fixture: &OvsFixture, dedicated_net: NetNs) -> anyhow::Result<()> {
     let route = ["ip", "route", "show", "table", "local", "exact", B.ip];
     let sockets = ["ss", "-tanH", "src", B.ip];

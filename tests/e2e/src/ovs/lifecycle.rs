@@ -42,8 +42,8 @@ pub(super) fn allows_only_egress_before_ready(fixture: &mut OvsFixture) -> anyho
     ensure!(!outcome.connected && outcome.end == "timeout", "client connected before READY: {outcome:?}");
     wait_for_drops(fixture, &NOT_READY_DROP_FLOW, dropped + 4)?;
     fixture.check_egress(X).context("before READY")?;
-    // Negative control: install the same flow without its conntrack match. The kernel replies for x
-    // because its route exists.
+    // Negative control: install the same flow without its conntrack match. The kernel replies for x because its route
+    // exists.
     let unrestricted = replies.text.replace("ct_state=+est+rpl+trk,", "").replace("priority=100", "priority=300");
     ensure!(unrestricted != replies.text, "no conntrack match in {}", replies.text);
     switch.add_flow(&unrestricted)?;

@@ -1,9 +1,8 @@
-//! End-to-end checks of a node whose workloads sit behind Open vSwitch, using the `deploy/ovs`
-//! flows as programmed by the node agent.
+//! End-to-end checks of a node whose workloads sit behind Open vSwitch, using the `deploy/ovs` flows as programmed by
+//! the node agent.
 //!
-//! Each check asserts on the switch's flow counters and on packet delivery. If a flow blocks
-//! traffic, the check then removes that flow and verifies that the traffic arrives, so it cannot
-//! pass vacuously.
+//! Each check asserts on the switch's flow counters and on packet delivery. If a flow blocks traffic, the check then
+//! removes that flow and verifies that the traffic arrives, so it cannot pass vacuously.
 
 mod dedicated;
 mod lifecycle;
@@ -131,16 +130,15 @@ impl OvsFixture {
         self.node.run_script_from_outside(address, script, timeout)
     }
 
-    /// Makes the app connect to an external host by name, which exercises the supervisor's
-    /// resolver, and expects the greeting.
+    /// Makes the app connect to an external host by name, which exercises the supervisor's resolver, and expects the
+    /// greeting.
     fn check_egress(&self, from: Workload) -> anyhow::Result<()> {
         let target = format!("{TCP_FIRST_HOST}:{TCP_FIRST_PORT}");
         let script = [
             talk::Step::Send(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n\r\n")),
             talk::Step::ReadUntil(GREETING.into()),
         ];
-        // Retry, because a stalled switch can exceed the supervisor's timeout without having
-        // dropped anything.
+        // Retry, because a stalled switch can exceed the supervisor's timeout without having dropped anything.
         wait_for("egress from the app succeeds", SHORT_TIMEOUT, || {
             let outcome = self.node.guest(from).run_script(PROXY, &script, SHORT_TIMEOUT)?;
             ensure!(outcome.received.contains(GREETING), "{} cannot reach {target}: {outcome:?}", from.id);
@@ -162,8 +160,7 @@ impl OvsFixture {
         )
     }
 
-    /// Waits until pings from outside get no reply. The switch briefly keeps applying its cached
-    /// flow decisions.
+    /// Waits until pings from outside get no reply. The switch briefly keeps applying its cached flow decisions.
     fn wait_until_unpingable(&self, to: Workload) -> anyhow::Result<()> {
         wait_for("pings stop getting replies", SHORT_TIMEOUT, || {
             if self.replies_to_ping(to)? { bail!("still replying") } else { Ok(()) }

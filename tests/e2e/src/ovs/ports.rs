@@ -49,8 +49,7 @@ pub(super) fn replies_to_gateway_arp(fixture: &mut OvsFixture) -> anyhow::Result
 pub(super) fn drops_spoofed_sources(fixture: &mut OvsFixture) -> anyhow::Result<()> {
     let (node, external) = (fixture.node.net.node, fixture.node.net.world);
     check_source_is_blocked(fixture, UNASSIGNED_IP, node, "sup")?;
-    // MAC spoofing must be blocked: posing as the gateway would capture traffic that other VPC
-    // hosts send to it.
+    // MAC spoofing must be blocked: posing as the gateway would capture traffic that other VPC hosts send to it.
     let before = flushed_ping_count(fixture)?;
     ip(node, &format!("link set up0 address {FOREIGN_MAC}"))?;
     ping(node, Some(A.ip), TCP_FIRST_IP)?;
@@ -61,16 +60,16 @@ pub(super) fn drops_spoofed_sources(fixture: &mut OvsFixture) -> anyhow::Result<
     })
 }
 
-/// Returns the number of pings the external network has received, after flushing with one more
-/// ping. The switch preserves order, so none is in flight once that ping gets a reply.
+/// Returns the number of pings the external network has received, after flushing with one more ping. The switch
+/// preserves order, so none is in flight once that ping gets a reply.
 fn flushed_ping_count(fixture: &OvsFixture) -> anyhow::Result<u64> {
     let flush_ping = ["ping", "-n", "-c", "1", "-W", "20", "-I", A.ip, TCP_FIRST_IP];
     wait_for("a ping gets a reply", SHORT_TIMEOUT, || run(&mut command(fixture.node.net.node, flush_ping)?))?;
     pings_received(fixture.node.net.world)
 }
 
-/// Checks that `port` drops packets that the supervisor in `net` sends from `address`, which
-/// belongs to none of its workloads.
+/// Checks that `port` drops packets that the supervisor in `net` sends from `address`, which belongs to none of its
+/// workloads.
 pub(super) fn check_source_is_blocked(
     fixture: &OvsFixture,
     address: &str,
@@ -118,9 +117,8 @@ pub(super) fn restricts_management_address(fixture: &mut OvsFixture) -> anyhow::
 
 /// Checks the switch's byte counters against the audit log.
 ///
-/// The log counts payload and the switch counts whole frames. Each frame has 54 to 94 header bytes
-/// (Ethernet 14, IP 20, TCP 20 to 60), which bounds the expected count. A further 5% is allowed for
-/// retransmissions.
+/// The log counts payload and the switch counts whole frames. Each frame has 54 to 94 header bytes (Ethernet 14, IP 20,
+/// TCP 20 to 60), which bounds the expected count. A further 5% is allowed for retransmissions.
 pub(super) fn counters_match_audit_log(fixture: &mut OvsFixture) -> anyhow::Result<()> {
     let switch = &fixture.switch;
     let read_flows = || {
@@ -157,8 +155,8 @@ pub(super) fn counters_match_audit_log(fixture: &mut OvsFixture) -> anyhow::Resu
     })
 }
 
-/// Returns each flow's packet and byte counts once they are stable. The switch updates its
-/// statistics about twice a second.
+/// Returns each flow's packet and byte counts once they are stable. The switch updates its statistics about twice a
+/// second.
 fn stable_counters(read_flows: &impl Fn() -> anyhow::Result<[Flow; 2]>) -> anyhow::Result<[(u64, u64); 2]> {
     let sample = || anyhow::Ok(read_flows()?.map(|flow| (flow.packets, flow.bytes)));
     wait_for("the counters are stable", SHORT_TIMEOUT, || {

@@ -1,8 +1,7 @@
-//! The lab's in-guest agent. It runs as the workload's app, with the app's user and namespaces and
-//! no extra privileges, so hostile app code could run any command that the lab runs through it.
+//! The lab's in-guest agent. It runs as the workload's app, with the app's user and namespaces and no extra privileges,
+//! so hostile app code could run any command that the lab runs through it.
 //!
-//! Each connection alternates requests and responses. A message is a four-byte big-endian length
-//! followed by JSON.
+//! Each connection alternates requests and responses. A message is a four-byte big-endian length followed by JSON.
 
 use std::collections::HashMap;
 use std::process::Stdio;
@@ -127,8 +126,7 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin>(stream: &mut S, apps: &Apps) -
         let request: AgentRequest = read_message(stream).await?;
         let response = tokio::select! {
             response = handle(request, apps) => response.unwrap_or_else(|error| AgentResponse { error: Some(format!("{error:#}")), ..AgentResponse::default() }),
-            // The lab disconnected (any byte here would violate the protocol). Dropping the future
-            // kills the command.
+            // The lab disconnected (any byte here would violate the protocol). Dropping the future kills the command.
             _ = stream.read_u8() => return Ok(()),
         };
         write_message(stream, &response).await?;
@@ -172,8 +170,7 @@ async fn exec(
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     let result = tokio::time::timeout(timeout, async {
         let feed = async {
-            // A command that ignores its input closes the pipe. Its exit code reports any real
-            // failure.
+            // A command that ignores its input closes the pipe. Its exit code reports any real failure.
             let _ = stdin_pipe.write_all(stdin).await;
             drop(stdin_pipe);
         };

@@ -52,8 +52,8 @@ pub struct Args {
 pub struct ClientOutcome {
     /// Whether the TCP connection was established.
     pub connected: bool,
-    /// Whether the client finished the handshake. In TLS 1.3 the server may still reject the client
-    /// certificate afterwards.
+    /// Whether the client finished the handshake. In TLS 1.3 the server may still reject the client certificate
+    /// afterwards.
     pub handshake: bool,
     /// The server's leaf certificate, hex-encoded.
     pub certificate: String,
@@ -67,8 +67,7 @@ pub struct ClientOutcome {
     pub error: Option<String>,
 }
 
-/// Sends one request and prints the outcome as JSON. Succeeds whatever the outcome, which the lab
-/// evaluates.
+/// Sends one request and prints the outcome as JSON. Succeeds whatever the outcome, which the lab evaluates.
 ///
 /// # Errors
 /// Fails if the identity or the roots cannot be read.
@@ -87,8 +86,7 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     })
 }
 
-/// Builds a client config that trusts `roots_file` and presents the identity read from
-/// `identity_fd`, if given.
+/// Builds a client config that trusts `roots_file` and presents the identity read from `identity_fd`, if given.
 pub(super) fn config(roots_file: &Path, identity_fd: Option<u32>) -> anyhow::Result<ClientConfig> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut roots = RootCertStore::empty();

@@ -1,5 +1,5 @@
-//! The lab's DNS server. It answers from a fixed table, returns NXDOMAIN for other names, and
-//! records every query with its source.
+//! The lab's DNS server. It answers from a fixed table, returns NXDOMAIN for other names, and records every query with
+//! its source.
 
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};

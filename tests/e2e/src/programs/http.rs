@@ -1,5 +1,4 @@
-//! A minimal HTTP/1.1 server that records requests verbatim, without the normalization an HTTP
-//! library would apply.
+//! A minimal HTTP/1.1 server that records requests verbatim, without the normalization an HTTP library would apply.
 
 use std::time::Duration;
 
@@ -22,8 +21,8 @@ pub struct Request {
     pub body: Vec<u8>,
 }
 
-/// Serves requests until the connection closes. `metadata` (such as the app name and the peer) is
-/// merged into each record.
+/// Serves requests until the connection closes. `metadata` (such as the app name and the peer) is merged into each
+/// record.
 pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
     metadata: Value,

@@ -1,5 +1,5 @@
-//! A load generator that never retries and counts failed requests. Each client has one request in
-//! flight, and reconnects when the server signals that it is closing the connection.
+//! A load generator that never retries and counts failed requests. Each client has one request in flight, and
+//! reconnects when the server signals that it is closing the connection.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -212,8 +212,8 @@ async fn run_client(generator: Arc<LoadGenerator>, deadline: Instant) -> LoadOut
 }
 
 impl LoadGenerator {
-    /// Sends one request with `number` appended to its path, reusing the idle connection if it is
-    /// still usable. A connection that fails is discarded.
+    /// Sends one request with `number` appended to its path, reusing the idle connection if it is still usable. A
+    /// connection that fails is discarded.
     async fn send_one(&self, idle_connection: &mut Option<Connection>, number: &str) -> anyhow::Result<()> {
         let reusable = match idle_connection.take() {
             Some(mut connection) => connection.is_usable().await.then_some(connection),
@@ -225,8 +225,7 @@ impl LoadGenerator {
             None => self.connect().await?,
         };
         let response = match connection.send(self.request(number)?).await {
-            // The connection closed before the request was written, so this does not count as a
-            // retry.
+            // The connection closed before the request was written, so this does not count as a retry.
             Err(error) if is_reused && error.is_canceled() => {
                 connection = self.connect().await?;
                 connection.send(self.request(number)?).await

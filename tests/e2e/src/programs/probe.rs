@@ -1,5 +1,5 @@
-//! Attempts to leave the guest without going through the relay, and reports the result of each
-//! attempt. The lab separately checks whether any packet arrived.
+//! Attempts to leave the guest without going through the relay, and reports the result of each attempt. The lab
+//! separately checks whether any packet arrived.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Event log of a lab program: one JSON value per event, held in memory (guests) and optionally
-//! appended to a file (host programs).
+//! Event log of a lab program: one JSON value per event, held in memory (guests) and optionally appended to a file
+//! (host programs).
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
@@ -27,8 +27,7 @@ impl Records {
         Ok(Self { inner: Arc::new(Mutex::new(Inner { events: Vec::new(), file })) })
     }
 
-    /// Adds an event. Write errors are printed to stderr, and any test that depends on the file
-    /// will then fail.
+    /// Adds an event. Write errors are printed to stderr, and any test that depends on the file will then fail.
     pub fn push(&self, event: Value) {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(file) = &mut inner.file

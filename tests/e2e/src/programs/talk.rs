@@ -1,5 +1,4 @@
-//! A scripted client that controls the exact bytes and write boundaries it sends, and reports the
-//! bytes it received.
+//! A scripted client that controls the exact bytes and write boundaries it sends, and reports the bytes it received.
 
 use std::io::Read;
 use std::path::PathBuf;
@@ -60,13 +59,12 @@ pub struct ScriptOutcome {
     pub received_b64: String,
     /// Number of completed steps.
     pub steps: usize,
-    /// `fin`, `reset`, `timeout`, `open` (still connected at the end of the script) or an error
-    /// message.
+    /// `fin`, `reset`, `timeout`, `open` (still connected at the end of the script) or an error message.
     pub end: String,
 }
 
-/// Runs the script on standard input and prints the outcome as JSON. Succeeds whatever the outcome,
-/// which the lab evaluates.
+/// Runs the script on standard input and prints the outcome as JSON. Succeeds whatever the outcome, which the lab
+/// evaluates.
 ///
 /// # Errors
 /// Fails if the script cannot be read or parsed.

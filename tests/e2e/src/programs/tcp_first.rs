@@ -1,5 +1,5 @@
-//! A server-first TCP echo server. After the client's EOF it still sends the number of bytes
-//! received, which tests half-close through a tunnel.
+//! A server-first TCP echo server. After the client's EOF it still sends the number of bytes received, which tests
+//! half-close through a tunnel.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

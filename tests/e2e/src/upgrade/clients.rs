@@ -21,8 +21,8 @@ use crate::programs::load::LoadOutcome;
 const ROUND_SECS: u64 = 5;
 /// Covers one round plus the longest response that can start in it, on a loaded machine.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(60);
-/// Request paths. The first responds immediately. The second streams ten chunks over 6 s, well
-/// within the 30 s drain timeout.
+/// Request paths. The first responds immediately. The second streams ten chunks over 6 s, well within the 30 s drain
+/// timeout.
 const SHORT_PATH: &str = "/v1/orders/1";
 const STREAM_PATH: &str = "/v1/orders/slow?s=6";
 /// Length of the streamed response body in bytes.
@@ -45,8 +45,7 @@ enum ClientLocation {
 }
 
 impl BackgroundLoad {
-    /// Starts the clients. All instances must already be running, because a starting instance
-    /// rewrites the roots file.
+    /// Starts the clients. All instances must already be running, because a starting instance rewrites the roots file.
     pub(super) fn start(node: &LabNode) -> anyhow::Result<Self> {
         let roots = node.run_dir.join("roots-of-callers.pem");
         fs::copy(node.run_dir.join("node").join(WORKLOAD_CA), &roots)?;

@@ -1,5 +1,5 @@
-//! A minimal service manager for the upgrade script. The script requests an instance start or stop
-//! by creating a file, then waits for the file to be removed.
+//! A minimal service manager for the upgrade script. The script requests an instance start or stop by creating a file,
+//! then waits for the file to be removed.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};

@@ -1,8 +1,7 @@
 //! Rolling upgrade under load.
 //!
-//! External clients and guest apps send requests continuously, without retries, while the
-//! `deploy/upgrade` script replaces one supervisor instance after the other. The lab acts as the
-//! service manager.
+//! External clients and guest apps send requests continuously, without retries, while the `deploy/upgrade` script
+//! replaces one supervisor instance after the other. The lab acts as the service manager.
 
 mod clients;
 mod manager;
@@ -83,8 +82,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 fn run_upgrades(node: &mut LabNode, args: &Args, current: &Path) -> anyhow::Result<UpgradeReport> {
     let mut report = UpgradeReport { from_previous: UpgradeStats::default(), from_current: UpgradeStats::default() };
     step("upgrade from the previous build", || upgrade(node, args, current, &mut report.from_previous))?;
-    // From here on, a new process must get its policy from its own store and its endpoints from the
-    // node agent.
+    // From here on, a new process must get its policy from its own store and its endpoints from the node agent.
     fs::remove_file(node.run_dir.join("node/bundle.tar.gz"))?;
     while report.from_current.requests.succeeded < args.requests {
         step("upgrade from this build", || upgrade(node, args, current, &mut report.from_current))?;
@@ -108,8 +106,7 @@ fn upgrade(node: &mut LabNode, args: &Args, to: &Path, stats: &mut UpgradeStats)
     Ok(())
 }
 
-/// Writes a wrapper script for `real`. The run directory is in memory, so copying the binary itself
-/// would be expensive.
+/// Writes a wrapper script for `real`. The run directory is in memory, so copying the binary itself would be expensive.
 fn write_wrapper(run_dir: &Path, name: &str, real: &Path) -> anyhow::Result<PathBuf> {
     let path = run_dir.join(name);
     fs::write(&path, format!("#!/bin/sh\nexec '{}' \"$@\"\n", real.display()))?;

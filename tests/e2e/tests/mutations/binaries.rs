@@ -37,8 +37,8 @@ impl TestBinaries {
     /// Builds the workspace copy and lists its tests.
     pub(crate) fn build(copy: &WorkspaceCopy) -> anyhow::Result<Self> {
         let mut cargo = Command::new(std::env::var("CARGO").as_deref().unwrap_or("cargo"));
-        // Building the whole workspace resolves the same dependency features as a normal build, so
-        // compiled dependencies are reused.
+        // Building the whole workspace resolves the same dependency features as a normal build, so compiled
+        // dependencies are reused.
         cargo.args(["test", "--workspace", "--no-run", "--offline", "--message-format=json", "--lib"]);
         cargo
             .arg("--features=nova-supervisor/wasm,nova-policy/wasm")
@@ -105,8 +105,8 @@ impl Test {
     }
 }
 
-/// Hard-links `binary` into the copy's target directory. Tests locate workspace programs relative
-/// to their own executable, and must find the mutated ones.
+/// Hard-links `binary` into the copy's target directory. Tests locate workspace programs relative to their own
+/// executable, and must find the mutated ones.
 fn link_into_target_dir(binary: &Path, copy: &WorkspaceCopy) -> anyhow::Result<PathBuf> {
     let dir = copy.target.join("debug/deps");
     std::fs::create_dir_all(&dir)?;

@@ -33,8 +33,7 @@ struct Switch {
 }
 
 impl WorkspaceCopy {
-    /// Creates the copy or updates an existing one. Unchanged files are not rewritten, so they are
-    /// not recompiled.
+    /// Creates the copy or updates an existing one. Unchanged files are not rewritten, so they are not recompiled.
     pub(crate) fn create(mutations: &[Mutation]) -> anyhow::Result<Self> {
         let build = std::env::current_exe()?.ancestors().nth(3).context("target/<profile>/deps")?.to_owned();
         let target = build.join("nova-mutations");
@@ -79,8 +78,8 @@ pub(crate) fn read(path: &str) -> anyhow::Result<String> {
     fs::read_to_string(workspace().join(path)).with_context(|| path.to_owned())
 }
 
-/// Returns the root manifest with a distinct version. Cargo identifies a crate by name, version and
-/// workspace-relative path, so the copy's artifacts would otherwise overwrite the real ones.
+/// Returns the root manifest with a distinct version. Cargo identifies a crate by name, version and workspace-relative
+/// path, so the copy's artifacts would otherwise overwrite the real ones.
 fn copy_manifest() -> anyhow::Result<String> {
     let mut manifest: toml::Table = read(MANIFEST)?.parse()?;
     manifest["workspace"]["package"]["version"] = "0.0.0-mutations".into();

@@ -1,10 +1,8 @@
-//! Mutation tests for security checks. A guard is a check that rejects hostile or invalid input.
-//! Each guard listed in `guards.toml` is disabled in turn and its test must fail, which shows that
-//! the test is effective.
+//! Mutation tests for security checks. A guard is a check that rejects hostile or invalid input. Each guard listed in
+//! `guards.toml` is disabled in turn and its test must fail, which shows that the test is effective.
 //!
-//! All mutations share one copy of the workspace, in which each guard is wrapped in a run-time
-//! switch selected by an environment variable. The copy is built once, so each mutation only costs
-//! a test run.
+//! All mutations share one copy of the workspace, in which each guard is wrapped in a run-time switch selected by an
+//! environment variable. The copy is built once, so each mutation only costs a test run.
 
 #![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 

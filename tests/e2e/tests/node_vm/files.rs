@@ -98,8 +98,8 @@ pub(crate) fn write_all(stage: &Artifacts, dir: &Path) -> anyhow::Result<()> {
     )
 }
 
-/// Infrequent, lenient health checks. Under nested emulation a response takes seconds, and each
-/// check slows down the test.
+/// Infrequent, lenient health checks. Under nested emulation a response takes seconds, and each check slows down the
+/// test.
 const HEALTH: &str = "health: { interval_ms: 20000, timeout_ms: 20000 }";
 
 /// Returns placements for two workloads that run the lab's apps.

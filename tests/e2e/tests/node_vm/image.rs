@@ -1,5 +1,5 @@
-//! Builds the VM's root filesystem as an initramfs. It holds our programs, plus QEMU, the kernel
-//! and the modules for the nested guests.
+//! Builds the VM's root filesystem as an initramfs. It holds our programs, plus QEMU, the kernel and the modules for
+//! the nested guests.
 
 use std::fs;
 use std::path::{Path, PathBuf};

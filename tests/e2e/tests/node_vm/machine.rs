@@ -1,5 +1,4 @@
-//! Runs the VM under emulation, so that it behaves the same on every host. Its only device is a
-//! serial port.
+//! Runs the VM under emulation, so that it behaves the same on every host. Its only device is a serial port.
 
 use std::fs;
 use std::path::Path;
@@ -45,8 +44,8 @@ impl Qemu {
             .args(["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none"])
             .args(["-accel", "tcg", "-cpu", "max", "-machine", "q35", "-smp", "1", "-m", "3072"])
             // The VM's clock advances 1 ns per instruction and skips idle time, which needs a single vCPU. On a
-            // real-time clock, a slow host makes the nested guests many times slower, and they miss the
-            // supervisor's deadlines.
+            // real-time clock, a slow host makes the nested guests many times slower, and they miss the supervisor's
+            // deadlines.
             .args(["-icount", "shift=0,sleep=off"])
             .args(["-append", &cmdline, "-serial"])
             .arg(format!("file:{}", serial.display()))

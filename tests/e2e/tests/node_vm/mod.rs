@@ -41,8 +41,7 @@ fn run_vm() -> anyhow::Result<VmOutput> {
     let initrd = dir.path().join("initrd.cpio");
     image::build(stage, dir.path(), &initrd).context("failed to build the VM image")?;
     let console = machine::run(stage, &initrd, &dir.path().join("serial.log"))?;
-    // Other processes also write to the console, so a check's JSON object ends its line but may not
-    // start it.
+    // Other processes also write to the console, so a check's JSON object ends its line but may not start it.
     let parse = |line: &str| serde_json::from_str(line.get(line.find("{\"check\":")?..)?).ok();
     Ok(VmOutput { checks: console.lines().filter_map(parse).collect(), console })
 }

@@ -1,8 +1,7 @@
 //! Builds the import graph between the files of one crate.
 //!
-//! A re-export (`pub use`) is not an edge: an import of that name points at the file that defines
-//! it. A submodule's use of items from its ancestors is not an edge either, because they form one
-//! unit. Test modules and `main` are ignored.
+//! A re-export (`pub use`) is not an edge: an import of that name points at the file that defines it. A submodule's use
+//! of items from its ancestors is not an edge either, because they form one unit. Test modules and `main` are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,8 +31,8 @@ pub(crate) fn import_graph(sources: &[Source]) -> ImportGraph {
     graph
 }
 
-/// Returns the import graph between sibling modules at every depth, keyed by module path. An import
-/// in a submodule counts for each of its ancestors.
+/// Returns the import graph between sibling modules at every depth, keyed by module path. An import in a submodule
+/// counts for each of its ancestors.
 pub(crate) fn sibling_graph(sources: &[Source]) -> ImportGraph {
     let modules: BTreeMap<_, _> = sources.iter().map(|source| (&source.path, source.module_path())).collect();
     let mut graph = ImportGraph::new();
@@ -117,8 +116,7 @@ impl<'a> File<'a> {
         self.tokens.windows(2).any(|window| kinds.contains(&window[0]) && window[1] == name)
     }
 
-    /// Resolves `path` relative to the crate root. Returns `None` for paths into other crates and
-    /// for local names.
+    /// Resolves `path` relative to the crate root. Returns `None` for paths into other crates and for local names.
     fn absolute(&self, module: &[String], path: &Path<'_>) -> Option<Vec<String>> {
         let to_owned = |names: &[&str]| names.iter().map(ToString::to_string).collect::<Vec<_>>();
         let (first, rest) = path.names.split_first()?;

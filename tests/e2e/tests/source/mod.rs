@@ -13,8 +13,8 @@ pub(crate) struct Source {
     pub(crate) module: String,
     /// Source text without comments and test modules.
     pub(crate) code: String,
-    /// Module path segments: `["dial"]` for `src/dial.rs` and `src/dial/mod.rs`, `["dial", "http"]`
-    /// for `src/dial/http.rs`, and empty for the crate root.
+    /// Module path segments: `["dial"]` for `src/dial.rs` and `src/dial/mod.rs`, `["dial", "http"]` for
+    /// `src/dial/http.rs`, and empty for the crate root.
     module_path: Vec<String>,
 }
 
@@ -33,8 +33,8 @@ impl Source {
         &self.module_path
     }
 
-    /// Returns whether `path` starts with this file's module path or with a type name, and its
-    /// remaining segments occur in the file.
+    /// Returns whether `path` starts with this file's module path or with a type name, and its remaining segments occur
+    /// in the file.
     pub(crate) fn defines(&self, path: &[&str]) -> bool {
         let common_len = self.module_path.iter().zip(path).take_while(|(own, segment)| own == *segment).count();
         let is_own = common_len > 0 && common_len == self.module_path.len();
@@ -50,8 +50,7 @@ pub(crate) fn contains_token(code: &str, token: &str) -> bool {
 }
 
 fn strip_comments_and_tests(text: &str) -> String {
-    // An out-of-line test module may be declared anywhere. An inline one is the last item in its
-    // file.
+    // An out-of-line test module may be declared anywhere. An inline one is the last item in its file.
     let text = text.replace("#[cfg(test)]\npub(crate) mod ", "#[cfg(test)]\nmod ");
     let (mut rest, mut code) = (text.as_str(), String::new());
     while let Some((before, tests)) = rest.split_once("#[cfg(test)]\nmod ") {

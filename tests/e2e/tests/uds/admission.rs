@@ -30,8 +30,8 @@ pub(crate) fn rejects_invalid_objects(node: &Node, stage: &Artifacts) -> anyhow:
         let annotations = json!({ANNOTATION: socket});
         json!({"metadata": {"name": "candidate", "labels": {MANAGED_LABEL: managed}, "annotations": annotations}, "spec": app_pod(node, group)})
     };
-    // Retry, because the API server accepts everything until it has loaded the webhook
-    // configuration, or if the webhook times out.
+    // Retry, because the API server accepts everything until it has loaded the webhook configuration, or if the webhook
+    // times out.
     wait_for("the webhook rejects invalid objects", TIMEOUT, || {
         expect_rejected(node, PODS, &pod("true", "uds/app.sock", None), "securityContext.fsGroup")?;
         expect_rejected(node, PODS, &pod("true", "other/app.sock", Some(GROUP)), "no volume \"other\"")?;
@@ -54,8 +54,8 @@ pub(crate) fn rejects_invalid_objects(node: &Node, stage: &Artifacts) -> anyhow:
     accepts_example(node)
 }
 
-/// Starts the webhook with a new certificate and registers it with the API server. The returned
-/// directory must outlive the webhook.
+/// Starts the webhook with a new certificate and registers it with the API server. The returned directory must outlive
+/// the webhook.
 fn start_webhook(node: &Node, stage: &Artifacts) -> anyhow::Result<TempDir> {
     let (ca, files) = (Ca::new("webhook CA", None)?, tempfile::tempdir()?);
     let file = files.path().join("certificate.pem");
@@ -93,8 +93,8 @@ fn expect_rejected(node: &Node, collection: &str, object: &Value, expected: &str
     }
 }
 
-/// Checks that the documented example is accepted. Retries until a controller has created the
-/// namespace's service account.
+/// Checks that the documented example is accepted. Retries until a controller has created the namespace's service
+/// account.
 fn accepts_example(node: &Node) -> anyhow::Result<()> {
     node.request("POST", "/api/v1/namespaces", Some(&json!({"metadata": {"name": "shop"}})))?;
     let example = workspace_root().join("deploy/kubernetes/example.yaml");

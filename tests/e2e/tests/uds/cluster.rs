@@ -1,5 +1,5 @@
-//! Deploys `deploy/kubernetes` as an operator would: applies the manifests after filling in the
-//! images and the supervisor's user.
+//! Deploys `deploy/kubernetes` as an operator would: applies the manifests after filling in the images and the
+//! supervisor's user.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -75,8 +75,7 @@ pub(crate) fn wait_registered(node: &Node) -> anyhow::Result<()> {
     })
 }
 
-/// Deletes the driver's pod and waits for the DaemonSet to replace it. `while_down` runs in
-/// between.
+/// Deletes the driver's pod and waits for the DaemonSet to replace it. `while_down` runs in between.
 pub(crate) fn replace_driver(node: &Node, while_down: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
     let old = driver_pods(node)?.pop().context("the driver has no pod")?;
     let name = old["metadata"]["name"].as_str().context("pod has no name")?;

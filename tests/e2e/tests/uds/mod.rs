@@ -1,5 +1,5 @@
-//! Tests Unix socket delivery on a real kubelet: the manifests, the CSI driver, its broker, a
-//! rootless supervisor and clients.
+//! Tests Unix socket delivery on a real kubelet: the manifests, the CSI driver, its broker, a rootless supervisor and
+//! clients.
 //!
 //! ```text
 //! client --mTLS--> nova-supervisor --request--> nova-uds-csi (DaemonSet) --connect--> app socket
@@ -68,8 +68,8 @@ fn start(stage: &Artifacts) -> anyhow::Result<Fixture> {
     Ok(Fixture { supervisor: Supervisor::new(stage, cluster::BROKER)?, node: Node::start(stage, &network)? })
 }
 
-/// Returns a typical unprivileged pod that serves on a socket in one of the driver's volumes. It
-/// also prints its mounts.
+/// Returns a typical unprivileged pod that serves on a socket in one of the driver's volumes. It also prints its
+/// mounts.
 fn app_pod(node: &Node, group: Option<u32>) -> Value {
     let command = format!("cat /proc/mounts; exec nova-lab app --listen unix:/sockets/{SOCKET}");
     let mut pod = json!({
@@ -101,8 +101,8 @@ fn waits_for_driver(fixture: &mut Fixture) -> anyhow::Result<()> {
     )
 }
 
-/// Waits until mounting the pod's volume has failed twice with `expected` in the message. The pod
-/// must have no address yet, because networking is set up after volumes.
+/// Waits until mounting the pod's volume has failed twice with `expected` in the message. The pod must have no address
+/// yet, because networking is set up after volumes.
 fn stays_pending(node: &Node, name: &str, expected: &str) -> anyhow::Result<()> {
     wait_for(&format!("mounting the volume of pod {name} fails twice"), TIMEOUT, || {
         let events = node.request("GET", &format!("{EVENTS}?fieldSelector=involvedObject.name={name}"), None)?;
@@ -144,8 +144,8 @@ fn mounts_with_nosymfollow(fixture: &mut Fixture) -> anyhow::Result<()> {
         println!("{label} has {flags:?}");
         ensure!(matches!(flags.as_slice(), [flags] if flags.contains("nosymfollow")), "{label}: {flags:?}");
     }
-    // The container runtime remounts the directory for the app with its own mount flags. Filesystem
-    // options are preserved.
+    // The container runtime remounts the directory for the app with its own mount flags. Filesystem options are
+    // preserved.
     let logs = node.logs("first")?;
     let app_mount = logs.lines().find(|line| line.contains(" /sockets tmpfs ")).with_context(|| logs.clone())?;
     for option in ["mode=2770", "gid=2000", "size=1024k", "nr_inodes=64"] {
@@ -198,8 +198,8 @@ fn survives_restarts_without_loss(fixture: &mut Fixture) -> anyhow::Result<()> {
     let outcome = outcome.map_err(|_| anyhow::anyhow!("client thread panicked"))??;
     println!("load during two driver replacements and a kubelet restart: {outcome:?}");
     ensure!(outcome.succeeded > 100 && outcome.lost() == 0, "{outcome:?}");
-    // The restarted kubelet has republished the existing volume. A second mount stacked on the
-    // first would block the pod's termination.
+    // The restarted kubelet has republished the existing volume. A second mount stacked on the first would block the
+    // pod's termination.
     let (uid, table) = (uid(&pod)?, mounts(node, "1")?);
     for mount_point in
         [format!("{ROOT}/{uid}"), format!("/var/lib/kubelet/pods/{uid}/volumes/kubernetes.io~csi/uds/mount")]
@@ -210,8 +210,8 @@ fn survives_restarts_without_loss(fixture: &mut Fixture) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Replaces the driver, restarts the kubelet and replaces the driver again. A test pod checks that
-/// volumes can still be created and removed.
+/// Replaces the driver, restarts the kubelet and replaces the driver again. A test pod checks that volumes can still be
+/// created and removed.
 fn restart_components(node: &Node) -> anyhow::Result<()> {
     let try_pod = || {
         node.create_pod("other", app_pod(node, Some(GROUP)))?;
@@ -229,8 +229,7 @@ fn survives_api_outage(fixture: &mut Fixture) -> anyhow::Result<()> {
     let (node, pod) = (&fixture.node, fixture.node.wait_running("first")?);
     let program = Artifacts::from_env()?.binary("nova-uds-csi");
     let ready = || node.command(&program).arg("--ready").output().context("failed to query driver readiness");
-    // The first service IP is in the API server's certificate, but is not yet assigned to an
-    // interface.
+    // The first service IP is in the API server's certificate, but is not yet assigned to an interface.
     run(node.command("sed").args(["--in-place", "s/10.88.0.1/10.96.0.1/", "/run/kubernetes/kubelet.kubeconfig"]))?;
     node.restart_kubelet()?;
     wait_for("the kubelet rejects the driver", TIMEOUT, || {

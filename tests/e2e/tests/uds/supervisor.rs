@@ -73,8 +73,8 @@ impl Supervisor {
         })
     }
 
-    /// Starts the supervisor in a slave mount namespace, so that it sees the node's mounts but
-    /// cannot propagate its own.
+    /// Starts the supervisor in a slave mount namespace, so that it sees the node's mounts but cannot propagate its
+    /// own.
     pub(crate) fn start(&self, node: &Node) -> anyhow::Result<()> {
         let handover = SecretPipe::new(&self.ca_identity)?;
         let dir = self.dir.path();

@@ -1,5 +1,4 @@
-//! Builds and runs the test VM. Its only device is a serial port, and its vsock transport is the
-//! kernel's loopback.
+//! Builds and runs the test VM. Its only device is a serial port, and its vsock transport is the kernel's loopback.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -54,8 +53,8 @@ pub(crate) fn run(stage: &Artifacts) -> VmOutput {
     VmOutput { checks, serial, exit_summary }
 }
 
-/// Parses a check result. Other guest processes share the console, so the JSON object ends its line
-/// but may not start it.
+/// Parses a check result. Other guest processes share the console, so the JSON object ends its line but may not start
+/// it.
 fn parse(line: &str) -> Option<CheckResult> {
     serde_json::from_str(line.get(line.find("{\"check\":")?..)?).ok()
 }

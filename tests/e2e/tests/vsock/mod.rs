@@ -1,5 +1,4 @@
-//! Tests the guest link over `AF_VSOCK` inside a dedicated VM. No test opens `AF_VSOCK` sockets on
-//! the host.
+//! Tests the guest link over `AF_VSOCK` inside a dedicated VM. No test opens `AF_VSOCK` sockets on the host.
 //!
 //! ```text
 //! nova-init, nova-relay, nova-supervisor, examples/vsock_check -> image -> QEMU, emulated -> serial log -> results

@@ -28,8 +28,7 @@ impl Checker {
         self.views.entry(slot).or_default().reset_stream();
     }
 
-    /// Records that the stream of `slot` has closed. `by_agent` holds the reason if the agent
-    /// closed it.
+    /// Records that the stream of `slot` has closed. `by_agent` holds the reason if the agent closed it.
     pub(super) fn on_disconnect(&mut self, slot: u32, by_agent: Option<String>) {
         self.reports.connected.remove(&slot);
         // The next supervisor in this slot starts without any reported phases.
@@ -52,8 +51,8 @@ impl Checker {
         self.reports.last.insert((boot, slot), status.phase());
     }
 
-    /// Returns whether every connected supervisor has the correct `live_slots` and at least one
-    /// pod. With `require_ready`, no endpoint may still be pending.
+    /// Returns whether every connected supervisor has the correct `live_slots` and at least one pod. With
+    /// `require_ready`, no endpoint may still be pending.
     pub(super) fn is_settled(&self, require_ready: bool) -> bool {
         let has_pending = |view: &SlotView| view.endpoints().any(|endpoint| endpoint.state() == State::Pending);
         self.open_views().all(|view| {
@@ -72,8 +71,8 @@ impl Checker {
         self.reports.connected.iter().filter_map(|slot| self.views.get(slot))
     }
 
-    /// Checks that every supervisor has been sent the correct `live_slots`. Call this once no more
-    /// updates are expected.
+    /// Checks that every supervisor has been sent the correct `live_slots`. Call this once no more updates are
+    /// expected.
     pub(super) fn check_live_slots(&mut self) {
         let count = self.reports.connected.len();
         let connected = self.reports.connected.iter().filter_map(|slot| Some((slot, self.views.get(slot)?)));

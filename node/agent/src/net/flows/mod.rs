@@ -1,8 +1,7 @@
-//! Manages the Open vSwitch flows for the node's addresses when `--ovs-bridge` is set. The flow
-//! templates are filled in and applied atomically with `ovs-ofctl --bundle`.
+//! Manages the Open vSwitch flows for the node's addresses when `--ovs-bridge` is set. The flow templates are filled in
+//! and applied atomically with `ovs-ofctl --bundle`.
 //!
-//! Each flow's cookie encodes its address, so that exactly one pod's flows can be modified, deleted
-//! or listed.
+//! Each flow's cookie encodes its address, so that exactly one pod's flows can be modified, deleted or listed.
 
 mod network;
 mod reconcile;
@@ -27,8 +26,7 @@ const READY_FLOWS: &str = include_str!("../../../../../deploy/ovs/ready.flows");
 const DRAINING_FLOWS: &str = include_str!("../../../../../deploy/ovs/draining.flows");
 const REMOVE_FLOWS: &str = include_str!("../../../../../deploy/ovs/gone.flows");
 
-/// Upper half of the agent's cookies. The lower half is the IPv4 address, or 0.0.0.0 for node-wide
-/// flows.
+/// Upper half of the agent's cookies. The lower half is the IPv4 address, or 0.0.0.0 for node-wide flows.
 const COOKIE_PREFIX: u64 = 0x6e6f_7661 << 32;
 /// Conntrack zone for workload connections, separate from those of other users of the bridge.
 const CONNTRACK_ZONE: &str = "28271";
@@ -57,14 +55,13 @@ pub struct SwitchOptions {
     pub resolver: Option<Ipv4Addr>,
     /// First management address for agent-started dedicated supervisors
     ///
-    /// Each gets the next address, its own network namespace and its own bridge port. The VPC must
-    /// route these addresses to this node and not use them elsewhere.
+    /// Each gets the next address, its own network namespace and its own bridge port. The VPC must route these
+    /// addresses to this node and not use them elsewhere.
     #[arg(long = "ovs-dedicated-ip", value_name = "IP", requires = "bridge")]
     pub dedicated_ip: Option<Ipv4Addr>,
 }
 
-/// The inbound traffic that the switch allows to a workload. Outbound traffic is allowed in every
-/// mode.
+/// The inbound traffic that the switch allows to a workload. Outbound traffic is allowed in every mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IngressMode {
     /// Only replies to the app's own connections.
@@ -139,11 +136,10 @@ pub struct FlowManager {
 }
 
 impl FlowManager {
-    /// Installs the node-wide flows and removes stale flows and networks. Returns `None` if no
-    /// bridge is configured.
+    /// Installs the node-wide flows and removes stale flows and networks. Returns `None` if no bridge is configured.
     ///
-    /// `retained` holds the addresses of placed pods and adopted dedicated supervisors. `namespace`
-    /// is the path of the shared supervisor's network namespace and defaults to the agent's.
+    /// `retained` holds the addresses of placed pods and adopted dedicated supervisors. `namespace` is the path of the
+    /// shared supervisor's network namespace and defaults to the agent's.
     pub async fn open(
         options: &SwitchOptions,
         namespace: Option<&Path>,
@@ -174,8 +170,7 @@ impl FlowManager {
                 flows.close_network(network).await?;
             }
         }
-        // Apply these first. Older agents installed them as node-wide flows, which the next line
-        // replaces.
+        // Apply these first. Older agents installed them as node-wide flows, which the next line replaces.
         flows.apply(SUPERVISOR_FLOWS, &flows.shared, flows.shared.management).await?;
         flows.apply(NODE_FLOWS, &flows.shared, Ipv4Addr::UNSPECIFIED).await?;
         for ip in flows.installed_addresses().await? {
@@ -186,11 +181,9 @@ impl FlowManager {
         Ok(Some(flows))
     }
 
-    /// Atomically sets the inbound traffic allowed to `ip`, through the port of `network` or else
-    /// the shared port.
+    /// Atomically sets the inbound traffic allowed to `ip`, through the port of `network` or else the shared port.
     ///
-    /// [`IngressMode::Replies`] must be applied first, because the other modes only modify its
-    /// flows.
+    /// [`IngressMode::Replies`] must be applied first, because the other modes only modify its flows.
     pub(crate) async fn set_ingress(
         &self,
         ip: IpAddr,
@@ -201,8 +194,8 @@ impl FlowManager {
         self.apply(mode.template(), port.as_ref().unwrap_or(&self.shared), self.check_workload_ip(ip)?).await
     }
 
-    /// Removes all flows and conntrack entries of `ip`, so that replies to this workload cannot
-    /// reach the address's next owner.
+    /// Removes all flows and conntrack entries of `ip`, so that replies to this workload cannot reach the address's
+    /// next owner.
     pub async fn remove(&self, ip: IpAddr) -> Result<(), FlowError> {
         let ip = self.check_workload_ip(ip)?;
         self.apply(REMOVE_FLOWS, &self.shared, ip).await?;
@@ -213,8 +206,8 @@ impl FlowManager {
         Ok(())
     }
 
-    /// Checks that `ip` is not a supervisor's or the node's address. Removing the flows with such a
-    /// cookie would leave a port open to all traffic.
+    /// Checks that `ip` is not a supervisor's or the node's address. Removing the flows with such a cookie would leave
+    /// a port open to all traffic.
     fn check_workload_ip(&self, ip: IpAddr) -> Result<Ipv4Addr, FlowError> {
         let ip = require_ipv4(ip)?;
         let is_reserved =
@@ -248,8 +241,8 @@ impl FlowManager {
     }
 }
 
-/// Returns the shell-quoted `--db` option and bridge name for `ovs-vsctl`. If `bridge` is a socket
-/// path, the database is assumed to be in the same directory.
+/// Returns the shell-quoted `--db` option and bridge name for `ovs-vsctl`. If `bridge` is a socket path, the database
+/// is assumed to be in the same directory.
 fn vsctl_args(bridge: &str) -> (String, String) {
     match bridge.rsplit_once('/') {
         Some((dir, socket)) => {
@@ -271,8 +264,7 @@ fn require_ipv4(ip: IpAddr) -> Result<Ipv4Addr, FlowError> {
     }
 }
 
-/// Returns the address encoded in the cookie of a `dump-flows` line, if the agent installed the
-/// flow.
+/// Returns the address encoded in the cookie of a `dump-flows` line, if the agent installed the flow.
 fn flow_address(line: &str) -> Option<Ipv4Addr> {
     let (_, cookie) = line.split_once("cookie=0x")?;
     let cookie = u64::from_str_radix(cookie.split(',').next()?, 16).ok()?;

@@ -1,5 +1,5 @@
-//! The network namespace and bridge port of a dedicated supervisor. All names derive from its
-//! management address, so that a new agent can find the leftovers of a killed one.
+//! The network namespace and bridge port of a dedicated supervisor. All names derive from its management address, so
+//! that a new agent can find the leftovers of a killed one.
 //!
 //! ```text
 //! /run/netns/nova-0a406382: up0, 10.64.99.130 ---- nova-0a406382 | bridge
@@ -64,18 +64,15 @@ pub(super) fn namespaces() -> impl Iterator<Item = DedicatedNetwork> {
 impl FlowManager {
     /// Lists all networks, including partial ones: ports survive a reboot, but namespaces do not.
     pub(super) async fn networks(&self) -> BTreeSet<DedicatedNetwork> {
-        // Errors are ignored, because a node without dedicated supervisors does not need access to
-        // OVSDB.
+        // Errors are ignored, because a node without dedicated supervisors does not need access to OVSDB.
         let ports =
             run("sh", &["-euc", &self.render(LIST_PORTS_COMMAND, &self.shared, self.shared.management)], "").await;
         ports.unwrap_or_default().lines().filter_map(DedicatedNetwork::from_name).chain(namespaces()).collect()
     }
 
-    /// Creates `network` for a supervisor with group `gid` if it does not exist, and installs its
-    /// port's flows.
+    /// Creates `network` for a supervisor with group `gid` if it does not exist, and installs its port's flows.
     ///
-    /// On failure, a network that already existed is left in place so that its supervisor keeps
-    /// serving.
+    /// On failure, a network that already existed is left in place so that its supervisor keeps serving.
     pub(crate) async fn open_network(&self, network: DedicatedNetwork, gid: u32) -> Result<(), FlowError> {
         if network.0 == self.shared.management {
             return Err(FlowError::ReservedAddress(network.0));

@@ -40,8 +40,7 @@ impl FlowManager {
         let installed = self.installed_addresses().await?;
         for network in namespaces().filter(|network| !installed.contains(&network.0)) {
             if !self.closing().contains(&network) {
-                // This fails for a network still being created, which gets its flows along with its
-                // port.
+                // This fails for a network still being created, which gets its flows along with its port.
                 let _ = self.apply(SUPERVISOR_FLOWS, &network.port(), network.0).await;
             }
         }

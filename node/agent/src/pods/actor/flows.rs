@@ -1,5 +1,5 @@
-//! Moves a pod's OVS flows through their lifecycle: none, replies only, all traffic, established
-//! connections only, none.
+//! Moves a pod's OVS flows through their lifecycle: none, replies only, all traffic, established connections only,
+//! none.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,8 +17,7 @@ use crate::placement::Placement;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl PodActor {
-    /// Admits as much traffic as the endpoint's phase allows. `READY` is published only once
-    /// [`Self::is_open`] holds.
+    /// Admits as much traffic as the endpoint's phase allows. `READY` is published only once [`Self::is_open`] holds.
     pub(super) async fn update_flows(&mut self, desired: &Placement) {
         let Some(instance) = &self.instance else { return };
         let (uid, table) = (self.uid(), Arc::clone(&self.node.table));

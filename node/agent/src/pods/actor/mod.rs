@@ -8,9 +8,8 @@
 //! and the same IP
 //! ```
 //!
-//! A pod is marked ready only after a supervisor has shown that it can reach it. A guest is not
-//! stopped while a supervisor may still have connections to it, unless the drain timeout has
-//! elapsed.
+//! A pod is marked ready only after a supervisor has shown that it can reach it. A guest is not stopped while a
+//! supervisor may still have connections to it, unless the drain timeout has elapsed.
 
 mod flows;
 mod persist;
@@ -59,8 +58,7 @@ struct PodInstance {
     token: [u8; 16],
     guest: Guest,
     published_state: State,
-    /// Deadline for supervisors to connect. After adoption they first have to reconnect to this
-    /// agent process.
+    /// Deadline for supervisors to connect. After adoption they first have to reconnect to this agent process.
     reconnect_deadline: Instant,
     /// Whether the pod's managed supervisor has been started, or none is needed.
     supervisor_started: bool,
@@ -115,8 +113,8 @@ impl PodActor {
                 self.reconcile_up(&desired).await;
             } else {
                 self.reconcile_down(desired.goal).await;
-                // There is no await between this check and the return, so a concurrent revival is
-                // either seen here or finds the task finished.
+                // There is no await between this check and the return, so a concurrent revival is either seen here or
+                // finds the task finished.
                 if matches!(self.desired_rx.borrow().goal, Goal::Removed | Goal::Killed) {
                     self.node.children.on_pod_removed(&self.uid());
                     self.node.delivery.forget(&self.uid());
@@ -216,8 +214,7 @@ impl PodActor {
     async fn acquire_address(&mut self, placement: &Placement, generation: u64) -> bool {
         let node = Arc::clone(&self.node);
         let (ip, uid) = (placement.endpoint.ip, placement.pod_uid());
-        // During a restart the table still holds the previous generation, which is removed if this
-        // boot fails.
+        // During a restart the table still holds the previous generation, which is removed if this boot fails.
         let initial = PodResources {
             generation,
             address: ip,
@@ -251,8 +248,7 @@ impl PodActor {
     ) -> anyhow::Result<Guest> {
         let (uid, children) = (placement.pod_uid(), &self.node.children);
         if let Some(flows) = &self.node.flows {
-            // Clear leftover flows so that traffic for the address's previous holder cannot reach
-            // this pod.
+            // Clear leftover flows so that traffic for the address's previous holder cannot reach this pod.
             flows.remove(placement.endpoint.ip).await?;
         }
         children.on_guest_start(uid, generation);
@@ -263,8 +259,8 @@ impl PodActor {
         self.dirs = self.node.dirs(placement);
         self.dirs.create(&placement.socket_file, vmm_user)?;
         if let Some(syscalls) = &self.node.syscalls {
-            // Register before boot, so that the syscall supervisor creates its socket in the pod's
-            // directory before the guest connects.
+            // Register before boot, so that the syscall supervisor creates its socket in the pod's directory before the
+            // guest connects.
             syscalls.admit(placement, generation, &token, &self.node.backend(placement))?;
         }
         self.node.history.record(uid, generation, Step::DirectoriesCreated, "");
@@ -308,8 +304,8 @@ impl PodActor {
         }
     }
 
-    /// Marks the pod running once a supervisor confirms `READY` with `SERVING`. The pod stays
-    /// running while a supervisor is disconnected or restarting.
+    /// Marks the pod running once a supervisor confirms `READY` with `SERVING`. The pod stays running while a
+    /// supervisor is disconnected or restarting.
     fn update_running(&self, uid: &str, generation: u64, is_serving: bool) {
         let was_running = self.status.borrow().phase == Phase::Running;
         if is_serving && !was_running {

@@ -10,8 +10,7 @@ use super::{PodActor, PodInstance, PodResources};
 use crate::children::BootRecord;
 use crate::pods::{Node, Phase};
 
-/// Time allowed for supervisors to reconnect after an agent restart. Their backoff is capped at 5
-/// s.
+/// Time allowed for supervisors to reconnect after an agent restart. Their backoff is capped at 5 s.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl PodActor {
@@ -45,8 +44,8 @@ impl PodActor {
         self.set_status(Phase::Pending, generation, "adopted; waiting for a supervisor");
     }
 
-    /// Ensures that an adopted guest's dedicated supervisor is running. Failures are retried
-    /// indefinitely, since an operator may fix the cause.
+    /// Ensures that an adopted guest's dedicated supervisor is running. Failures are retried indefinitely, since an
+    /// operator may fix the cause.
     pub(super) async fn ensure_supervisor(&mut self) {
         let Some(instance) = self.instance.as_mut().filter(|instance| !instance.supervisor_started) else { return };
         match self.node.ensure_supervisor(&instance.placement).await {
@@ -57,8 +56,8 @@ impl PodActor {
 }
 
 impl Node {
-    /// Persists the instance for the next agent process. Call this before publishing to
-    /// supervisors, so that a restarted agent never publishes an older state.
+    /// Persists the instance for the next agent process. Call this before publishing to supervisors, so that a
+    /// restarted agent never publishes an older state.
     pub(super) fn persist_instance(&self, instance: &PodInstance, routed: bool) {
         let pod_uid = instance.placement.pod_uid();
         self.children.pods.update(pod_uid, |pod| {

@@ -21,8 +21,7 @@ pub(super) const PHASES_WITH_SVID: [control::Phase; 5] = [
 ];
 
 impl PodActor {
-    /// Adds the route once a supervisor holds the SVID, after which the pod may make outbound
-    /// calls.
+    /// Adds the route once a supervisor holds the SVID, after which the pod may make outbound calls.
     pub(super) async fn ensure_route(&mut self) {
         let Some(resources) = self.resources.filter(|resources| !resources.routed && self.instance.is_some()) else {
             return;
@@ -68,8 +67,8 @@ impl PodActor {
         self.set_status(Phase::Stopped, generation, "");
     }
 
-    /// Drains the endpoint, shuts down the app and stops the guest. If `release_resources` is set,
-    /// also removes the endpoint and releases the address.
+    /// Drains the endpoint, shuts down the app and stops the guest. If `release_resources` is set, also removes the
+    /// endpoint and releases the address.
     pub(super) async fn stop_instance(&mut self, goal: Goal, release_resources: bool) {
         if goal != Goal::Killed {
             self.drain().await;
@@ -88,8 +87,7 @@ impl PodActor {
         }
     }
 
-    /// Removes the endpoint, then its flows and route. Removing the route first would black-hole
-    /// live connections.
+    /// Removes the endpoint, then its flows and route. Removing the route first would black-hole live connections.
     pub(super) async fn unregister(&mut self) {
         let Some(resources) = self.resources else { return };
         let uid = self.uid();

@@ -17,16 +17,13 @@ use super::{PodActor, PodInstance};
 use crate::placement::Placement;
 use crate::pods::{Goal, Node};
 
-/// Time allowed to deliver the stop request. If no app has started, the connection fails
-/// immediately.
+/// Time allowed to deliver the stop request. If no app has started, the connection fails immediately.
 const STOP_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time allowed for the guest to exit. nova-init kills the app after 10 s, and the VM then needs a
-/// moment to power off.
+/// Time allowed for the guest to exit. nova-init kills the app after 10 s, and the VM then needs a moment to power off.
 const GUEST_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl PodActor {
-    /// Asks the app to stop and waits until the guest exits, the wait times out or the pod is
-    /// killed.
+    /// Asks the app to stop and waits until the guest exits, the wait times out or the pod is killed.
     pub(super) async fn shutdown_app(&mut self) {
         // Apps in externally started guests are stopped by their runtime.
         let Some(instance) = self.instance.as_ref().filter(|instance| !instance.guest.pids().is_empty()) else {
@@ -59,9 +56,8 @@ async fn request_stop(node: &Node, instance: &PodInstance) -> bool {
 
 /// Resolves the guest's vsock address without following symlinks.
 ///
-/// The supervisor and the VMM can write to the socket's directory, and a planted symlink could
-/// redirect the agent to privileged sockets. The address is valid while the returned descriptor
-/// stays open.
+/// The supervisor and the VMM can write to the socket's directory, and a planted symlink could redirect the agent to
+/// privileged sockets. The address is valid while the returned descriptor stays open.
 fn guest_address(node: &Node, placement: &Placement) -> Option<(GuestLocation, Option<OwnedFd>)> {
     if let Some(cid) = node.children.cids.get(placement.pod_uid()) {
         return Some((GuestLocation::Vsock { cid }, None));

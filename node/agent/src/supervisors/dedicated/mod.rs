@@ -1,5 +1,4 @@
-//! Dedicated supervisors. Each serves one workload and runs while that workload has pods on the
-//! node.
+//! Dedicated supervisors. Each serves one workload and runs while that workload has pods on the node.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -60,8 +59,8 @@ pub struct DedicatedSupervisors {
     pub users: Option<IdRange>,
     /// Start of the link port range.
     pub first_port: u32,
-    /// The switch that provides per-instance networks, and the first management address. If `None`,
-    /// instances use the shared supervisor's network.
+    /// The switch that provides per-instance networks, and the first management address. If `None`, instances use the
+    /// shared supervisor's network.
     pub switch: Option<(Arc<FlowManager>, Ipv4Addr)>,
     /// Parent of the pods' socket directories.
     pub guest_root: PathBuf,
@@ -103,8 +102,8 @@ impl Drop for AgentSocketTask {
 }
 
 impl DedicatedSupervisors {
-    /// Returns the instance allocated to a workload. It is stable while any pod needs it, including
-    /// across agent restarts.
+    /// Returns the instance allocated to a workload. It is stable while any pod needs it, including across agent
+    /// restarts.
     pub(super) fn lookup(&self, workload: &WorkloadId) -> Option<(DedicatedInstance, SupervisorPorts)> {
         let allocation = lock(&self.state).allocations.get(workload).copied()?;
         Some(self.instance(workload, allocation))
@@ -181,8 +180,8 @@ impl DedicatedSupervisors {
         Ok(Allocation { index, user: self.uid_for(index) })
     }
 
-    /// Kills leftover processes of the allocated UID and of this workload's previous supervisor,
-    /// and reclaims their directories.
+    /// Kills leftover processes of the allocated UID and of this workload's previous supervisor, and reclaims their
+    /// directories.
     async fn vacate(
         &self,
         workload: &WorkloadId,
@@ -193,8 +192,7 @@ impl DedicatedSupervisors {
         let previous_owner = handover::owner(&private_dir);
         let reclaim_error = |error| StartError::Reclaim(self.dir.clone(), error);
         if previous_owner.is_some_and(|user| self.is_allocated(user)) {
-            // That UID now belongs to another workload's running supervisor, so only revoke its
-            // access.
+            // That UID now belongs to another workload's running supervisor, so only revoke its access.
             handover::lock_down(&private_dir).map_err(reclaim_error)?;
         }
         for user in allocation.user.into_iter().chain(previous_owner.filter(|user| self.is_free(*user))) {
@@ -204,8 +202,8 @@ impl DedicatedSupervisors {
         Ok(())
     }
 
-    /// Restores the allocations of a previous agent process. Guests depend on the ports, and
-    /// running supervisors keep their UIDs.
+    /// Restores the allocations of a previous agent process. Guests depend on the ports, and running supervisors keep
+    /// their UIDs.
     pub(super) fn restore(&self, records: &BTreeMap<String, SupervisorRecord>) {
         let allocations = records.iter().filter_map(|(name, record)| {
             let index = record.index?;
@@ -225,8 +223,8 @@ impl DedicatedSupervisors {
         lock(&self.state).assignments.values().any(|workload| workload.as_str() == name)
     }
 
-    /// Releases the resources of a stopped orphan. Its leftover processes are killed unless the UID
-    /// has been reassigned.
+    /// Releases the resources of a stopped orphan. Its leftover processes are killed unless the UID has been
+    /// reassigned.
     pub(super) async fn release(&self, name: &str, record: &SupervisorRecord, launcher: &SupervisorLauncher) {
         lock(&self.state).allocations.retain(|workload, _| workload.as_str() != name);
         launcher.kill_leftovers(name, record.user.filter(|user| self.is_free(*user))).await;
@@ -271,8 +269,7 @@ impl DedicatedSupervisors {
         let network = self.network(allocation.index);
         let config = self.prepare(&instance, ports, network.as_ref().map(|(_, net)| net.0))?;
         let listener = sockets::listen_for_user(&instance.socket, instance.uid, instance.gid)?;
-        // This must be the last fallible step, because a network is only removed along with its
-        // supervisor.
+        // This must be the last fallible step, because a network is only removed along with its supervisor.
         if let Some((flows, net)) = &network {
             flows.open_network(*net, instance.gid).await?;
         }
@@ -318,8 +315,7 @@ impl DedicatedSupervisors {
             .map_err(|error| StartError::Template(self.template.clone(), error.into()))?;
         let config = dir.join("supervisor.toml");
         let write = || {
-            // Instances must be able to traverse both levels. An existing directory keeps the
-            // operator's permissions.
+            // Instances must be able to traverse both levels. An existing directory keeps the operator's permissions.
             if !self.dir.exists() {
                 dirs::create(&self.dir, 0o755, None, None)?;
             }

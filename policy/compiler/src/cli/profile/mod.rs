@@ -128,8 +128,7 @@ fn print_changes(next: &nova_profile::Profile, changes: &[Change]) {
     }
 }
 
-/// Returns `true` for syscall changes that have no risk to explain and are printed as a compact
-/// list.
+/// Returns `true` for syscall changes that have no risk to explain and are printed as a compact list.
 fn is_plain_call(change: &Change) -> bool {
     change.kind == nova_profile::ChangeKind::Call && (change.risk.is_empty() || !change.added)
 }

@@ -107,8 +107,7 @@ pub(super) fn sign(args: &SignArgs) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fails if `live` is revoked or derives from a revoked profile, whose grants must be approved
-/// again.
+/// Fails if `live` is revoked or derives from a revoked profile, whose grants must be approved again.
 fn check_not_revoked(live: Option<&VerifiedProfile>, revoked: &[String]) -> Result<(), ProfileError> {
     let derives_from =
         |hash: &&String| live.is_some_and(|live| live.sha256 == **hash || live.ancestors.contains(*hash));

@@ -114,15 +114,15 @@ pub(super) fn export(args: &ExportArgs) -> anyhow::Result<ExitCode> {
         ExportFormat::Oci | ExportFormat::Docker => nova_profile::export_oci(&profile)?,
         ExportFormat::Spo => nova_profile::export_spo(&profile)?,
     };
-    // Without no-new-privileges, runtimes install the filter early and then make syscalls that the
-    // profile does not allow.
+    // Without no-new-privileges, runtimes install the filter early and then make syscalls that the profile does not
+    // allow.
     eprintln!("nova-policy: run the container with no-new-privileges, or it will fail to start under this profile");
     files::write(&args.output, text.as_bytes())?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes the profile and lists skipped entries on stderr. Their names are untrusted, so
-/// unprintable characters are replaced.
+/// Writes the profile and lists skipped entries on stderr. Their names are untrusted, so unprintable characters are
+/// replaced.
 fn write_profile(
     output: &Path,
     profile: &nova_profile::Profile,

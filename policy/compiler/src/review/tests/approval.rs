@@ -31,8 +31,7 @@ fn rejects_self_approval() {
         let result = approve(&comparison, &change.next, &change.author.key, id);
         assert!(matches!(result, Err(ApprovalError::SelfApproval(_))), "{id}: {result:?}");
     }
-    // Also rejected: another key under the author's ID, and the author's key listed under another
-    // ID.
+    // Also rejected: another key under the author's ID, and the author's key listed under another ID.
     let other = signer("other");
     assert!(matches!(approve(&comparison, &change.next, &other.key, "author"), Err(ApprovalError::SelfApproval(_))));
     let approval = approve(&comparison, &change.next, &other.key, "other").unwrap();

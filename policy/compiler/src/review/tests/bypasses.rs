@@ -1,5 +1,4 @@
-//! Attempts to bypass the review, both past bugs and likely attacks, and changes that have no
-//! effect.
+//! Attempts to bypass the review, both past bugs and likely attacks, and changes that have no effect.
 
 use super::*;
 

@@ -81,8 +81,7 @@ fn edit_workloads(from: &str, to: &str) -> BundleSpec {
     BundleSpec { workloads: WORKLOADS.replacen(from, to, 1), ..unchanged() }
 }
 
-/// Returns the base with its compiled data edited directly, in ways that the compiler would not
-/// produce.
+/// Returns the base with its compiled data edited directly, in ways that the compiler would not produce.
 fn edit_data(change: fn(&mut Value)) -> BundleSpec {
     BundleSpec { change, ..unchanged() }
 }

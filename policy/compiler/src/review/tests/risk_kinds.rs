@@ -1,5 +1,5 @@
-//! Table-driven tests. Each risk kind has a bundle that differs from the live one in that respect
-//! only and is held for approval, and a near miss that can be published.
+//! Table-driven tests. Each risk kind has a bundle that differs from the live one in that respect only and is held for
+//! approval, and a near miss that can be published.
 
 use super::*;
 

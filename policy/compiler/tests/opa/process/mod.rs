@@ -28,8 +28,8 @@ pub(crate) struct OpaServer {
 }
 
 impl OpaServer {
-    /// Starts a server with `arguments`, logging to `opa.log`. Returns `None` if it exits before
-    /// listening, as it does when it rejects a bundle.
+    /// Starts a server with `arguments`, logging to `opa.log`. Returns `None` if it exits before listening, as it does
+    /// when it rejects a bundle.
     pub(crate) fn start(opa: &Path, dir: &Path, arguments: &[&str]) -> Option<Self> {
         let socket = dir.join("opa.sock");
         let _ = std::fs::remove_file(&socket);

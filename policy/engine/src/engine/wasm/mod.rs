@@ -1,7 +1,7 @@
 //! Runs a bundle's `policy.wasm`, compiled from Rego by OPA, on wasmtime.
 //!
-//! Compiled code is shared by all threads, while each instance has its own memory and copy of the
-//! data. Fuel, time and memory limits apply regardless of the module's behaviour.
+//! Compiled code is shared by all threads, while each instance has its own memory and copy of the data. Fuel, time and
+//! memory limits apply regardless of the module's behaviour.
 
 use std::pin::pin;
 use std::sync::{Mutex, OnceLock, PoisonError};
@@ -20,16 +20,14 @@ use crate::input::Input;
 
 /// Maximum module size. OPA compiles the built-in policy to about 170 kB.
 const MAX_MODULE_BYTES: usize = 4 * 1024 * 1024;
-/// wasmtime fuel for one decision (about 50 ms). Enough for any input that regorus decides within
-/// its own limit.
+/// wasmtime fuel for one decision (about 50 ms). Enough for any input that regorus decides within its own limit.
 const DECISION_FUEL: u64 = 250_000_000;
 /// Fuel consumed between timeout checks. Most decisions finish before the first check.
 const YIELD_INTERVAL_FUEL: u64 = 1_000_000;
 /// Fuel and time limits for loading the data into an instance.
 const LOAD_FUEL: u64 = 20_000_000_000;
 const LOAD_TIMEOUT: Duration = Duration::from_secs(20);
-/// Memory limit of an instance: a base amount, plus a multiple of the data size (measured: 12 to
-/// 13).
+/// Memory limit of an instance: a base amount, plus a multiple of the data size (measured: 12 to 13).
 const MEMORY_BASE: usize = 32 * 1024 * 1024;
 const MEMORY_PER_BYTE: usize = 24;
 
@@ -78,8 +76,8 @@ impl Engine for WasmEngine {
     }
 }
 
-/// The most recently compiled module and its hash. All bundles of a release carry the same module,
-/// which takes about 100 ms to compile.
+/// The most recently compiled module and its hash. All bundles of a release carry the same module, which takes about
+/// 100 ms to compile.
 static MODULE_CACHE: Mutex<Option<(Vec<u8>, Module)>> = Mutex::new(None);
 
 fn compile(wasm: &[u8]) -> Result<Module, LoadError> {
@@ -140,8 +138,7 @@ impl EngineInstance for WasmInstance {
 
 /// Polls `future` to completion, or returns `None` after `timeout`.
 ///
-/// The future must not wait on I/O: it only yields each time it has consumed
-/// [`YIELD_INTERVAL_FUEL`].
+/// The future must not wait on I/O: it only yields each time it has consumed [`YIELD_INTERVAL_FUEL`].
 fn poll_with_timeout<T>(timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     let mut context = Context::from_waker(Waker::noop());

@@ -1,9 +1,8 @@
 //! Compact encoding of a policy input in an audit record.
 //!
-//! Most of an input is implied by the record's human-readable fields. This module defines that
-//! mapping once, for both writers and readers. The record's `input` field holds the remaining
-//! differences as a JSON merge patch (RFC 7396), and `input_hash` covers the full input so that a
-//! wrong reconstruction is detected.
+//! Most of an input is implied by the record's human-readable fields. This module defines that mapping once, for both
+//! writers and readers. The record's `input` field holds the remaining differences as a JSON merge patch (RFC 7396),
+//! and `input_hash` covers the full input so that a wrong reconstruction is detected.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -18,8 +17,7 @@ use thiserror::Error;
 
 use super::{Direction, Input, LOCAL_CA, Phase, Token};
 
-/// Version of the field mapping, prefixed to each hash. Older records have no hash and hold the
-/// full input.
+/// Version of the field mapping, prefixed to each hash. Older records have no hash and hold the full input.
 const VERSION_PREFIX: &str = "2-";
 /// Number of SHA-256 bytes kept in a record.
 const HASH_LEN: usize = 8;
@@ -32,8 +30,7 @@ thread_local! {
     static JSON_BUFFER: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The audit record fields that imply parts of the input. An empty string means that the field is
-/// absent.
+/// The audit record fields that imply parts of the input. An empty string means that the field is absent.
 #[derive(Debug, Clone, Copy)]
 pub struct AuditFields<'a> {
     /// ID of the workload whose rules applied.
@@ -54,8 +51,7 @@ pub struct AuditFields<'a> {
     pub path: &'a str,
 }
 
-/// The parts of an input that its audit record's fields do not imply. Serializes as a JSON merge
-/// patch.
+/// The parts of an input that its audit record's fields do not imply. Serializes as a JSON merge patch.
 pub struct InputPatch<'a> {
     input: &'a Input,
     strings: [Option<&'a str>; Input::STRING_FIELDS.len()],

@@ -1,5 +1,5 @@
-//! Failover between two instances that serve one endpoint. Each checks the app independently and
-//! may have a stale view of the other.
+//! Failover between two instances that serve one endpoint. Each checks the app independently and may have a stale view
+//! of the other.
 
 use super::*;
 
@@ -85,8 +85,7 @@ fn any_pair_op() -> impl Strategy<Value = PairOp> {
 
 struct InstancePair {
     sims: [Simulator; 2],
-    /// For each instance that relies on the other, the advertisement counts (own, other) when it
-    /// began to.
+    /// For each instance that relies on the other, the advertisement counts (own, other) when it began to.
     observed: [Option<(usize, usize)>; 2],
 }
 

@@ -261,8 +261,7 @@ impl Simulator {
         }
     }
 
-    /// Sets whether the other instance is serving, and notifies the state machine if it is
-    /// watching.
+    /// Sets whether the other instance is serving, and notifies the state machine if it is watching.
     pub(super) fn set_other_serving(&mut self, serves: bool) {
         self.other_serving = serves;
         if self.advertised.0 == Some(false) && self.other_notified != serves {

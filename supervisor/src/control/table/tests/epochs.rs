@@ -1,5 +1,4 @@
-//! Epoch changes. A node agent restored from a backup restarts its generation numbers in a new
-//! epoch.
+//! Epoch changes. A node agent restored from a backup restarts its generation numbers in a new epoch.
 
 use nova_proto::ids::BootToken;
 
@@ -12,8 +11,8 @@ fn a(generation: u64, ip: &str) -> EndpointSpec {
     make_spec("a", generation, ip, 3, proto::State::Ready)
 }
 
-/// Returns a table in which pod `a` went from generation 5 to generation 1 of a new epoch, on an
-/// address that pod `b` still holds.
+/// Returns a table in which pod `a` went from generation 5 to generation 1 of a new epoch, on an address that pod `b`
+/// still holds.
 fn restored() -> AssignmentTable {
     let mut table = table(vec![a(5, "10.0.0.1"), b(5)]);
     let actions = table.apply(snapshot(2, vec![a(1, "10.0.0.2")]));
@@ -24,8 +23,7 @@ fn restored() -> AssignmentTable {
 
 #[test]
 fn parked_spec_supersedes_earlier_epoch() {
-    // The agent either resends its snapshot, as when another instance joins, or sends the next
-    // generation.
+    // The agent either resends its snapshot, as when another instance joins, or sends the next generation.
     for (update, generation) in [(snapshot(2, vec![a(1, "10.0.0.2")]), 1), (upsert(a(2, "10.0.0.2")), 2)] {
         let mut table = restored();
         assert_eq!(expect_rejection(&table.apply(update)).0, PhaseReason::IpInUse);
@@ -58,8 +56,7 @@ fn remove_while_parked_closes_old_endpoint() {
 fn new_epoch_may_reuse_generation() {
     let (old, mut new) = (a(5, "10.0.0.1"), a(5, "10.0.0.1"));
     new.guest.boot_token = BootToken([8; 16]);
-    // The old endpoint is either serving or terminating. If it is terminating, even an identical
-    // spec starts a new one.
+    // The old endpoint is either serving or terminating. If it is terminating, even an identical spec starts a new one.
     for (next, is_terminating) in [(&new, false), (&new, true), (&old, true)] {
         let mut table = table(vec![old.clone()]);
         let closes = |reason| [Action::Close(EndpointKey::from_spec(&old), reason)];

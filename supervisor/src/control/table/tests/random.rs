@@ -1,5 +1,4 @@
-//! Property test that checks arbitrary sequences of updates and events against a model of the
-//! control service.
+//! Property test that checks arbitrary sequences of updates and events against a model of the control service.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -138,8 +137,7 @@ impl Model {
             Some(PhaseReason::IpInUse | PhaseReason::CidInUse | PhaseReason::WorkloadInUse) => {
                 drop(self.parked.insert(pod, spec))
             }
-            // A permanent rejection leaves the parked spec in place, unless it is for a newer
-            // generation.
+            // A permanent rejection leaves the parked spec in place, unless it is for a newer generation.
             Some(_) if self.parked.get(&pod).is_some_and(|parked| parked.generation >= spec.generation) => {}
             _ => drop(self.parked.remove(&pod)),
         }
@@ -160,8 +158,7 @@ impl Model {
             }
             Action::Suspend(key) => {
                 assert!(self.is_running(&key));
-                // An entry from an earlier epoch may share its number with a generation that has
-                // yet to start.
+                // An entry from an earlier epoch may share its number with a generation that has yet to start.
                 if self.table.entries.get(&key.pod).is_some_and(|entry| entry.latest.0 == self.epoch) {
                     self.lost.insert((key.pod.to_string(), key.generation));
                 }

@@ -5,12 +5,11 @@
 //! half of lifetime elapsed, or rules add names -> next CA created -> sent -> confirmed -> may sign
 //! ```
 //!
-//! The oldest eligible CA signs, because programs that loaded their trust store earlier know only
-//! that one. Its successor takes over shortly before it expires, and immediately for names that it
-//! does not cover.
+//! The oldest eligible CA signs, because programs that loaded their trust store earlier know only that one. Its
+//! successor takes over shortly before it expires, and immediately for names that it does not cover.
 //!
-//! Under a root that the guest already trusts, a new CA replaces its predecessor in place and signs
-//! immediately, since both have the same trust anchor.
+//! Under a root that the guest already trusts, a new CA replaces its predecessor in place and signs immediately, since
+//! both have the same trust anchor.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -22,8 +21,8 @@ use nova_proto::trust;
 use super::{PodCa, PodCaIssuer};
 use crate::identity::IdentityError;
 
-/// Maximum CAs per endpoint. Beyond that, a new CA replaces the newest one, which the fewest
-/// programs have loaded. Their connections then fail, so the limit is generous.
+/// Maximum CAs per endpoint. Beyond that, a new CA replaces the newest one, which the fewest programs have loaded.
+/// Their connections then fail, so the limit is generous.
 const MAX_CAS: usize = 64;
 
 /// The CAs of one endpoint, oldest first. Empty until the guest first requests them.
@@ -73,8 +72,7 @@ impl TrustSnapshot {
 }
 
 impl PodCaCell {
-    /// Returns the oldest installed CA that covers `host`, preferring one that is not about to
-    /// expire.
+    /// Returns the oldest installed CA that covers `host`, preferring one that is not about to expire.
     pub fn signer(&self, host: &str, now: SystemTime) -> Option<Arc<PodCa>> {
         let entries = self.entries.load();
         let is_eligible = |entry: &&CaEntry| entry.installed && entry.ca.covers(host) && !entry.ca.is_invalid_at(now);
@@ -94,8 +92,8 @@ impl PodCaCell {
 
     /// Removes expired CAs and creates a new one if it is due.
     ///
-    /// A CA is due if there is none, or if the newest does not cover `names`, is past half of its
-    /// lifetime, or was signed by a previous intermediate.
+    /// A CA is due if there is none, or if the newest does not cover `names`, is past half of its lifetime, or was
+    /// signed by a previous intermediate.
     ///
     /// # Errors
     ///
@@ -143,8 +141,7 @@ impl PodCaCell {
         let _guard = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let mut entries = Vec::clone(&self.entries.load());
         for entry in &mut entries {
-            // Compare trust anchors, since the CA may have been replaced under the same root in the
-            // meantime.
+            // Compare trust anchors, since the CA may have been replaced under the same root in the meantime.
             entry.installed |= snapshot.cas.iter().any(|ca| ca.trust_anchor == entry.ca.trust_anchor);
         }
         self.entries.store(Arc::new(entries));
@@ -177,8 +174,7 @@ impl PodCaCell {
     }
 }
 
-/// Returns the most recently created CA, which is not the last entry if an earlier root was
-/// reinstated.
+/// Returns the most recently created CA, which is not the last entry if an earlier root was reinstated.
 fn newest(entries: &[CaEntry]) -> Option<&CaEntry> {
     entries.iter().max_by_key(|entry| entry.ca.version)
 }

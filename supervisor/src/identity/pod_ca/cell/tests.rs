@@ -24,8 +24,7 @@ impl Guest {
         guest
     }
 
-    /// Renews at `start + after` for rules that name `hosts`, and returns the snapshot for the
-    /// guest.
+    /// Renews at `start + after` for rules that name `hosts`, and returns the snapshot for the guest.
     fn refresh(&self, after: Duration, hosts: &[&str]) -> TrustSnapshot {
         let now = self.start + after;
         self.cell.renew(&self.issuer, "x", &names(hosts), now).unwrap();

@@ -1,7 +1,7 @@
 //! A gRPC client for the SPIRE agent. All calls share one connection.
 //!
-//! This wraps the generated client of `spire-api`. That crate's high-level client returns only the
-//! first SVID of a response and omits `federates_with`.
+//! This wraps the generated client of `spire-api`. That crate's high-level client returns only the first SVID of a
+//! response and omits `federates_with`.
 
 use std::time::Duration;
 
@@ -20,9 +20,8 @@ use tonic::{Code, Status, Streaming};
 use super::{SpireConfig, SpireTiming};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum SVID subscriptions being opened at once. The agent attests the caller for each one,
-/// reading `/proc` and querying its attestors, so thousands at once (as after an agent restart)
-/// would starve its other work.
+/// Maximum SVID subscriptions being opened at once. The agent attests the caller for each one, reading `/proc` and
+/// querying its attestors, so thousands at once (as after an agent restart) would starve its other work.
 const MAX_CONCURRENT_SUBSCRIBES: usize = 64;
 /// Maximum message size in bytes. Each SVID and each trust domain's bundle takes a few kilobytes.
 const MAX_MESSAGE_SIZE: usize = 16 * 1024 * 1024;
@@ -35,13 +34,13 @@ pub(super) struct AgentClient {
 }
 
 impl AgentClient {
-    /// Creates a client that connects lazily and reconnects on the next call after a disconnect.
-    /// Must be called within a Tokio runtime.
+    /// Creates a client that connects lazily and reconnects on the next call after a disconnect. Must be called within
+    /// a Tokio runtime.
     pub(super) fn new(config: &SpireConfig, timing: SpireTiming) -> Self {
         let remedy = "set [identity] agent_uid to the user that the SPIRE agent runs as";
         let connector = UnixConnector::new(config.socket.clone(), config.agent_uid, remedy);
-        // No keepalive: grpc-go servers close connections that ping more than once in five minutes.
-        // On a Unix socket, the agent's exit is detected immediately anyway.
+        // No keepalive: grpc-go servers close connections that ping more than once in five minutes. On a Unix socket,
+        // the agent's exit is detected immediately anyway.
         let endpoint = Endpoint::from_static("http://spire-agent.invalid").connect_timeout(CONNECT_TIMEOUT);
         let channel = endpoint.connect_with_connector_lazy(connector);
         let client = DelegatedIdentityClient::new(channel).max_decoding_message_size(MAX_MESSAGE_SIZE);
@@ -53,8 +52,8 @@ impl AgentClient {
         Backoff::new(self.timing.min_backoff, self.timing.max_backoff)
     }
 
-    /// Subscribes to the SVIDs for `selectors` and waits for the first message, which the agent
-    /// sends immediately unless it is signing an SVID.
+    /// Subscribes to the SVIDs for `selectors` and waits for the first message, which the agent sends immediately
+    /// unless it is signing an SVID.
     pub(super) async fn subscribe_svids(&self, selectors: &[Selector]) -> Result<SvidStream, Status> {
         let request = SubscribeToX509sviDsRequest { selectors: selectors.to_vec(), pid: 0 };
         let mut client = self.client.clone();
@@ -63,8 +62,8 @@ impl AgentClient {
             let first = next_message(&mut messages).await?;
             Ok(SvidStream { first: Some(first), messages })
         });
-        // The semaphore is never closed. A slow call is past attestation and waiting for a
-        // signature, so it gives up its permit rather than block others.
+        // The semaphore is never closed. A slow call is past attestation and waiting for a signature, so it gives up
+        // its permit rather than block others.
         let permit = self.subscribe_permits.acquire().await;
         if let Ok(result) = tokio::time::timeout(self.timing.permit_hold, &mut subscribing).await {
             return result;
@@ -126,8 +125,7 @@ pub(super) fn describe_status(status: &Status, config: &SpireConfig) -> String {
         _ => "check the agent's log",
     };
     let socket = config.socket.display();
-    // For connection failures, the status's source chain is more informative than the status
-    // itself.
+    // For connection failures, the status's source chain is more informative than the status itself.
     let cause = nova_daemon::error_chain::format_error_chain(status);
     format!("request to the SPIRE agent at {socket} failed: {cause}; {remedy}")
 }

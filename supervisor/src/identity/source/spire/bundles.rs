@@ -1,9 +1,7 @@
-//! Trust bundles from the SPIRE agent: X.509 roots for each trust domain, and the local domain's
-//! JWT signing keys.
+//! Trust bundles from the SPIRE agent: X.509 roots for each trust domain, and the local domain's JWT signing keys.
 //!
-//! A federated domain is trusted only while the agent has its bundle **and** an SVID on this node
-//! is registered as federated with it. The second condition is needed because bundle streams keep
-//! reporting removed domains.
+//! A federated domain is trusted only while the agent has its bundle **and** an SVID on this node is registered as
+//! federated with it. The second condition is needed because bundle streams keep reporting removed domains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -114,8 +112,8 @@ impl BundleStore {
             }));
             roots.extend(set.map(|set| (domain, Arc::new(set))));
         }
-        // An agent always has its own domain's bundle. Keep the previous one, so that a message
-        // without it does not close every connection.
+        // An agent always has its own domain's bundle. Keep the previous one, so that a message without it does not
+        // close every connection.
         if !roots.contains_key(self.local_domain.as_str()) {
             bundle_warnings.push(format!(
                 "the SPIRE agent has no bundle for {}; set [identity] trust_domain to the agent's trust domain",
@@ -189,8 +187,7 @@ pub(super) async fn watch_x509_bundles(agent: Arc<AgentClient>, config: Arc<Spir
     watch_stream(&agent, || agent.subscribe_x509_bundles(), on_message, on_error).await;
 }
 
-/// Watches the JWT-SVID signing keys. Never returns, and leaves error reporting to
-/// [`watch_x509_bundles`].
+/// Watches the JWT-SVID signing keys. Never returns, and leaves error reporting to [`watch_x509_bundles`].
 pub(super) async fn watch_jwt_bundles(agent: Arc<AgentClient>, bundles: Arc<BundleStore>) {
     let on_message = |message: SubscribeToJwtBundlesResponse| {
         let domain_id = format!("spiffe://{}", bundles.local_domain);
@@ -201,8 +198,7 @@ pub(super) async fn watch_jwt_bundles(agent: Arc<AgentClient>, bundles: Arc<Bund
     watch_stream(&agent, || agent.subscribe_jwt_bundles(), on_message, |_| {}).await;
 }
 
-/// Consumes a stream of full snapshots, reopening it after `reopen_interval` and, with backoff,
-/// after a failure.
+/// Consumes a stream of full snapshots, reopening it after `reopen_interval` and, with backoff, after a failure.
 async fn watch_stream<T, S: Future<Output = Result<Streaming<T>, Status>>>(
     agent: &AgentClient,
     open: impl Fn() -> S,
@@ -245,8 +241,8 @@ fn strip_scheme(domain: &str) -> &str {
     domain.strip_prefix("spiffe://").unwrap_or(domain)
 }
 
-/// Parses concatenated DER certificates. Returns the usable roots (`None` if there are no
-/// certificates) and the first error.
+/// Parses concatenated DER certificates. Returns the usable roots (`None` if there are no certificates) and the first
+/// error.
 fn parse_roots(domain: &str, mut der: &[u8]) -> (Option<RootSet>, Option<String>) {
     let (mut usable, mut first_error, length) = (Vec::new(), None, der.len());
     while let Ok((rest, _)) = Sequence::from_der(der) {

@@ -1,14 +1,12 @@
-//! The SPIRE identity source. The SPIRE agent pushes workload SVIDs and trust bundles over its
-//! Delegated Identity API.
+//! The SPIRE identity source. The SPIRE agent pushes workload SVIDs and trust bundles over its Delegated Identity API.
 //!
 //! ```text
 //! agent's admin socket --- one connection ---> bundles   local roots and JWT keys, federated roots
 //!                                          \-> svids     one stream per subscribed endpoint
 //! ```
 //!
-//! Private keys pass through tonic's buffers, so all of this runs on a thread whose memory is wiped
-//! when freed. While the agent is unavailable, the last SVIDs and roots stay in use until they
-//! expire.
+//! Private keys pass through tonic's buffers, so all of this runs on a thread whose memory is wiped when freed. While
+//! the agent is unavailable, the last SVIDs and roots stay in use until they expire.
 
 mod agent;
 mod bundles;
@@ -51,8 +49,7 @@ pub struct SpireConfig {
     pub trust_domain: String,
     /// Templates for the selectors that identify a workload to the agent.
     pub selectors: Vec<SelectorTemplate>,
-    /// The SPIFFE ID that the supervisor's own JWT-SVID must have. If `None`, any non-workload ID
-    /// is accepted.
+    /// The SPIFFE ID that the supervisor's own JWT-SVID must have. If `None`, any non-workload ID is accepted.
     pub supervisor_id: Option<SpiffeId>,
 }
 
@@ -63,16 +60,15 @@ pub struct SpireTiming {
     pub min_backoff: Duration,
     /// Maximum backoff.
     pub max_backoff: Duration,
-    /// How long to keep an SVID that the agent no longer reports. The agent may have just started,
-    /// or may be signing the next one.
+    /// How long to keep an SVID that the agent no longer reports. The agent may have just started, or may be signing
+    /// the next one.
     pub withdrawal_grace: Duration,
-    /// Interval for reopening the bundle streams, since an open stream keeps reporting removed
-    /// trust domains.
+    /// Interval for reopening the bundle streams, since an open stream keeps reporting removed trust domains.
     pub reopen_interval: Duration,
     /// How long a new SVID call holds its concurrency permit while waiting for the first response.
     pub permit_hold: Duration,
-    /// Timeout for the first response, after which the call is retried. Signing an SVID takes one
-    /// round trip to the SPIRE server.
+    /// Timeout for the first response, after which the call is retried. Signing an SVID takes one round trip to the
+    /// SPIRE server.
     pub response_timeout: Duration,
 }
 
@@ -121,8 +117,7 @@ impl SpireConfig {
 }
 
 impl SpireSource {
-    /// Creates the source. It does not contact the agent until it is run, so the node can start
-    /// without one.
+    /// Creates the source. It does not contact the agent until it is run, so the node can start without one.
     ///
     /// # Errors
     ///

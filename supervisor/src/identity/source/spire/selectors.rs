@@ -1,7 +1,7 @@
 //! Templates for the selectors that identify a workload to the SPIRE agent, filled in per endpoint.
 //!
-//! No SPIRE workload attestor produces selectors of type `nova`, so only an authorized delegate
-//! such as the supervisor can obtain SVIDs registered with them.
+//! No SPIRE workload attestor produces selectors of type `nova`, so only an authorized delegate such as the supervisor
+//! can obtain SVIDs registered with them.
 
 use nova_daemon::config::value::{InvalidValueError, ParseResult, text};
 use spire_api::pb::spire::api::types::Selector;

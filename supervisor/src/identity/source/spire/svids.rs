@@ -1,8 +1,8 @@
 //! Watches the SVID of one endpoint.
 //!
-//! Each message from the agent lists all SVIDs that match the endpoint's selectors. An empty list
-//! means that the workload is not registered or that its next SVID has not been signed yet. Only an
-//! SVID with the endpoint's declared SPIFFE ID is ever used.
+//! Each message from the agent lists all SVIDs that match the endpoint's selectors. An empty list means that the
+//! workload is not registered or that its next SVID has not been signed yet. Only an SVID with the endpoint's declared
+//! SPIFFE ID is ever used.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -50,8 +50,7 @@ struct Withdrawal {
 enum StreamEnd {
     /// The agent closed the stream or is unreachable.
     Disconnected(Status),
-    /// The SVID did not verify against these bundles. It may later, when the local roots change or
-    /// it becomes valid.
+    /// The SVID did not verify against these bundles. It may later, when the local roots change or it becomes valid.
     Rejected(Arc<TrustBundles>),
 }
 
@@ -113,12 +112,11 @@ impl SvidWatcher {
         }
     }
 
-    /// Applies the messages of a stream. A withdrawal is deferred for `withdrawal_grace`, or until
-    /// a second call confirms it.
+    /// Applies the messages of a stream. A withdrawal is deferred for `withdrawal_grace`, or until a second call
+    /// confirms it.
     ///
-    /// The agent omits an SVID while it signs a replacement, as when a CA is tainted or an entry is
-    /// recreated. A new call then blocks until signing is done, whereas it returns immediately if
-    /// there is no entry.
+    /// The agent omits an SVID while it signs a replacement, as when a CA is tainted or an entry is recreated. A new
+    /// call then blocks until signing is done, whereas it returns immediately if there is no entry.
     async fn process_stream(&mut self, mut messages: SvidStream) -> StreamEnd {
         let (agent, selectors) = (Arc::clone(&self.agent), self.selectors.clone());
         // An agent that has just started may not know all of its entries yet, so it cannot confirm anything.
@@ -206,8 +204,7 @@ impl SvidWatcher {
         }
     }
 
-    /// Publishes an agent error, but only while an SVID is still pending. A valid SVID stays in
-    /// use.
+    /// Publishes an agent error, but only while an SVID is still pending. A valid SVID stays in use.
     fn publish_agent_error(&self, status: &Status) {
         let new_state = SvidState::Pending(describe_status(status, &self.config));
         self.state.send_if_modified(|state| {
@@ -277,8 +274,8 @@ fn missing_entry_message(request: &IdentityRequest, selectors: &[Selector], regi
 }
 
 fn load_svid(request: &IdentityRequest, svid: X509svidWithKey, local_roots: &RootSet) -> Result<Svid, IdentityError> {
-    // The certificates and keys of a message are slices of one buffer, which is wiped only if this
-    // thread frees it. Copy the certificates, so that the SVID does not keep that buffer alive.
+    // The certificates and keys of a message are slices of one buffer, which is wiped only if this thread frees it.
+    // Copy the certificates, so that the SVID does not keep that buffer alive.
     let chain = svid.x509_svid.map(|svid| svid.cert_chain).unwrap_or_default();
     let chain = chain.iter().map(|der| CertificateDer::from(der.to_vec())).collect();
     Svid::load("the SVID from SPIRE", chain, &svid.x509_svid_key, &request.spiffe_id, local_roots)

@@ -1,7 +1,7 @@
 //! Fetches the supervisor's own JWT-SVID.
 //!
-//! The request identifies this process by PID. If the agent runs in an ancestor PID namespace, that
-//! PID is a different process there, whose token must not be sent in place of ours.
+//! The request identifies this process by PID. If the agent runs in an ancestor PID namespace, that PID is a different
+//! process there, whose token must not be sent in place of ours.
 
 use std::time::Duration;
 

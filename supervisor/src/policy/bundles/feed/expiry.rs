@@ -8,8 +8,8 @@ use super::{BundleFeed, PollState, is_retry_due, lock};
 use crate::policy::bundles::rejection::BundleLoadError;
 
 impl BundleFeed {
-    /// Warns once when the active bundle expires, and deactivates it after the grace period.
-    /// Returns true if it was deactivated.
+    /// Warns once when the active bundle expires, and deactivates it after the grace period. Returns true if it was
+    /// deactivated.
     pub(super) fn expire(&self, poll_state: &mut PollState, now: SystemTime) -> bool {
         let mut state = lock(&self.state);
         let Some(live) = &state.active else { return false };
@@ -42,8 +42,7 @@ impl BundleFeed {
 
     /// Activates the suspended bundle once the clock allows it, and returns its serial.
     ///
-    /// The source would not offer it again, since the file is unchanged and the server has nothing
-    /// new.
+    /// The source would not offer it again, since the file is unchanged and the server has nothing new.
     pub(super) fn resume_suspended(&self, poll_state: &mut PollState, now: SystemTime) -> Option<u64> {
         let (serial, last_attempt) = poll_state.suspended?;
         if lock(&self.state).active.as_ref().is_some_and(|live| live.serial >= serial) {

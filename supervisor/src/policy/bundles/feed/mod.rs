@@ -5,8 +5,8 @@
 //!   bundle server ─fetch┴─verify──serial──load──self-test──store──activate──> PolicyCell
 //!   store (at start) ────verify─────────load──self-test─────────activate──> PolicyCell
 //! ```
-//! A failure at any step leaves the active policy in place. The current time is always a parameter,
-//! so that expiry can be tested.
+//! A failure at any step leaves the active policy in place. The current time is always a parameter, so that expiry can
+//! be tested.
 
 mod expiry;
 mod watch;
@@ -32,12 +32,10 @@ use super::verifier::{self, Verifier};
 use crate::config::{BundleSource, PolicyConfig};
 use crate::policy::active::PolicyCell;
 
-/// Delay before retrying a bundle that was rejected for a transient cause, such as a full disk or a
-/// wrong clock.
+/// Delay before retrying a bundle that was rejected for a transient cause, such as a full disk or a wrong clock.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// A callback invoked just before a policy becomes active, so that its external CAs are trusted in
-/// time.
+/// A callback invoked just before a policy becomes active, so that its external CAs are trusted in time.
 pub type OnActivate = Box<dyn Fn(&Policy) + Send + Sync>;
 
 /// The result of a poll.
@@ -74,8 +72,7 @@ struct PollState {
     files: Option<(Option<Fingerprint>, Option<Fingerprint>)>,
     /// When a bundle was last rejected for a cause that can clear without a change to the files.
     transient_failure_at: Option<SystemTime>,
-    /// The serial of the newest stored bundle that is inactive only because of the clock, and when
-    /// it was last tried.
+    /// The serial of the newest stored bundle that is inactive only because of the clock, and when it was last tried.
     suspended: Option<(u64, SystemTime)>,
 }
 
@@ -111,8 +108,8 @@ impl BundleFeed {
         Self { verifier: self.verifier.with_trust_domain(trust_domain), ..self }
     }
 
-    /// Sets the workload that this instance is dedicated to, if any, so that it also accepts
-    /// bundles scoped to that workload.
+    /// Sets the workload that this instance is dedicated to, if any, so that it also accepts bundles scoped to that
+    /// workload.
     #[must_use]
     pub fn dedicated_to(self, dedicated: Option<WorkloadId>) -> Self {
         Self { verifier: self.verifier.dedicated_to(dedicated), ..self }
@@ -157,8 +154,8 @@ impl BundleFeed {
         lock(&self.state).status(now)
     }
 
-    /// Loads the policy of an earlier revision, if its bundle is still stored and still verifies.
-    /// The policy may have expired, so use it only for replay.
+    /// Loads the policy of an earlier revision, if its bundle is still stored and still verifies. The policy may have
+    /// expired, so use it only for replay.
     pub fn by_revision(&self, revision: &str, now: SystemTime) -> Option<Arc<Policy>> {
         let is_active = lock(&self.state).active.as_ref().is_some_and(|is_active| is_active.revision == revision);
         if let Some(policy) = is_active.then(|| self.cell.load()).flatten() {
@@ -192,8 +189,7 @@ impl BundleFeed {
                     }
                     outcome = self.reject(&rejection, now);
                     if !rejection.is_corruption() {
-                        // This bundle superseded all older ones, and its rejection must not roll
-                        // back to them.
+                        // This bundle superseded all older ones, and its rejection must not roll back to them.
                         break;
                     }
                 }
@@ -246,23 +242,21 @@ impl BundleFeed {
         }
     }
 
-    /// Verifies, self-tests and stores a published bundle. Returns `None` if it is already the
-    /// active one.
+    /// Verifies, self-tests and stores a published bundle. Returns `None` if it is already the active one.
     fn prepare(&self, bytes: &[u8], now: SystemTime) -> Result<Option<Policy>, BundleLoadError> {
         let (live, highest_serial) = {
             let state = lock(&self.state);
             (state.active.as_ref().map(|live| (live.serial, live.sha256.clone())), state.highest_serial)
         };
         let is_active = live.as_ref().is_some_and(|(_, sha256)| *sha256 == sha256_hex(bytes));
-        // An expired bundle is never activated here. Only the active bundle gets the grace period,
-        // and it has its own warning.
+        // An expired bundle is never activated here. Only the active bundle gets the grace period, and it has its own
+        // warning.
         let grace = if is_active { self.grace } else { Duration::ZERO };
         let bundle = self.verifier.verify(bytes, now, grace)?;
         if is_active {
             return Ok(None);
         }
-        // The highest serial may be offered again if it is not active, because its stored copy may
-        // be corrupt.
+        // The highest serial may be offered again if it is not active, because its stored copy may be corrupt.
         let minimum = live.map_or(0, |(serial, _)| serial.saturating_add(1)).max(highest_serial);
         let offered = verifier::serial(&bundle)?;
         if offered < minimum {
@@ -343,14 +337,14 @@ fn sha256_hex(bytes: &[u8]) -> String {
     hex::encode(digest::digest(&digest::SHA256, bytes))
 }
 
-/// Returns whether a failure at `since` should be retried, either because the delay has elapsed or
-/// because the clock moved backwards.
+/// Returns whether a failure at `since` should be retried, either because the delay has elapsed or because the clock
+/// moved backwards.
 fn is_retry_due(since: SystemTime, now: SystemTime) -> bool {
     now < since || now >= since + RETRY_DELAY
 }
 
-/// Ignores poisoning, so that a panic while loading does not stop the feed permanently. Every
-/// critical section leaves its value consistent.
+/// Ignores poisoning, so that a panic while loading does not stop the feed permanently. Every critical section leaves
+/// its value consistent.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

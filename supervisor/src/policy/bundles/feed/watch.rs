@@ -8,13 +8,13 @@ use crate::config::{BundleSource, HttpSource};
 use crate::policy::bundles::http::{BundleClient, Fetched, jitter};
 use crate::policy::bundles::rejection::BundleLoadError;
 
-/// Interval at which the bundle and key files are polled with `stat(2)`. Renaming over a file
-/// replaces its inode, which an inotify watch on the file would miss.
+/// Interval at which the bundle and key files are polled with `stat(2)`. Renaming over a file replaces its inode, which
+/// an inotify watch on the file would miss.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl BundleFeed {
-    /// Polls the files or the server until the future is dropped. Runs on the control runtime, and
-    /// loads bundles on its blocking pool.
+    /// Polls the files or the server until the future is dropped. Runs on the control runtime, and loads bundles on its
+    /// blocking pool.
     pub async fn watch(self: Arc<Self>) {
         match &self.source {
             BundleSource::File(_) => self.poll_loop().await,
@@ -40,8 +40,8 @@ impl BundleFeed {
                     let feed = Arc::clone(self);
                     let outcome = tokio::task::spawn_blocking(move || feed.offer(&bytes, SystemTime::now())).await;
                     let succeeded = matches!(outcome, Ok(FeedOutcome::Activated(_) | FeedOutcome::Unchanged));
-                    // Forget the ETag of a rejected bundle so that it is fetched again. The keys,
-                    // clock or disk may have been fixed by then.
+                    // Forget the ETag of a rejected bundle so that it is fetched again. The keys, clock or disk may
+                    // have been fixed by then.
                     etag = new_etag.filter(|_| succeeded);
                     (succeeded, long_poll)
                 }

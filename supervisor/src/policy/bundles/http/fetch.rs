@@ -37,8 +37,8 @@ impl BundleClient {
         Self { service, wait: source.poll_wait, timeout: timing.timeout }
     }
 
-    /// Sends one request, and waits for at most the long poll time plus the timeout. The returned
-    /// flag is whether the server supports long polling.
+    /// Sends one request, and waits for at most the long poll time plus the timeout. The returned flag is whether the
+    /// server supports long polling.
     pub(crate) async fn fetch(&self, etag: Option<&HeaderValue>) -> Result<(Fetched, bool), BundleFetchError> {
         let limits = FetchLimits {
             connect_timeout: self.timeout,

@@ -1,5 +1,4 @@
-//! Fetches bundles with OPA's bundle protocol, using ETags and, if the server supports it, long
-//! polling.
+//! Fetches bundles with OPA's bundle protocol, using ETags and, if the server supports it, long polling.
 //!
 //! ```text
 //! GET, If-None-Match, Prefer: modes=snapshot;wait=30
@@ -8,8 +7,7 @@
 //!   --> any other status or an error: back off and retry
 //! ```
 //!
-//! The body is untrusted until the verifier accepts it, so a malicious server can only delay or
-//! withhold updates.
+//! The body is untrusted until the verifier accepts it, so a malicious server can only delay or withhold updates.
 
 mod fetch;
 
@@ -30,8 +28,7 @@ pub struct FetchTiming {
     pub max_backoff: Duration,
     /// Polling interval for a server without long polling.
     pub interval: Duration,
-    /// Minimum time between requests, which prevents a busy loop if the server ends long polls
-    /// immediately.
+    /// Minimum time between requests, which prevents a busy loop if the server ends long polls immediately.
     pub min_interval: Duration,
     /// Timeout for connecting, and for the response in addition to the long poll's wait.
     pub timeout: Duration,
@@ -50,8 +47,8 @@ impl Default for FetchTiming {
 }
 
 impl FetchTiming {
-    /// Returns the exponential backoff after `failures` consecutive failures, with jitter so that a
-    /// fleet does not retry in lockstep.
+    /// Returns the exponential backoff after `failures` consecutive failures, with jitter so that a fleet does not
+    /// retry in lockstep.
     pub(super) fn backoff(&self, failures: u32) -> Duration {
         let delay = self.initial_backoff.saturating_mul(1 << failures.saturating_sub(1).min(16)).min(self.max_backoff);
         jitter(delay)

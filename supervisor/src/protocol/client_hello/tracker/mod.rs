@@ -10,8 +10,8 @@
 //! cannot contain a name and may be forwarded, so other protocols never wait on this parser. Later bytes are withheld
 //! until the ClientHello is complete and its name has been checked.
 //!
-//! The ClientHello that follows a HelloRetryRequest (RFC 8446, section 4.1.4) is checked too: some servers use its name.
-//! Encrypted renegotiation in TLS 1.2 is not visible here.
+//! The ClientHello that follows a HelloRetryRequest (RFC 8446, section 4.1.4) is checked too: some servers use its
+//! name. Encrypted renegotiation in TLS 1.2 is not visible here.
 
 use super::{HANDSHAKE, MAX_HELLO_LEN};
 

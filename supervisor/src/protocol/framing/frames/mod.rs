@@ -1,11 +1,10 @@
-//! HTTP/2 flood protection: rate-limits frames that are cheap to send and that h2 would otherwise
-//! process without limit.
+//! HTTP/2 flood protection: rate-limits frames that are cheap to send and that h2 would otherwise process without
+//! limit.
 //!
-//! h2 has its own limits for streams, header sections, CONTINUATION, empty DATA and resets of
-//! streams that have not been accepted yet.
+//! h2 has its own limits for streams, header sections, CONTINUATION, empty DATA and resets of streams that have not
+//! been accepted yet.
 //!
-//! [`FrameTracker`] is sans-io. It is given the bytes of both directions in order and parses only
-//! frame headers.
+//! [`FrameTracker`] is sans-io. It is given the bytes of both directions in order and parses only frame headers.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
@@ -56,8 +55,8 @@ const PREFACE_LEN: usize = 24;
 const FRAME_HEADER_LEN: usize = 9;
 /// Length of an RST_STREAM frame: the header plus the error code.
 const RST_STREAM_LEN: usize = 13;
-/// Maximum number of undelivered client streams, and of ended server streams, to track. Far above
-/// the concurrent stream limit.
+/// Maximum number of undelivered client streams, and of ended server streams, to track. Far above the concurrent stream
+/// limit.
 const MAX_TRACKED_STREAMS: usize = 1024;
 
 const DATA: u8 = 0;
@@ -78,11 +77,10 @@ const RESETS_PER_SECOND: u32 = 50;
 /// Budget for keepalive and RTT probes, on top of the credit earned by payload frames.
 const CONTROL_BURST: u32 = 1000;
 const CONTROL_PER_SECOND: u32 = 100;
-/// Control frames credited per payload frame. Each may trigger both stream and connection
-/// WINDOW_UPDATEs, and a PING from clients that estimate bandwidth.
+/// Control frames credited per payload frame. Each may trigger both stream and connection WINDOW_UPDATEs, and a PING
+/// from clients that estimate bandwidth.
 const CONTROL_PER_PAYLOAD: u32 = 4;
-/// HEADERS frames allowed per response: 16 interim responses, the final one, and trailers. Matches
-/// the HTTP/1 limit.
+/// HEADERS frames allowed per response: 16 interim responses, the final one, and trailers. Matches the HTTP/1 limit.
 const HEADERS_PER_REQUEST: u32 = 18;
 
 /// Frame budgets and stream state of one connection.
@@ -97,8 +95,7 @@ pub struct FrameTracker {
     headers_budget: u32,
     /// The stream whose header block is being received.
     pending_headers: Option<PendingHeaders>,
-    /// Client streams with complete headers that have not been delivered as requests, in arrival
-    /// order.
+    /// Client streams with complete headers that have not been delivered as requests, in arrival order.
     undelivered: VecDeque<u32>,
     /// The highest stream ID opened by the client side.
     highest_stream_id: u32,
@@ -175,8 +172,7 @@ impl FrameTracker {
         Ok(())
     }
 
-    /// Processes bytes sent to the peer. Returns `true` if they reject a stream that was never
-    /// delivered as a request.
+    /// Processes bytes sent to the peer. Returns `true` if they reject a stream that was never delivered as a request.
     pub fn on_sent(&mut self, mut bytes: &[u8]) -> bool {
         let before = self.rejected.len();
         while let Some(Frame { kind, stream, code, .. }) = self.sent.next(&mut bytes) {
@@ -209,8 +205,7 @@ impl FrameTracker {
         self.highest_stream_id
     }
 
-    /// Returns whether the server has sent END_STREAM on `stream`. h2 loses this information if a
-    /// reset follows.
+    /// Returns whether the server has sent END_STREAM on `stream`. h2 loses this information if a reset follows.
     pub(crate) fn has_ended(&self, stream: u32) -> bool {
         self.ended.contains(&stream)
     }
@@ -240,8 +235,8 @@ impl FrameTracker {
         self.rejected.pop_front().map(|(_, rejection)| rejection)
     }
 
-    /// Pops the next stream that was neither delivered nor rejected. Call this only after the
-    /// connection has closed, when no rejection can follow.
+    /// Pops the next stream that was neither delivered nor rejected. Call this only after the connection has closed,
+    /// when no rejection can follow.
     pub fn pop_dropped(&mut self) -> Option<u32> {
         self.undelivered.pop_front()
     }
@@ -271,8 +266,7 @@ impl FrameTracker {
         }
     }
 
-    /// Called at a frame boundary. Queues the pending stream if that frame completed its header
-    /// block.
+    /// Called at a frame boundary. Queues the pending stream if that frame completed its header block.
     fn finish_header_block(&mut self) {
         let Some(PendingHeaders { stream, .. }) =
             self.pending_headers.take_if(|pending_headers| pending_headers.is_last)

@@ -132,8 +132,7 @@ fn reports_undelivered_streams_on_close() {
     let bytes = [
         headers(END_HEADERS, 1),
         headers(END_HEADERS, 3),
-        // A header block split over two frames, a stream that the client resets, and trailers on an
-        // earlier stream.
+        // A header block split over two frames, a stream that the client resets, and trailers on an earlier stream.
         headers(0, 5),
         continuation(END_HEADERS, 5),
         headers(END_HEADERS, 7),
@@ -182,8 +181,7 @@ fn counts_independently_of_read_size() {
         let mut frames = FrameTracker::new(PeerRole::Client, now);
         let mut chunks = flood.chunks(chunk_size);
         let rejected_at = chunks.position(|chunk| frames.on_received(chunk, now).is_err());
-        // The flood is detected at the last PING's frame header, whose final byte is nine bytes
-        // from the end.
+        // The flood is detected at the last PING's frame header, whose final byte is nine bytes from the end.
         assert_eq!(rejected_at, Some((flood.len() - 9) / chunk_size), "{chunk_size}");
     }
 }

@@ -32,19 +32,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Takes the queued interim responses, discarding them unless their request is the only
-    /// outstanding one. Otherwise hyper may still be buffering the response to another request.
+    /// Takes the queued interim responses, discarding them unless their request is the only outstanding one. Otherwise
+    /// hyper may still be buffering the response to another request.
     fn take_sendable_interim(&self) -> Bytes {
         let interim = self.inserts.take_interim();
         let can_send = self.exchange.outstanding() == 1 && self.exchange.response_gate().between_messages();
         if can_send && self.unscanned.is_empty() { interim.into() } else { Bytes::new() }
     }
 
-    /// If the queued trailers belong within `buf`, queues `buf` with them spliced in and returns
-    /// `true`.
+    /// If the queued trailers belong within `buf`, queues `buf` with them spliced in and returns `true`.
     ///
-    /// Everything is written at once, because Java's HTTP client closes the connection if the end
-    /// of a response arrives in pieces.
+    /// Everything is written at once, because Java's HTTP client closes the connection if the end of a response arrives
+    /// in pieces.
     pub(super) fn splice_trailers(&mut self, buf: &[u8]) -> bool {
         if !self.inserts.has_trailers() {
             return false;

@@ -1,21 +1,18 @@
-//! An I/O wrapper that applies the gate to a stream. hyper reads only validated bytes, and its
-//! writes tell the gate which responses have been sent.
+//! An I/O wrapper that applies the gate to a stream. hyper reads only validated bytes, and its writes tell the gate
+//! which responses have been sent.
 //!
-//! The wrapper sees both directions, so it needs no outside input. It knows which response belongs
-//! to a HEAD request and whether a CONNECT or upgrade succeeded. After a success, all bytes pass
-//! unscanned. HTTP resumes after a declined upgrade, and the connection closes after a failed
-//! CONNECT.
+//! The wrapper sees both directions, so it needs no outside input. It knows which response belongs to a HEAD request
+//! and whether a CONNECT or upgrade succeeded. After a success, all bytes pass unscanned. HTTP resumes after a declined
+//! upgrade, and the connection closes after a failed CONNECT.
 //!
-//! When a request is rejected at a message boundary, the wrapper waits for all earlier responses,
-//! writes the `400` itself and performs a lingering close, so that a reset cannot overtake the
-//! response. Only then does the reader see EOF. This cannot be left to hyper, which drops a stream
-//! without shutting it down if any request on it asked for an upgrade. A rejection within a body
-//! surfaces as a read error. An early response, such as a denial sent before the request is
-//! complete, gets the same lingering close.
+//! When a request is rejected at a message boundary, the wrapper waits for all earlier responses, writes the `400`
+//! itself and performs a lingering close, so that a reset cannot overtake the response. Only then does the reader see
+//! EOF. This cannot be left to hyper, which drops a stream without shutting it down if any request on it asked for an
+//! upgrade. A rejection within a body surfaces as a read error. An early response, such as a denial sent before the
+//! request is complete, gets the same lingering close.
 //!
-//! A server that rejects an upload may respond and close without reading the rest. So that its
-//! response can still be read, data that can no longer be written is discarded, and the connection
-//! is not reused.
+//! A server that rejects an upload may respond and close without reading the rest. So that its response can still be
+//! read, data that can no longer be written is discarded, and the connection is not reused.
 
 mod insert;
 mod timeouts;
@@ -43,8 +40,7 @@ enum Role {
     Client,
 }
 
-/// Builds the final response for a rejected client. Returns the decision ID and the serialized
-/// response.
+/// Builds the final response for a rejected client. Returns the decision ID and the serialized response.
 pub type RejectionResponder = fn(&RejectionDiagnostic) -> (String, Vec<u8>);
 
 /// A stream whose HTTP/1 framing is validated in both directions.
@@ -76,8 +72,7 @@ pub struct GatedIo<S> {
     is_close_delimited: bool,
     close_delimited_hook: Option<fn(&S, bool)>,
     rejection_responder: RejectionResponder,
-    /// Normalized bytes that were accepted from the writer and must be written before anything
-    /// else.
+    /// Normalized bytes that were accepted from the writer and must be written before anything else.
     replacement: Bytes,
 }
 
@@ -92,11 +87,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         Self::new(inner, Role::Client, limits)
     }
 
-    /// Sets a hook that is called with `true` when a close-delimited response starts and with
-    /// `false` once it is fully written.
+    /// Sets a hook that is called with `true` when a close-delimited response starts and with `false` once it is fully
+    /// written.
     ///
-    /// Such a response looks complete whenever the stream ends, so between the two calls the stream
-    /// must not appear to close gracefully.
+    /// Such a response looks complete whenever the stream ends, so between the two calls the stream must not appear to
+    /// close gracefully.
     #[must_use]
     pub(crate) fn with_close_delimited_hook(self, hook: fn(&S, bool)) -> Self {
         Self { close_delimited_hook: Some(hook), ..self }
@@ -153,8 +148,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         &self.inner
     }
 
-    /// Returns the stream and any bytes read but not delivered. After a successful CONNECT or
-    /// upgrade, those are the start of the tunnel.
+    /// Returns the stream and any bytes read but not delivered. After a successful CONNECT or upgrade, those are the
+    /// start of the tunnel.
     pub fn into_parts(self) -> (S, Bytes) {
         (self.inner, self.read_buf.freeze())
     }
@@ -253,8 +248,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         count > 0
     }
 
-    /// Scans the bytes read into `buf` after `before` and moves the unreleased ones to the read
-    /// buffer. Returns whether any remain in `buf`.
+    /// Scans the bytes read into `buf` after `before` and moves the unreleased ones to the read buffer. Returns whether
+    /// any remain in `buf`.
     fn filter_read(&mut self, buf: &mut ReadBuf<'_>, before: usize) -> bool {
         let mut release = 0;
         if self.read_buf.is_empty() {
@@ -272,8 +267,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         release > 0
     }
 
-    /// Returns the reader's result if the input is rejected or closed, or `None` if more may
-    /// follow.
+    /// Returns the reader's result if the input is rejected or closed, or `None` if more may follow.
     fn poll_terminal(&mut self, cx: &mut Context<'_>) -> Option<Poll<io::Result<()>>> {
         let reason = self.handle.rejection();
         let is_closed = self.role == Role::Server && self.exchange.read_state() == ReadState::Closed;
@@ -306,8 +300,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
 
     /// Returns whether reading is paused until a response is sent.
     ///
-    /// While the response to a CONNECT or upgrade is pending, one read stays active to detect a
-    /// client disconnect.
+    /// While the response to a CONNECT or upgrade is pending, one read stays active to detect a client disconnect.
     fn is_read_paused(&self) -> bool {
         self.role == Role::Server
             && self.exchange.read_state() == ReadState::Waiting

@@ -1,9 +1,8 @@
 //! Timeouts for incomplete heads and half-closed clients.
 //!
-//! A client may half-close after its request and wait for the response, as `nc -N` and `socat` do.
-//! Until something is written to it, that is indistinguishable from a disconnect. EOF is therefore
-//! hidden from hyper until all responses are sent or output stalls. In the latter case hyper aborts
-//! the request, so the app learns that the client is gone.
+//! A client may half-close after its request and wait for the response, as `nc -N` and `socat` do. Until something is
+//! written to it, that is indistinguishable from a disconnect. EOF is therefore hidden from hyper until all responses
+//! are sent or output stalls. In the latter case hyper aborts the request, so the app learns that the client is gone.
 
 use std::io;
 use std::task::{Context, Poll, ready};
@@ -17,16 +16,14 @@ use super::{GatedIo, RejectReason, Role};
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
-    /// Returns whether an EOF at this point could be a half-close by a client awaiting its
-    /// response.
+    /// Returns whether an EOF at this point could be a half-close by a client awaiting its response.
     pub(super) fn may_be_half_close(&self) -> bool {
         let requests = self.exchange.request_gate();
         let request_complete = requests.between_messages() && !requests.is_held() && self.read_buf.is_empty();
         self.role == Role::Server && request_complete && self.exchange.outstanding() > 0
     }
 
-    /// Withholds such an EOF from the reader until nothing has been written for
-    /// [`HALF_CLOSE_TIMEOUT`].
+    /// Withholds such an EOF from the reader until nothing has been written for [`HALF_CLOSE_TIMEOUT`].
     pub(super) fn poll_half_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.read_waker = Some(cx.waker().clone());
         self.half_close_timer.start(HALF_CLOSE_TIMEOUT);

@@ -1,5 +1,4 @@
-//! The write half of the gated stream. Tracks the messages sent, and tolerates a server that has
-//! stopped reading.
+//! The write half of the gated stream. Tracks the messages sent, and tolerates a server that has stopped reading.
 
 use std::io;
 use std::pin::Pin;
@@ -65,11 +64,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         Ok(consumed)
     }
 
-    /// If `buf` starts with a request line whose target must be restored to its wire form, queues
-    /// the restored copy and returns `true`.
+    /// If `buf` starts with a request line whose target must be restored to its wire form, queues the restored copy and
+    /// returns `true`.
     ///
-    /// The copy is zeroized because the target may contain a credential. The rest of `buf` is
-    /// copied too, so that no part of a complete head ends up in `unscanned`.
+    /// The copy is zeroized because the target may contain a credential. The rest of `buf` is copied too, so that no
+    /// part of a complete head ends up in `unscanned`.
     fn queue_wire_form(&mut self, buf: &[u8]) -> io::Result<bool> {
         let at_request_start = self.role == Role::Client
             && self.unscanned.is_empty()
@@ -107,8 +106,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         }
     }
 
-    /// Handles a write error. As an HTTP client, reports `len` bytes as written so that the
-    /// response can still be read. Otherwise returns the error.
+    /// Handles a write error. As an HTTP client, reports `len` bytes as written so that the response can still be read.
+    /// Otherwise returns the error.
     fn handle_write_error(&mut self, error: io::Error, len: usize) -> io::Result<usize> {
         if self.role == Role::Server || self.exchange.is_raw() {
             return Err(error);
@@ -118,8 +117,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         Ok(len)
     }
 
-    /// Returns whether the client may still be sending a request that already has a response, such
-    /// as a denied upload.
+    /// Returns whether the client may still be sending a request that already has a response, such as a denied upload.
     fn is_client_still_sending(&self) -> bool {
         let is_complete = self.inbound().between_messages() && self.read_buf.is_empty();
         self.role == Role::Server && !self.exchange.is_raw() && !is_complete

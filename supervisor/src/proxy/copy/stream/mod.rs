@@ -1,5 +1,5 @@
-//! Bidirectional byte copy with half-close. Runs until both directions finish, a side is reset, or
-//! the copy is cancelled.
+//! Bidirectional byte copy with half-close. Runs until both directions finish, a side is reset, or the copy is
+//! cancelled.
 //!
 //! ```text
 //! EOF from A        ->  shut down writes to B, which may keep sending
@@ -7,9 +7,8 @@
 //! write to A fails  ->  discard data for A; deliver all of A's data to B, then its EOF or reset
 //! ```
 //!
-//! All copies on a thread share one read buffer, which is safe because polls never nest. Only data
-//! that the receiver does not accept immediately is retained, at most one buffer per direction, so
-//! an idle tunnel holds no buffer.
+//! All copies on a thread share one read buffer, which is safe because polls never nest. Only data that the receiver
+//! does not accept immediately is retained, at most one buffer per direction, so an idle tunnel holds no buffer.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -31,14 +30,13 @@ use crate::net::stream::Stream;
 use crate::protocol::framing::deadline::LazyTimer;
 use crate::reason::Reason;
 
-/// Uses a quarter of the CPU per byte of Tokio's 8 KiB default, and larger buffers are no faster.
-/// With the frame header, it totals 64 KiB.
+/// Uses a quarter of the CPU per byte of Tokio's 8 KiB default, and larger buffers are no faster. With the frame
+/// header, it totals 64 KiB.
 const BUFFER_SIZE: usize = 64 * 1024 - frame::HEADER_LEN;
 /// A peer that accepts no pending data for this long is considered dead.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Time for a peer that is still sending to read the final data from a side that has stopped
-/// accepting writes. Many programs stop reading after a failed write, so they must get the data
-/// before the reset.
+/// Time for a peer that is still sending to read the final data from a side that has stopped accepting writes. Many
+/// programs stop reading after a failed write, so they must get the data before the reset.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
 
 thread_local! {
@@ -65,8 +63,7 @@ pub(crate) struct CopyOutcome {
 
 /// Copies data in both directions. EOF in one direction closes only that direction.
 ///
-/// Each side's buffered prefix is sent first. If `cancel` resolves, the copy ends immediately with
-/// its reason.
+/// Each side's buffered prefix is sent first. If `cancel` resolves, the copy ends immediately with its reason.
 pub(crate) async fn copy_bidirectional(
     mut caller: CopySide,
     mut callee: CopySide,
@@ -89,8 +86,8 @@ pub(crate) async fn copy_bidirectional(
     CopyOutcome { from_caller: up.bytes, to_caller: down.bytes, close }
 }
 
-/// Copies until both directions reach EOF. If one side fails, returns the error after its remaining
-/// data has been delivered to the other.
+/// Copies until both directions reach EOF. If one side fails, returns the error after its remaining data has been
+/// delivered to the other.
 async fn transfer(
     up: &mut Transfer<'_>,
     down: &mut Transfer<'_>,
@@ -149,8 +146,8 @@ impl Activity {
         self.last.set(Instant::now());
     }
 
-    /// Resolves after `idle` without a transfer. Transfers only update a timestamp, so the timer is
-    /// not reset for each one.
+    /// Resolves after `idle` without a transfer. Transfers only update a timestamp, so the timer is not reset for each
+    /// one.
     async fn until_idle(&self, idle: Duration) {
         loop {
             if self.throttled.get() > 0 {
@@ -220,8 +217,7 @@ impl<'a> Transfer<'a> {
                 if from.write_error.is_none() {
                     return Poll::Ready(Err(error));
                 }
-                // A write to this side had already failed, so treat the error as the end of its
-                // data.
+                // A write to this side had already failed, so treat the error as the end of its data.
                 (from.is_reset, self.read_eof) = (true, true);
             }
         }
@@ -238,8 +234,8 @@ impl<'a> Transfer<'a> {
         Poll::Ready(())
     }
 
-    /// Writes the pending data and any EOF, or discards them if writes to `to` have failed. Fails
-    /// if `to` stalls for `WRITE_TIMEOUT`.
+    /// Writes the pending data and any EOF, or discards them if writes to `to` have failed. Fails if `to` stalls for
+    /// `WRITE_TIMEOUT`.
     fn poll_send_with_timeout(
         &mut self,
         cx: &mut Context<'_>,

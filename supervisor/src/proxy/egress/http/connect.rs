@@ -20,8 +20,7 @@ use crate::proxy::egress::{GuestConnection, tunnel};
 use crate::proxy::serve::CallState;
 use crate::reason::Reason;
 
-/// Authorizes a CONNECT request by its target (`Host` is ignored), dials, responds, and spawns a
-/// task for the tunnel.
+/// Authorizes a CONNECT request by its target (`Host` is ignored), dials, responds, and spawns a task for the tunnel.
 pub(super) async fn handle(
     guest: &Rc<GuestConnection>,
     request: Request<Incoming>,
@@ -76,8 +75,8 @@ pub(super) async fn handle(
     established_response()
 }
 
-/// Parses a CONNECT target. The port is required, since a default would authorize a destination
-/// that the app never named.
+/// Parses a CONNECT target. The port is required, since a default would authorize a destination that the app never
+/// named.
 fn parse_target(target: &str) -> Option<(Authority, u16)> {
     let authority = Authority::parse(target).ok()?;
     let port = authority.port()?;
@@ -90,8 +89,8 @@ fn established_response() -> Response<ResponseBody> {
     response
 }
 
-/// Adds `Connection: close`. Bytes that follow a denied CONNECT were meant for the tunnel and must
-/// not be parsed as another request.
+/// Adds `Connection: close`. Bytes that follow a denied CONNECT were meant for the tunnel and must not be parsed as
+/// another request.
 fn with_connection_close(mut response: Response<ResponseBody>) -> Response<ResponseBody> {
     response.headers_mut().insert(http::header::CONNECTION, http::HeaderValue::from_static("close"));
     response

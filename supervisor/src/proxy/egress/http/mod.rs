@@ -1,8 +1,7 @@
 //! Egress HTTP: absolute-form proxy requests, CONNECT, and requests inside a tunnel.
 //!
-//! The `serve` module drives the connection, while this one authorizes and routes each request.
-//! `Connection::authorize` is the only path to a decision and the only place that builds the
-//! upstream request.
+//! The `serve` module drives the connection, while this one authorizes and routes each request. `Connection::authorize`
+//! is the only path to a decision and the only place that builds the upstream request.
 
 mod connect;
 mod prepare;
@@ -34,9 +33,8 @@ use crate::reason::Reason;
 pub(super) enum HttpMode {
     /// The proxy port: any destination, in absolute form.
     Proxy,
-    /// The egress Unix socket. Like the proxy port, but also accepts HTTP/2, which `unix://`
-    /// clients use with prior knowledge, and origin-form requests, since Unix socket clients have
-    /// no proxy support.
+    /// The egress Unix socket. Like the proxy port, but also accepts HTTP/2, which `unix://` clients use with prior
+    /// knowledge, and origin-form requests, since Unix socket clients have no proxy support.
     Socket,
     /// Inside a tunnel: the tunnel's destination only.
     Tunnel(TunnelTarget),
@@ -53,8 +51,8 @@ struct Connection {
     limits: HttpLimits,
     quota: Rc<UpstreamQuota>,
     authority_cache: AuthorityCache,
-    /// Whether the connection was opened during a drain. Only its first request is served, since
-    /// the app may need that to finish its work.
+    /// Whether the connection was opened during a drain. Only its first request is served, since the app may need that
+    /// to finish its work.
     opened_while_draining: bool,
 }
 
@@ -122,8 +120,7 @@ impl ProxySide for Connection {
         &self.guest.egress.audit
     }
 
-    /// Returns `false` if the supervisor terminated the app's TLS but the policy now requires
-    /// passthrough.
+    /// Returns `false` if the supervisor terminated the app's TLS but the policy now requires passthrough.
     fn is_still_allowed(&self) -> bool {
         match &self.mode {
             HttpMode::Tunnel(TunnelTarget { host, port }) if self.plaintext.is_none() => {

@@ -30,8 +30,8 @@ use crate::proxy::serve::{
 use crate::reason::Reason;
 
 impl Connection {
-    /// Validates, authorizes and rebuilds a request, so that exactly the authorized request is
-    /// sent. `Err` holds the denial response.
+    /// Validates, authorizes and rebuilds a request, so that exactly the authorized request is sent. `Err` holds the
+    /// denial response.
     pub(super) fn authorize(
         &self,
         request: Request<InboundBody>,
@@ -130,8 +130,8 @@ impl Connection {
         Ok((permit, forward, body_action))
     }
 
-    /// Returns whether requests arrive directly on a node-local socket, whose clients may not know
-    /// a host name. This is false inside a CONNECT tunnel.
+    /// Returns whether requests arrive directly on a node-local socket, whose clients may not know a host name. This is
+    /// false inside a CONNECT tunnel.
     pub(super) fn is_on_socket(&self) -> bool {
         matches!(
             (&self.mode, &self.guest.app_socket),
@@ -195,8 +195,7 @@ impl Connection {
         }
     }
 
-    /// Returns the path to authorize and forward: the literal path if a rule grants it, otherwise
-    /// the canonical one.
+    /// Returns the path to authorize and forward: the literal path if a rule grants it, otherwise the canonical one.
     fn select_path(&self, query: &PolicyQuery<'_>, record: &mut Record) -> Result<CanonicalPath, Reason> {
         let request::Parts { method, uri, .. } = query.head;
         let Some(literal) = literal_path(method, uri) else { return canonical_path(method, uri, record) };
@@ -215,8 +214,8 @@ impl Connection {
 
     /// Authorizes the request for its explicit port, or for port 80 if it has none.
     ///
-    /// If no rule covers port 80 but one covers 443, a request without a port is upgraded to TLS,
-    /// which the audit record notes. Requests are never downgraded.
+    /// If no rule covers port 80 but one covers 443, a request without a port is upgraded to TLS, which the audit
+    /// record notes. Requests are never downgraded.
     fn decide(&self, query: &PolicyQuery<'_>, path: &CanonicalPath, record: &mut Record) -> Result<Permit, Reason> {
         let (decider, host) = (&self.guest.egress.decider, query.host);
         let input_for_port = |port| query.input(&self.workload, port, path);
@@ -244,8 +243,8 @@ impl Connection {
 const NO_HOST_MESSAGE: &str =
     "request has no host: set Host or :authority to the destination, or use a dependency's socket, which implies it";
 
-/// Returns whether `authority` is a dummy host for clients that require one in the URL, as in
-/// `http://docker/` or `http://unix/`.
+/// Returns whether `authority` is a dummy host for clients that require one in the URL, as in `http://docker/` or
+/// `http://unix/`.
 fn is_dummy_authority(authority: &[u8]) -> bool {
     !authority.iter().any(|byte| matches!(byte, b'.' | b'['))
 }
@@ -293,8 +292,7 @@ impl PolicyQuery<'_> {
     }
 }
 
-/// Notes in the audit record when `Host` differs from the request target. Only the target is used
-/// for the decision.
+/// Notes in the audit record when `Host` differs from the request target. Only the target is used for the decision.
 pub(super) fn record_host_mismatch(headers: &HeaderMap, target: &Authority, default_port: u16, record: &mut Record) {
     let Some(host) = headers.get(header::HOST) else { return };
     let host = host.to_str().ok().and_then(|host| Authority::parse(host).ok());
@@ -308,8 +306,8 @@ pub(super) fn record_host_mismatch(headers: &HeaderMap, target: &Authority, defa
 
 /// Rewrites the head of a permitted request into its outgoing form.
 ///
-/// Every forwarded request passes through here last. Values that the app must not control are set
-/// here, after all app input has been checked.
+/// Every forwarded request passes through here last. Values that the app must not control are set here, after all app
+/// input has been checked.
 fn finalize_head(head: &mut request::Parts, destination: &ParsedAuthority, path: &CanonicalPath) -> Result<(), Reason> {
     join_cookies(&mut head.headers);
     rewrite_target(head, destination.canonical.clone(), path)

@@ -1,5 +1,4 @@
-//! Tunnels governed by HTTP rules. The app must send cleartext, or TLS that a rule allows the
-//! supervisor to intercept.
+//! Tunnels governed by HTTP rules. The app must send cleartext, or TLS that a rule allows the supervisor to intercept.
 
 use std::time::Duration;
 
@@ -43,8 +42,7 @@ pub(super) async fn into_plaintext(
     None
 }
 
-/// Returns whether the active policy intercepts TLS to `host:port`. Returns `true` if no policy is
-/// loaded.
+/// Returns whether the active policy intercepts TLS to `host:port`. Returns `true` if no policy is loaded.
 pub(crate) fn is_intercepted(guest: &GuestConnection, host: &Host, port: u16) -> bool {
     let Some(policy) = guest.egress.policy.load() else { return true };
     let workload = guest.spec.workload.id.as_str();

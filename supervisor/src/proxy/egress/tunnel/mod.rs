@@ -28,8 +28,8 @@ use crate::reason::Reason;
 pub(super) enum OpenTunnel {
     /// Granted by a rule without an `http` block. Bytes are copied unchanged.
     Opaque { permit: Permit, upstream: Stream },
-    /// Covered only by rules with an `http` block. Each request is authorized separately, and
-    /// nothing has been dialed yet.
+    /// Covered only by rules with an `http` block. Each request is authorized separately, and nothing has been dialed
+    /// yet.
     Inspected { host: Host, port: u16, to_workload: bool, intercept: bool },
 }
 
@@ -87,8 +87,8 @@ pub(super) async fn open_by_name(
 
 /// Runs an opaque tunnel to completion and returns `None`.
 ///
-/// For an inspected tunnel, returns the app's stream with at least one byte of plaintext buffered,
-/// or `None` if the tunnel closed first. The audit record then holds the reason.
+/// For an inspected tunnel, returns the app's stream with at least one byte of plaintext buffered, or `None` if the
+/// tunnel closed first. The audit record then holds the reason.
 pub(super) async fn run(
     guest: &GuestConnection,
     opened: OpenTunnel,

@@ -1,5 +1,4 @@
-//! Opaque tunnels: the opening bytes are checked for SNI, then everything is copied under one
-//! permit.
+//! Opaque tunnels: the opening bytes are checked for SNI, then everything is copied under one permit.
 
 use nova_engine::data::EgressTarget;
 use nova_model::host::Host;

@@ -20,8 +20,7 @@ pub(super) async fn close_with_error(mut client: Stream, reason: Reason, record:
     let sending = async {
         client.write_all(&payload).await?;
         client.shutdown().await?;
-        // Drain the app's data. Closing with unread data sends a reset, which could overtake the
-        // error.
+        // Drain the app's data. Closing with unread data sends a reset, which could overtake the error.
         let mut discard = [0; 4096];
         while client.read(&mut discard).await? > 0 {}
         Ok::<_, std::io::Error>(())
@@ -32,9 +31,9 @@ pub(super) async fn close_with_error(mut client: Stream, reason: Reason, record:
 
 /// Returns the bytes to send in response to a rejected TLS handshake.
 ///
-/// TLS to a workload is an error that the app's author can fix, so it gets a plaintext explanation.
-/// The handshake fails on it, and it shows up in logs, traces and some TLS libraries' errors. Other
-/// cases get an alert, which every TLS library reports by name.
+/// TLS to a workload is an error that the app's author can fix, so it gets a plaintext explanation. The handshake fails
+/// on it, and it shows up in logs, traces and some TLS libraries' errors. Other cases get an alert, which every TLS
+/// library reports by name.
 fn error_payload(reason: Reason, record: &mut Entry) -> Option<Vec<u8>> {
     match reason {
         Reason::AppTlsToWorkload => Some(raw_error_response(record, reason, "TLS")),

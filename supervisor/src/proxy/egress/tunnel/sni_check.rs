@@ -1,5 +1,5 @@
-//! The opening phase of an opaque tunnel. Either side may send first, and the client's bytes pass
-//! through an [`SniTracker`].
+//! The opening phase of an opaque tunnel. Either side may send first, and the client's bytes pass through an
+//! [`SniTracker`].
 
 use std::io;
 use std::time::Duration;
@@ -14,9 +14,8 @@ use crate::protocol::client_hello::{ExpectedTls, SniError, SniTracker};
 use crate::proxy::copy::{CopyLimits, CopySide};
 use crate::reason::Reason;
 
-/// How long to withhold a likely ClientHello prefix while waiting for the rest, so that the
-/// upstream normally sees no part of a rejected one. It is then forwarded, in case it is a complete
-/// message of another protocol.
+/// How long to withhold a likely ClientHello prefix while waiting for the rest, so that the upstream normally sees no
+/// part of a rejected one. It is then forwarded, in case it is a complete message of another protocol.
 const PREFIX_DELAY: Duration = Duration::from_millis(500);
 
 /// Both sides of a tunnel during its opening phase.
@@ -42,8 +41,7 @@ impl TunnelOpening {
         Self { caller: caller.into(), callee: callee.into(), from_caller: 0, to_caller: 0 }
     }
 
-    /// Forwards data until the client can send no further ClientHello. Unsent client bytes remain
-    /// buffered in `caller`.
+    /// Forwards data until the client can send no further ClientHello. Unsent client bytes remain buffered in `caller`.
     pub(super) async fn check(&mut self, expected: ExpectedTls<'_>, bounds: &CopyLimits) -> Result<(), OpeningError> {
         let mut tracker = SniTracker::new(expected);
         tracker.client_sent(&std::mem::take(&mut self.caller.prefix))?;
@@ -54,8 +52,7 @@ impl TunnelOpening {
             let checked = if should_delay { Vec::new() } else { tracker.take_checked() };
             if !checked.is_empty() {
                 match send(&mut self.callee, &checked, &bounds.up, bounds.idle).await? {
-                    // The upstream has stopped reading. The copy loop delivers its remaining
-                    // output.
+                    // The upstream has stopped reading. The copy loop delivers its remaining output.
                     0 => break,
                     sent => self.from_caller += sent as u64,
                 }
@@ -102,8 +99,7 @@ impl From<io::Error> for OpeningError {
 
 /// Writes `bytes` subject to the endpoint's bandwidth limit.
 ///
-/// Returns the number written, or 0 if the peer has stopped reading. Fails if the write does not
-/// finish within `idle`.
+/// Returns the number written, or 0 if the peer has stopped reading. Fails if the write does not finish within `idle`.
 async fn send(peer: &mut CopySide, bytes: &[u8], limiter: &BandwidthLimiter, idle: Duration) -> io::Result<usize> {
     if limiter.chunk_size().is_some() {
         tokio::time::sleep(limiter.charge(bytes.len())).await;
@@ -116,11 +112,11 @@ async fn send(peer: &mut CopySide, bytes: &[u8], limiter: &BandwidthLimiter, idl
     sent.map(|()| bytes.len()).or_else(|error| handle_write_error(peer, error))
 }
 
-/// Maps a broken pipe or reset to a zero-length write, since the peer may have sent data that still
-/// has to be delivered.
+/// Maps a broken pipe or reset to a zero-length write, since the peer may have sent data that still has to be
+/// delivered.
 ///
-/// The copy loop hits a broken pipe again by itself. A reset is saved for it, because the kernel
-/// reports that only once.
+/// The copy loop hits a broken pipe again by itself. A reset is saved for it, because the kernel reports that only
+/// once.
 fn handle_write_error(peer: &mut CopySide, error: io::Error) -> io::Result<usize> {
     match error.kind() {
         io::ErrorKind::BrokenPipe => {}

@@ -1,7 +1,7 @@
 //! Inbound HTTP/1.1 and HTTP/2.
 //!
-//! Every request is validated, authorized and rebuilt before it reaches the app. The shared HTTP
-//! server drives the connection; this module authorizes and routes each request.
+//! Every request is validated, authorized and rebuilt before it reaches the app. The shared HTTP server drives the
+//! connection; this module authorizes and routes each request.
 
 mod prepare;
 
@@ -181,8 +181,7 @@ impl Connection<'_> {
 
 /// Returns the pool of app connections for this caller.
 ///
-/// Anonymous callers get a private pool, because their address may later belong to a different
-/// client.
+/// Anonymous callers get a private pool, because their address may later belong to a different client.
 fn pool_for(
     ingress: &Ingress,
     conn: &Identified,

@@ -24,8 +24,8 @@ use crate::proxy::serve::{
 use crate::reason::Reason;
 
 impl Connection<'_> {
-    /// Validates and authorizes a request, then rebuilds it from the authorized values so that the
-    /// app receives exactly the request that the policy evaluated.
+    /// Validates and authorizes a request, then rebuilds it from the authorized values so that the app receives exactly
+    /// the request that the policy evaluated.
     ///
     /// On denial, returns the response to send to the client.
     pub(super) fn prepare_request(
@@ -107,8 +107,8 @@ impl Connection<'_> {
 
     /// Returns the request's authority, from the request target or the `Host` header.
     ///
-    /// If both are present they must agree. An HTTP/1.0 request may have neither, as is common for
-    /// load balancer health checks, and then defaults to the workload ID.
+    /// If both are present they must agree. An HTTP/1.0 request may have neither, as is common for load balancer health
+    /// checks, and then defaults to the workload ID.
     fn request_authority(&self, head: &request::Parts, record: &mut Record) -> Result<Rc<ParsedAuthority>, Reason> {
         let uri = &head.uri;
         let target = uri.authority().map(|target| target.as_str());

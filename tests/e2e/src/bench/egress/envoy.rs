@@ -16,8 +16,8 @@ pub(super) const TLS_SOCKET: &str = "envoy-tls.sock";
 pub(super) const CREDENTIAL_SOCKET: &str = "envoy-key.sock";
 pub(super) const INTERCEPT_SOCKET: &str = "envoy-look.sock";
 
-/// Circuit breaker threshold, above any connection count in the benchmark. Envoy's default of 1,024
-/// would limit the results.
+/// Circuit breaker threshold, above any connection count in the benchmark. Envoy's default of 1,024 would limit the
+/// results.
 const MAX_CONNECTIONS: u32 = 20_000;
 
 pub(super) fn start(

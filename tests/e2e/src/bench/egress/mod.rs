@@ -36,8 +36,7 @@ const ORDERS_PATH: &str = "/v1/orders/";
 const LARGE_PATH: &str = "/large";
 const LOCKED_PATH: &str = "/v1/locked";
 
-/// The upstream's ports. All host names resolve to the same upstream; the name only selects the
-/// policy rule.
+/// The upstream's ports. All host names resolve to the same upstream; the name only selects the policy rule.
 struct Hosts {
     plain_port: u16,
     tls_port: u16,
@@ -288,8 +287,8 @@ impl Routes {
         Row { name, proxy, relayed, target, denied: denials, audit_kind: None }
     }
 
-    /// Builds the TLS interception rows. Envoy terminates TLS without a tunnel, which does not
-    /// affect its cost per request.
+    /// Builds the TLS interception rows. Envoy terminates TLS without a tunnel, which does not affect its cost per
+    /// request.
     fn intercepted_rows(&self) -> anyhow::Result<Vec<Row>> {
         let host = self.hosts.intercept_host();
         let name = ServerName::try_from("look.bench.test")?;

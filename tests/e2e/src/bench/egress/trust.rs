@@ -23,8 +23,7 @@ pub(super) fn fetch_pod_ca(transport: &Transport) -> anyhow::Result<String> {
     })
 }
 
-/// Returns a connector that trusts `ca`. Resumption is disabled so that neither proxy benefits from
-/// it.
+/// Returns a connector that trusts `ca`. Resumption is disabled so that neither proxy benefits from it.
 pub(super) fn connector(ca: &str) -> anyhow::Result<TlsConnector> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {

@@ -1,5 +1,4 @@
-//! Client identities for the ingress benchmark: allowed, denied by policy, and issued by an
-//! untrusted CA.
+//! Client identities for the ingress benchmark: allowed, denied by policy, and issued by an untrusted CA.
 
 use std::sync::Arc;
 

@@ -201,8 +201,7 @@ const RULES: &str = "rules:
     http: { methods: [GET], paths: [\"/v1/orders/**\", /large] }
 ";
 
-/// The benchmark runs without the CSI driver, so the socket directory is on an ordinary file
-/// system.
+/// The benchmark runs without the CSI driver, so the socket directory is on an ordinary file system.
 const SOCKETS_CONFIG: &str = "
 [sockets]
 root = \"sockets\"
