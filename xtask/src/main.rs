@@ -45,7 +45,7 @@ enum Command {
     Setup(setup::Args),
     /// Compile the Rego policy to the committed WebAssembly module with OPA
     PolicyWasm(policy_wasm::Args),
-    /// Run rustfmt, clippy and the dependency checks
+    /// Run rustfmt, clippy, rustdoc and the dependency checks
     Lint,
 }
 

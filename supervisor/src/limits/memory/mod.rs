@@ -13,7 +13,7 @@
 //! thresholds").
 //!
 //! Reads are paused on a connection that is over budget, leaving incoming data in the kernel. New HTTP/2 streams are
-//! refused so that the client retries them. After [`OVER_BUDGET_TIMEOUT`] the connection is closed.
+//! refused so that the client retries them. After `OVER_BUDGET_TIMEOUT` the connection is closed.
 //!
 //! A connection that holds very little is never over budget, so a source that has exhausted its limit is instead held
 //! back at admission ([`EndpointMemory::has_capacity`]).
