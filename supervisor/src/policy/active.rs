@@ -80,7 +80,7 @@ impl PolicyCell {
         }
     }
 
-    /// Subscribes to policy activations and to changes of [`PolicyCell::can_decide`].
+    /// Subscribes to policy activations and to changes of `PolicyCell::can_decide`.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }

@@ -33,7 +33,7 @@ const MAX_DELIVERY_LEN: usize = 63 + 1 + 255;
 /// Converts a stream update. `dedicated` is this instance's workload, or `None` for a shared supervisor.
 ///
 /// # Errors
-/// [`StreamError::NoOperation`] if the update has no operation known to this build.
+/// `StreamError::NoOperation` if the update has no operation known to this build.
 pub fn update(message: proto::EndpointUpdate, dedicated: Option<&WorkloadId>) -> Result<Update, StreamError> {
     use proto::endpoint_update::Op;
     // `live_slots` does not affect endpoints and is handled by the client.
