@@ -37,9 +37,11 @@ fn upgrade(from: Option<&Path>, requests: u64) -> anyhow::Result<()> {
     ensure!(report.from_current.requests.succeeded >= requests, "too few requests");
     for phase in [report.from_previous, report.from_current] {
         // In about one stop out of several hundred, the kernel resets a TCP handshake that completes just as its
-        // listener closes, even with tcp_migrate_req. `parts::accept` bounds that rate.
+        // listener closes, even with tcp_migrate_req. `parts::accept` bounds that rate. The client sees the
+        // reset either in `connect` or when it starts the TLS handshake.
+        let resets = ["failed to connect: Connection reset", "TLS handshake failed: Connection reset"];
         let is_kernel_race =
-            matches!(&phase.requests.examples[..], [only] if only.starts_with("failed to connect: Connection reset"));
+            matches!(&phase.requests.examples[..], [only] if resets.iter().any(|reset| only.starts_with(reset)));
         ensure!(phase.requests.lost() == u64::from(is_kernel_race) && phase.streams.lost() == 0, "{phase:#?}");
     }
     Ok(())
