@@ -56,7 +56,7 @@ pub struct RelayConfig {
     /// Source address of the app's pings. Set if `nova-init` passes a TUN device.
     #[serde(default)]
     pub ping_from: Option<Ipv4Addr>,
-    /// The workload address. Set if `nova-init` has configured both it and [`CALLER_IP`]; otherwise the app is dialed
+    /// The workload address. Set if `nova-init` has configured both it and `CALLER_IP`; otherwise the app is dialed
     /// over loopback.
     #[serde(default)]
     pub workload_ip: Option<Ipv4Addr>,
