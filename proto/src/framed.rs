@@ -106,27 +106,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Channel<S> {
 }
 
 /// The state of the record decoder.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 enum ReadState {
+    #[default]
     Header,
     Payload(usize),
     Eof,
     Failed(io::ErrorKind, &'static str),
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Reader {
     state: ReadState,
     header: [u8; HEADER_LEN],
     header_len: usize,
     /// Payload length of the most recent DATA record.
     last_record_len: usize,
-}
-
-impl Default for Reader {
-    fn default() -> Self {
-        Self { state: ReadState::Header, header: [0; HEADER_LEN], header_len: 0, last_record_len: 0 }
-    }
 }
 
 impl Reader {
@@ -429,10 +424,7 @@ mod tests {
             stream.write_all(b"ab").await.unwrap();
             stream.shutdown().await.unwrap();
             stream.shutdown().await.unwrap();
-            assert_eq!(
-                stream.write_all(b"c").await.expect_err("write after shutdown").kind(),
-                io::ErrorKind::BrokenPipe
-            );
+            assert_eq!(stream.write_all(b"c").await.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
             drop(stream);
             let mut sent = Vec::new();
             wire.read_to_end(&mut sent).await.unwrap();

@@ -14,7 +14,7 @@
 //! [`HelloKind::Trust`] connection.
 
 /// The first four bytes of every hello.
-pub const MAGIC: [u8; 4] = *b"NOVR";
+const MAGIC: [u8; 4] = *b"NOVR";
 /// The only supported protocol version.
 pub const VERSION: u8 = 1;
 /// Length of the fixed header, in bytes.
@@ -23,7 +23,7 @@ pub const HEADER_LEN: usize = 24;
 pub const MAX_TARGET_LEN: usize = 255;
 
 /// The purpose of a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::FromRepr)]
 #[repr(u8)]
 pub enum HelloKind {
     /// Guest to host: the app's HTTP proxy or SOCKS5 connection; the target is empty.
@@ -51,22 +51,6 @@ pub enum HelloKind {
 }
 
 impl HelloKind {
-    fn from_byte(byte: u8) -> Option<Self> {
-        Some(match byte {
-            1 => Self::Proxy,
-            2 => Self::Dependency,
-            3 => Self::Icmp,
-            4 => Self::Unix,
-            5 => Self::Presence,
-            6 => Self::Trust,
-            7 => Self::Syscalls,
-            16 => Self::Tcp,
-            17 => Self::Socket,
-            18 => Self::Stop,
-            _ => return None,
-        })
-    }
-
     /// Returns `true` if a guest may send this kind.
     pub fn is_from_guest(self) -> bool {
         (self as u8) < 16
@@ -79,7 +63,7 @@ impl HelloKind {
 
 /// Flag bit indicating that [`crate::frame`] records, not raw bytes, follow the hello and status byte. Used with muxers
 /// that drop half-close.
-pub const FLAG_FRAMED: u8 = 1;
+const FLAG_FRAMED: u8 = 1;
 
 /// A complete hello message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,7 +81,7 @@ pub struct Hello {
 /// An error encoding or parsing a hello.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
-    /// The message does not start with [`MAGIC`].
+    /// The message does not start with the magic number.
     #[error("not a nova hello")]
     Magic,
     /// The version is not [`VERSION`].
@@ -133,7 +117,7 @@ pub fn parse_header(bytes: &[u8; HEADER_LEN]) -> Result<HelloHeader, HelloError>
     if bytes[4] != VERSION {
         return Err(HelloError::Version);
     }
-    let kind = HelloKind::from_byte(bytes[5]).ok_or(HelloError::Kind)?;
+    let kind = HelloKind::from_repr(bytes[5]).ok_or(HelloError::Kind)?;
     if bytes[6] & !FLAG_FRAMED != 0 {
         return Err(HelloError::Flags);
     }
@@ -161,6 +145,18 @@ impl HelloHeader {
 }
 
 impl Hello {
+    /// Reads one hello, and nothing beyond it. The caller must apply a timeout.
+    #[cfg(feature = "io")]
+    pub async fn read(stream: &mut (impl tokio::io::AsyncRead + Unpin)) -> std::io::Result<Self> {
+        use tokio::io::AsyncReadExt;
+        let mut header = [0; HEADER_LEN];
+        stream.read_exact(&mut header).await?;
+        let header = parse_header(&header).map_err(std::io::Error::other)?;
+        let mut target = vec![0; header.target_len];
+        stream.read_exact(&mut target).await?;
+        header.with_target(&target).map_err(std::io::Error::other)
+    }
+
     /// Encodes the hello.
     ///
     /// # Errors
@@ -171,20 +167,14 @@ impl Hello {
         if !is_valid || self.kind.requires_target() == target.is_empty() {
             return Err(HelloError::Target);
         }
-        let mut out = Vec::with_capacity(HEADER_LEN + target.len());
-        out.extend_from_slice(&MAGIC);
-        out.push(VERSION);
-        out.push(self.kind as u8);
-        out.push(if self.framed { FLAG_FRAMED } else { 0 });
-        out.push(u8::try_from(target.len()).map_err(|_| HelloError::Target)?);
-        out.extend_from_slice(&self.token);
-        out.extend_from_slice(target);
-        Ok(out)
+        let flags = if self.framed { FLAG_FRAMED } else { 0 };
+        let target_len = u8::try_from(target.len()).map_err(|_| HelloError::Target)?;
+        Ok([&MAGIC[..], &[VERSION, self.kind as u8, flags, target_len], &self.token, target].concat())
     }
 }
 
 /// The relay's one-byte response to a host-to-guest hello.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::FromRepr)]
 #[repr(u8)]
 pub enum HelloStatus {
     /// The app accepted the connection; its data follows.
@@ -202,14 +192,7 @@ pub enum HelloStatus {
 impl HelloStatus {
     /// Parses a status byte, returning `None` for unknown values.
     pub fn from_byte(byte: u8) -> Option<Self> {
-        Some(match byte {
-            0 => Self::Ok,
-            1 => Self::Refused,
-            2 => Self::Absent,
-            3 => Self::Denied,
-            4 => Self::Timeout,
-            _ => return None,
-        })
+        Self::from_repr(byte)
     }
 }
 

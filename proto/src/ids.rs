@@ -29,10 +29,7 @@ macro_rules! name_type {
         pub struct $name(String);
 
         impl $name {
-            /// Validates `text`.
-            ///
-            /// # Errors
-            /// Fails if `text` does not match this identifier's syntax.
+            /// Validates `text` against this identifier's syntax.
             pub fn new(text: impl Into<String>) -> Result<Self, InvalidIdError> {
                 let text = text.into();
                 if $check(&text) { Ok(Self(text)) } else { Err(invalid_id($kind, &text, $rule)) }
@@ -169,10 +166,7 @@ mod tests {
 
     #[test]
     fn rejects_non_canonical_spiffe_ids() {
-        assert_eq!(
-            SpiffeId::new("spiffe://dev.invalid/t/t/w/x").map(|id| id.trust_domain().to_owned()),
-            Ok("dev.invalid".into())
-        );
+        assert_eq!(SpiffeId::new("spiffe://dev.invalid/t/t/w/x").unwrap().trust_domain(), "dev.invalid");
         for bad in [
             "spiffe://td",
             "spiffe://td/",

@@ -5,8 +5,8 @@
 //! - Supervisor to guest: the relay hello, record framing and configuration delivery.
 //! - Unix sockets of apps on the node, and the socket broker protocol.
 //!
-//! Apart from `framed` (feature `io`), the codecs are sans-io. Parsers accept exactly the documented format and reject
-//! everything else.
+//! Apart from `framed` and `Hello::read` (feature `io`), the codecs are sans-io. Parsers accept exactly the documented
+//! format and reject everything else.
 
 #![warn(missing_docs)]
 

@@ -68,10 +68,8 @@ pub fn encode_header(length: usize) -> Result<[u8; HEADER_LEN], InvalidLengthErr
 /// # Errors
 /// Fails if the length is zero or exceeds [`MAX_CONFIG_LEN`].
 pub fn parse_header(header: [u8; HEADER_LEN]) -> Result<usize, InvalidLengthError> {
-    usize::try_from(u32::from_be_bytes(header))
-        .ok()
-        .filter(|length| (1..=MAX_CONFIG_LEN).contains(length))
-        .ok_or(InvalidLengthError)
+    let length = usize::try_from(u32::from_be_bytes(header)).ok();
+    length.filter(|length| (1..=MAX_CONFIG_LEN).contains(length)).ok_or(InvalidLengthError)
 }
 
 impl PushResponse {
@@ -84,9 +82,7 @@ impl PushResponse {
         };
         // The length is at most `MAX_TEXT_LEN`, so its high byte is free to hold the outcome.
         let length = u32::try_from(text.len()).unwrap_or_default().to_be_bytes();
-        let mut out = vec![outcome, length[1], length[2], length[3]];
-        out.extend_from_slice(text.as_bytes());
-        out
+        [&[outcome], &length[1..], text.as_bytes()].concat()
     }
 
     /// Parses a response header.

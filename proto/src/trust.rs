@@ -31,21 +31,12 @@ pub const MAX_PEM_LEN: usize = 256 * 1024;
 pub struct PemTooLongError;
 
 /// Encodes an update. An empty `pem` means that there is nothing to install.
-///
-/// # Errors
-/// Fails if `pem` is longer than [`MAX_PEM_LEN`].
 pub fn encode(pem: &str) -> Result<Vec<u8>, PemTooLongError> {
     let length = u32::try_from(pem.len()).ok().filter(|_| pem.len() <= MAX_PEM_LEN).ok_or(PemTooLongError)?;
-    let mut out = Vec::with_capacity(HEADER_LEN + pem.len());
-    out.extend_from_slice(&length.to_be_bytes());
-    out.extend_from_slice(pem.as_bytes());
-    Ok(out)
+    Ok([&length.to_be_bytes(), pem.as_bytes()].concat())
 }
 
 /// Parses a header and returns the length of the PEM data that follows.
-///
-/// # Errors
-/// Fails if the length exceeds [`MAX_PEM_LEN`].
 pub fn parse_header(header: [u8; HEADER_LEN]) -> Result<usize, PemTooLongError> {
     usize::try_from(u32::from_be_bytes(header)).ok().filter(|length| *length <= MAX_PEM_LEN).ok_or(PemTooLongError)
 }

@@ -60,7 +60,6 @@ impl Dependency {
         SocketAddrV4::new(self.guest_ip, self.port)
     }
 
-    /// Returns the file name of its egress socket.
     pub(crate) fn socket_name(&self) -> String {
         self.socket.clone().unwrap_or_else(|| format!("{}_{}.sock", self.host, self.port))
     }
@@ -118,8 +117,7 @@ pub(crate) mod token_hex {
     use serde::{Deserialize, Deserializer, Serializer};
 
     pub(crate) fn serialize<S: Serializer>(token: &BootToken, serializer: S) -> Result<S::Ok, S::Error> {
-        let hex: String = token.0.iter().map(|byte| format!("{byte:02x}")).collect();
-        serializer.serialize_str(&hex)
+        serializer.serialize_str(&format!("{:032x}", u128::from_be_bytes(token.0)))
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BootToken, D::Error> {
@@ -132,11 +130,7 @@ pub(crate) mod token_hex {
         if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
         }
-        let mut token = [0; 16];
-        for (byte, pair) in token.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
-            *byte = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
-        }
-        Some(BootToken(token))
+        Some(BootToken(u128::from_str_radix(text, 16).ok()?.to_be_bytes()))
     }
 }
 

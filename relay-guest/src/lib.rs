@@ -18,8 +18,19 @@
 //! Start reading at [`relay`], then [`init`] and [`shim`].
 
 pub mod config;
+mod files;
 pub mod init;
-pub mod log;
 pub mod relay;
 pub mod shim;
 mod sys;
+
+/// Installs a `tracing` subscriber that writes to stderr.
+pub fn init_logging() {
+    tracing_subscriber::fmt()
+        .with_max_level(tracing::Level::INFO)
+        .with_writer(std::io::stderr)
+        .with_ansi(false)
+        // Drop a line that cannot be written instead of panicking.
+        .log_internal_errors(false)
+        .init();
+}

@@ -7,8 +7,9 @@ use std::process::Command;
 
 use nix::unistd::geteuid;
 use nova_proto::hello::{HelloKind, HelloStatus};
-use nova_testkit::wait_for;
+use nova_testkit::wait_until;
 
+use crate::common::process_guest::INIT;
 use crate::common::{Guest, TOKEN};
 
 #[test]
@@ -26,7 +27,7 @@ fn distinguishes_denied_from_refused() {
     }
     drop(app);
     // A process forked by another test may briefly hold the listener open.
-    wait_for("the stale socket to refuse connections", || (dial_status() == Some(HelloStatus::Refused)).then_some(()));
+    wait_until("the stale socket to refuse connections", || dial_status() == Some(HelloStatus::Refused));
     fs::remove_file(&socket).unwrap();
     let _app = UnixListener::bind(&socket).unwrap();
     assert_eq!(dial_status(), Some(HelloStatus::Ok));
@@ -36,9 +37,8 @@ fn distinguishes_denied_from_refused() {
 #[ignore = "root: needs root"]
 fn sets_only_socket_supplementary_group() {
     assert!(geteuid().is_root(), "this test requires root");
-    let init = env!("CARGO_BIN_EXE_nova-init");
     let args = ["exec", "--uid=64001", "--group=64002", "--", "grep", "-E", "^(Uid|Gid|Groups):", "/proc/self/status"];
-    let output = Command::new(init).args(args).output().unwrap();
+    let output = Command::new(INIT).args(args).output().unwrap();
     let status = String::from_utf8_lossy(&output.stdout).replace('\t', " ");
     assert_eq!(status.lines().nth(2).map(str::trim), Some("Groups: 64002"), "{output:?}");
     assert!(status.starts_with("Uid: 64001 64001"), "{status}");

@@ -1,16 +1,14 @@
 //! Tests the Unix sockets that the relay offers to the app for egress.
 
-use std::io::{IoSlice, Read, Write};
-use std::mem::MaybeUninit;
+use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 
 use nova_proto::hello::HelloKind;
 use nova_relay::config::EgressSocket;
-use nova_testkit::TIMEOUT;
+use nova_relay::relay::handover::send_with_fds;
 use rustix::io::Errno;
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
 use crate::common::{FIN, Guest, TOKEN, data_record, read_exact, read_to_end};
 
@@ -27,12 +25,6 @@ fn guest(framed: bool) -> Guest {
     guest
 }
 
-fn dial(guest: &Guest, name: &str) -> UnixStream {
-    let stream = UnixStream::connect(guest.path(name)).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    stream
-}
-
 #[test]
 fn hello_identifies_egress_socket() {
     let mut guest = guest(true);
@@ -41,7 +33,7 @@ fn hello_identifies_egress_socket() {
     for (name, kind, target) in
         [("egress.sock", HelloKind::Unix, "egress.sock"), ("db.sock", HelloKind::Dependency, "db.t.nova:5432")]
     {
-        let mut app = dial(&guest, name);
+        let mut app = guest.dial_socket(name);
         let (hello, mut supervisor) = host.accept();
         assert_eq!((hello.kind, hello.target.as_str()), (kind, target));
         app.write_all(b"request").unwrap();
@@ -60,9 +52,9 @@ fn sockets_share_connection_limit() {
     let mut host = guest.host(15001);
     guest.start();
     // One of the four slots is reserved for the host.
-    let mut open: Vec<_> = (0..3).map(|_| dial(&guest, "egress.sock")).collect();
+    let mut open: Vec<_> = (0..3).map(|_| guest.dial_socket("egress.sock")).collect();
     let mut relayed: Vec<_> = (0..3).map(|_| host.accept().1).collect();
-    let mut queued = dial(&guest, "db.sock");
+    let mut queued = guest.dial_socket("db.sock");
     queued.set_read_timeout(Some(std::time::Duration::from_millis(300))).unwrap();
     assert!(queued.read(&mut [0]).is_err(), "the connection should be queued");
     drop((open.pop(), relayed.pop()));
@@ -79,14 +71,8 @@ fn fails_to_start_with_missing_socket() {
     assert!(message.contains("requires 2 file descriptors") && message.contains("1 were received"), "{message}");
 }
 
-/// Sends one byte with a file descriptor attached (`SCM_RIGHTS`).
-fn pass_descriptor(stream: &UnixStream) -> Result<usize, Errno> {
-    let input = std::io::stdin();
-    let descriptors = [input.as_fd()];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    control.push(SendAncillaryMessage::ScmRights(&descriptors));
-    sendmsg(stream, &[IoSlice::new(b"x")], &mut control, SendFlags::NOSIGNAL)
+fn pass_descriptor(stream: &UnixStream) -> Result<(), Errno> {
+    send_with_fds(stream, b'x', &[std::io::stdin().as_fd()])
 }
 
 #[test]
@@ -97,7 +83,8 @@ fn rejects_descriptors_from_app() {
     let _host = guest.host(15001);
     let app = UnixListener::bind(guest.path("app.sock")).unwrap();
     guest.start();
-    assert_eq!(pass_descriptor(&dial(&guest, "egress.sock")), Err(Errno::PERM), "SO_PASSRIGHTS requires Linux 6.16");
+    let egress = guest.dial_socket("egress.sock");
+    assert_eq!(pass_descriptor(&egress), Err(Errno::PERM), "SO_PASSRIGHTS requires Linux 6.16");
     let (status, _supervisor) = guest.dial_target(HelloKind::Socket, "app.sock", TOKEN);
     assert_eq!(status, 0);
     let (accepted, _) = app.accept().unwrap();

@@ -1,71 +1,39 @@
 //! Tests the network that `nova-init` sets up for an app: dependencies, egress sockets and ping. The test acts as the
 //! host.
 
-use std::fs;
+use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::process::{Command, Output, Stdio};
+use std::process::Command;
 use std::sync::mpsc;
 
 use nova_proto::hello::{Hello, HelloKind};
 use nova_proto::icmp::{Echo, MESSAGE_LEN, Message};
-use nova_testkit::programs::stdout_stderr;
-use nova_testkit::{TIMEOUT, free_port};
-use serde_json::{Value, json};
+use nova_testkit::TIMEOUT;
+use serde_json::json;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
-use tempfile::TempDir;
 
-use crate::common::{Host, read_exact, test_name};
+use crate::common::process_guest::{APP_ENV, ProcessGuest, expect_exit};
+use crate::common::{Host, TOKEN, pattern, read_exact};
 
 const WORKLOAD: Ipv4Addr = Ipv4Addr::new(10, 64, 3, 11);
 /// A documentation address (RFC 5737). The test replies to pings on its behalf.
 const REMOTE_IP: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 const MAX_PAYLOAD_LEN: usize = 1472;
-/// Environment variable that is set when the test binary is re-executed inside the guest.
-const APP_ENV: &str = "NOVA_TEST_APP";
 
-struct Guest {
-    dir: TempDir,
-    config: Value,
-}
-
-impl Guest {
-    fn new(command: &[&str]) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let path = |name: &str| dir.path().join(name);
-        let config = json!({
-            "workload": "x", "workload_ip": WORKLOAD, "boot_token": "a5".repeat(16),
-            "link": {"unix": {"dir": dir.path()}}, "host_ports": [15001], "guest_port": 15080, "framed": false,
-            "proxy_port": free_port(), "hosts_file": path("hosts"), "egress_dir": path("egress"),
-            "relay": env!("CARGO_BIN_EXE_nova-relay"), "command": command, "env": {"DIR": dir.path()},
-            "ready_timeout_s": 60,
-            "dependencies": [
-                {"host": "db.t.nova", "port": 443, "guest_ip": "127.0.1.1"},
-                {"host": "other.t.nova", "port": 443, "guest_ip": "127.0.1.2"},
-                {"host": "mail.t.nova", "port": 25, "guest_ip": "127.0.1.3", "socket": "mail.sock"},
-            ],
-        });
-        Self { dir, config }
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
-    }
-
-    fn run(&self) -> Output {
-        fs::write(self.path("guest.json"), self.config.to_string()).unwrap();
-        fs::set_permissions(self.path("guest.json"), fs::Permissions::from_mode(0o600)).unwrap();
-        Command::new("unshare")
-            .args(["-Urn", env!("CARGO_BIN_EXE_nova-init"), "--config"])
-            .arg(self.path("guest.json"))
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .output()
-            .expect("failed to run unshare")
-    }
+fn guest(script: &str) -> ProcessGuest {
+    let mut guest = ProcessGuest::shell(script);
+    guest.config["framed"] = json!(false);
+    guest.config["hosts_file"] = json!(guest.path("hosts"));
+    guest.config["egress_dir"] = json!(guest.path("egress"));
+    guest.config["dependencies"] = json!([
+        {"host": "db.t.nova", "port": 443, "guest_ip": "127.0.1.1"},
+        {"host": "other.t.nova", "port": 443, "guest_ip": "127.0.1.2"},
+        {"host": "mail.t.nova", "port": 25, "guest_ip": "127.0.1.3", "socket": "mail.sock"},
+    ]);
+    guest
 }
 
 /// Responds to the first line of each connection with the hello's target. Returns a channel of the received hellos and
@@ -100,15 +68,15 @@ fn routes_dependencies_on_shared_low_ports() {
             exec 3<>"/dev/tcp/$ip/${to#*:}" || exit 1
             echo "to $to" >&3; read -r reply <&3; echo "$reply"; exec 3>&-
         done"#;
-    let guest = Guest::new(&["/bin/bash", "-c", script]);
+    let mut guest = guest(script);
+    guest.config["command"][0] = json!("/bin/bash");
     let received = spawn_line_responder(Host::bind(&guest.path("host_15001")));
-    let output = guest.run();
-    assert!(output.status.success(), "{output:?}");
+    let (stdout, _) = guest.expect_exit(0);
     for target in ["db.t.nova:443", "other.t.nova:443", "mail.t.nova:25"] {
         let (hello, line) = received.recv_timeout(TIMEOUT).unwrap();
         assert_eq!((hello.kind, hello.target.as_str()), (HelloKind::Dependency, target));
         assert_eq!(line, format!("to {target}\n"));
-        assert!(stdout_stderr(&output).0.contains(&format!("you reached {target}\n")), "{output:?}");
+        assert!(stdout.contains(&format!("you reached {target}\n")), "{stdout}");
     }
 }
 
@@ -120,11 +88,9 @@ fn exposes_egress_sockets_in_read_only_dir() {
         for name in egress.sock db.t.nova_443.sock other.t.nova_443.sock mail.sock; do
             curl -sS --noproxy '*' --max-time 20 --unix-socket "$DIR/egress/$name" "http://localhost/$name" || exit 1
         done"#;
-    let guest = Guest::new(&["/bin/sh", "-c", script]);
+    let guest = guest(script);
     let received = spawn_line_responder(Host::bind(&guest.path("host_15001")));
-    let output = guest.run();
-    assert!(output.status.success(), "{output:?}");
-    let (stdout, _) = stdout_stderr(&output);
+    let (stdout, _) = guest.expect_exit(0);
     let dir = guest.path("egress").display().to_string();
     assert!(stdout.contains(&format!("{dir} 755 directory\n")), "{stdout}");
     assert!(stdout.contains(&format!("\n{dir}/egress.sock\n")), "NOVA_EGRESS_SOCKET: {stdout}");
@@ -146,19 +112,18 @@ fn exposes_egress_sockets_in_read_only_dir() {
 fn ingress_uses_non_loopback_source() {
     let addresses = [(Ipv4Addr::UNSPECIFIED, 8001), (WORKLOAD, 8002), (Ipv4Addr::LOCALHOST, 8003)];
     if std::env::var_os(APP_ENV).is_none() {
-        let test_binary = std::env::current_exe().unwrap().display().to_string();
-        let mut guest = Guest::new(&[&test_binary, "--exact", &test_name(), "--include-ignored"]);
-        guest.config["env"][APP_ENV] = "1".into();
+        let mut guest = guest("");
+        guest.use_test_as_app();
         guest.config["ingress"] = addresses.iter().map(|(_, port)| json!({"tcp": port})).collect();
-        let output = guest.run();
-        return assert!(output.status.success() && stdout_stderr(&output).0.contains("1 passed"), "{output:?}");
+        let (stdout, _) = guest.expect_exit(0);
+        return assert!(stdout.contains("1 passed"), "{stdout}");
     }
     // Inside the guest, this process plays both the app and the host.
     let link = PathBuf::from(std::env::var_os("DIR").unwrap()).join("guest_15080");
     for (ip, port) in addresses {
         let app = TcpListener::bind((ip, port)).unwrap();
         let mut host = UnixStream::connect(&link).unwrap();
-        let hello = Hello { kind: HelloKind::Tcp, framed: false, token: [0xa5; 16], target: port.to_string() };
+        let hello = Hello { kind: HelloKind::Tcp, framed: false, token: TOKEN, target: port.to_string() };
         host.write_all(&hello.encode().unwrap()).unwrap();
         assert_eq!(read_exact(&host, 1), [0], "status for an app on {ip}");
         assert_eq!(app.accept().unwrap().1.ip(), Ipv4Addr::new(192, 0, 0, 8));
@@ -166,15 +131,11 @@ fn ingress_uses_non_loopback_source() {
 }
 
 fn require_tun() {
-    fs::OpenOptions::new()
-        .read(true)
-        .write(true)
-        .open("/dev/net/tun")
-        .expect("this test requires access to /dev/net/tun");
+    File::options().read(true).write(true).open("/dev/net/tun").expect("this test requires access to /dev/net/tun");
 }
 
-fn guest_with_icmp(command: &[&str]) -> Guest {
-    let mut guest = Guest::new(command);
+fn guest_with_icmp(script: &str) -> ProcessGuest {
+    let mut guest = guest(script);
     guest.config["icmp"] = true.into();
     guest
 }
@@ -207,13 +168,11 @@ fn unprivileged_app_can_ping() {
         return run_ping_app();
     }
     require_tun();
-    let test_binary = std::env::current_exe().unwrap().display().to_string();
-    let mut guest = guest_with_icmp(&[&test_binary, "--exact", &test_name(), "--include-ignored", "--nocapture"]);
-    guest.config["env"][APP_ENV] = "1".into();
+    let mut guest = guest_with_icmp("");
+    guest.use_test_as_app();
     let received = spawn_ping_responder(Host::bind(&guest.path("host_15001")));
-    let output = guest.run();
-    let (stdout, stderr) = stdout_stderr(&output);
-    assert!(output.status.success() && stdout.contains("app checks passed"), "{stdout}\n{stderr}");
+    let (stdout, stderr) = guest.expect_exit(0);
+    assert!(stdout.contains("app checks passed"), "{stdout}\n{stderr}");
     let echoes: Vec<Echo> = received.iter().collect();
     let sequences: Vec<u16> = echoes.iter().map(|echo| echo.sequence).collect();
     assert_eq!(sequences, [1, 2, 3, 4, 5, 7], "{echoes:?}");
@@ -226,18 +185,15 @@ fn run_ping_app() {
     let ping = Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::ICMPV4)).unwrap();
     ping.set_read_timeout(Some(TIMEOUT)).unwrap();
     for (sequence, size) in (1..).zip([56, 0, 1, 1400, MAX_PAYLOAD_LEN]) {
-        let payload: Vec<u8> = (0..size).map(|index| (index % 251) as u8).collect();
+        let payload = pattern(size);
         send_icmp(&ping, REMOTE_IP, 8, sequence, &payload);
         assert_eq!(receive_reply(&ping), (REMOTE_IP, sequence, payload), "{size} bytes");
     }
     // The kernel fragments this packet and the relay drops both fragments, so the next reply is for sequence 7.
     send_icmp(&ping, REMOTE_IP, 8, 6, &[0; MAX_PAYLOAD_LEN + 1]);
     send_icmp(&ping, REMOTE_IP, 8, 7, b"next");
-    assert_eq!(
-        receive_reply(&ping),
-        (REMOTE_IP, 7, b"next".to_vec()),
-        "unexpected reply to a fragment, or duplicate reply"
-    );
+    let reply = receive_reply(&ping);
+    assert_eq!(reply, (REMOTE_IP, 7, b"next".to_vec()), "unexpected reply to a fragment, or duplicate reply");
     send_icmp(&ping, WORKLOAD, 8, 8, b"myself");
     assert_eq!(receive_reply(&ping), (WORKLOAD, 8, b"myself".to_vec()), "the guest kernel should reply locally");
     ping.send_to(&[13, 0, 0, 0, 0, 0, 0, 0], &sock_addr(REMOTE_IP, 0))
@@ -280,27 +236,19 @@ fn system_ping_works_in_guest() {
     // sent at once (`-l 3`) with a long interval, because once it has a reply, ping waits at most one interval after
     // its last request.
     let script = "cp \"$(command -v ping)\" \"$DIR\" && exec \"$DIR/ping\" -c 3 -l 3 -i 20 -W 20 -s 1400 198.51.100.7";
-    let guest = guest_with_icmp(&["/bin/sh", "-c", script]);
+    let guest = guest_with_icmp(script);
     let received = spawn_ping_responder(Host::bind(&guest.path("host_15001")));
-    let output = guest.run();
-    let (stdout, stderr) = stdout_stderr(&output);
-    assert!(output.status.success() && stdout.contains("3 received"), "{stdout}\n{stderr}");
+    let (stdout, stderr) = guest.expect_exit(0);
+    assert!(stdout.contains("3 received"), "{stdout}\n{stderr}");
     assert_eq!(received.iter().count(), 3);
 }
 
 #[test]
 #[ignore = "root: needs /dev/net/tun"]
 fn reports_missing_tun_device() {
-    let guest = guest_with_icmp(&["/bin/true"]);
-    fs::write(guest.path("guest.json"), guest.config.to_string()).unwrap();
-    fs::set_permissions(guest.path("guest.json"), fs::Permissions::from_mode(0o600)).unwrap();
-    let hide_tun = "mount -t tmpfs none /dev/net && exec \"$0\" --config \"$1\"";
-    let output = Command::new("unshare")
-        .args(["-Urnm", "sh", "-c", hide_tun, env!("CARGO_BIN_EXE_nova-init")])
-        .arg(guest.path("guest.json"))
-        .output()
-        .expect("failed to run unshare");
-    let (_, stderr) = stdout_stderr(&output);
-    assert_eq!(output.status.code(), Some(78), "{stderr}");
+    let hide_tun = "mount -t tmpfs none /dev/net && exec \"$@\"";
+    let guest = guest_with_icmp("true");
+    let init = guest.start_under(&["unshare", "-Urnm", "sh", "-c", hide_tun, "sh"]);
+    let (_, stderr) = expect_exit(init, 78);
     assert!(stderr.contains("CONFIG_TUN") && stderr.contains("icmp to false"), "{stderr}");
 }

@@ -5,66 +5,25 @@ use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::path::Path;
+use std::process::Command;
 
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 use nix::unistd::{Pid, getpgid, setpgid};
 use nova_proto::hello::{Hello, HelloKind, HelloStatus};
 use nova_proto::link::STOP_PORT;
-use nova_testkit::{TIMEOUT, free_port, wait_for};
-use tempfile::TempDir;
+use nova_testkit::{TIMEOUT, wait_for, wait_until};
+use serde_json::json;
 
-use crate::common::{TOKEN, test_name};
+use crate::common::process_guest::{APP_ENV, ProcessGuest, expect_exit};
+use crate::common::{TOKEN, send_signal};
 
-/// Environment variable that is set when the test binary is re-executed as the guest's app.
-const APP_ENV: &str = "NOVA_TEST_APP";
-
-struct Guest {
-    dir: TempDir,
-}
-
-impl Guest {
-    fn new(script: &str) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let guest = Self { dir };
-        let config = serde_json::json!({
-            "workload": "x", "workload_ip": "10.64.3.11", "boot_token": "a5".repeat(16),
-            "link": {"unix": {"dir": guest.dir.path()}}, "host_ports": [15001], "guest_port": 15080, "framed": true,
-            "proxy_port": free_port(), "ingress": [{"tcp": 80}],
-            "dependencies": [{"host": "db.t.nova", "port": 443, "guest_ip": "127.0.1.1"}],
-            "hosts_file": guest.path("hosts"), "relay": env!("CARGO_BIN_EXE_nova-relay"),
-            "command": ["/bin/sh", "-c", script], "env": {"DIR": guest.dir.path()}, "ready_timeout_s": 60,
-        });
-        fs::write(guest.path("guest.json"), config.to_string()).unwrap();
-        fs::set_permissions(guest.path("guest.json"), fs::Permissions::from_mode(0o600)).unwrap();
-        guest
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
-    }
-
-    /// Replaces `from` with `to` in the configuration file.
-    fn edit_config(&self, from: &str, to: &str) {
-        let config = fs::read_to_string(self.path("guest.json")).unwrap();
-        assert!(config.contains(from), "{from}");
-        fs::write(self.path("guest.json"), config.replace(from, to)).unwrap();
-    }
-
-    fn start(&self) -> Child {
-        Command::new("unshare")
-            .args(["-Urn", env!("CARGO_BIN_EXE_nova-init"), "--config"])
-            .arg(self.path("guest.json"))
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .spawn()
-            .expect("failed to run unshare")
-    }
-
-    fn run(&self) -> Output {
-        self.start().wait_with_output().unwrap()
-    }
+fn guest(script: &str) -> ProcessGuest {
+    let mut guest = ProcessGuest::shell(script);
+    guest.config["ingress"] = json!([{"tcp": 80}]);
+    guest.config["dependencies"] = json!([{"host": "db.t.nova", "port": 443, "guest_ip": "127.0.1.1"}]);
+    guest.config["hosts_file"] = json!(guest.path("hosts"));
+    guest
 }
 
 fn read_complete(path: &Path) -> Option<String> {
@@ -74,46 +33,37 @@ fn read_complete(path: &Path) -> Option<String> {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn rejects_world_readable_config() {
-    let guest = Guest::new("exit 0");
-    fs::set_permissions(guest.path("guest.json"), fs::Permissions::from_mode(0o644)).unwrap();
-    let output = guest.run();
-    assert_eq!(output.status.code(), Some(78));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("chmod 0600"), "{output:?}");
+    let mut guest = guest("exit 0");
+    guest.config_mode = 0o644;
+    let (_, stderr) = guest.expect_exit(78);
+    assert!(stderr.contains("chmod 0600"), "{stderr}");
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn rejects_extra_network_interface() {
-    let guest = Guest::new("touch $DIR/started");
-    let output = Command::new("unshare")
-        .args(["-Urn", "sh", "-c", "ip link add v0 type veth peer name v1 && exec \"$0\" --config \"$1\""])
-        .args([Path::new(env!("CARGO_BIN_EXE_nova-init")), &guest.path("guest.json")])
-        .output()
-        .expect("failed to run unshare");
-    assert_eq!(output.status.code(), Some(78), "{output:?}");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("network interface v"), "{output:?}");
+    let guest = guest("touch $DIR/started");
+    let add_interface = "ip link add v0 type veth peer name v1 && exec \"$@\"";
+    let (_, stderr) = expect_exit(guest.start_under(&["unshare", "-Urn", "sh", "-c", add_interface, "sh"]), 78);
+    assert!(stderr.contains("network interface v"), "{stderr}");
     assert!(!guest.path("started").exists());
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn reports_missing_app() {
-    let guest = Guest::new("");
-    guest.edit_config("/bin/sh", "/no/such/app");
-    let output = guest.run();
-    assert_eq!(output.status.code(), Some(127));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("/no/such/app"), "{output:?}");
+    let mut guest = guest("");
+    guest.config["command"][0] = json!("/no/such/app");
+    let (_, stderr) = guest.expect_exit(127);
+    assert!(stderr.contains("/no/such/app"), "{stderr}");
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn sets_up_unprivileged_app_environment() {
-    let guest = Guest::new(
-        "cat /proc/net/fib_trie; cat /proc/self/status; env; cat $DIR/hosts; readlink /proc/self/fd/0; exit 42",
-    );
-    let output = guest.run();
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(output.status.code(), Some(42), "{output:?}");
+    let guest =
+        guest("cat /proc/net/fib_trie; cat /proc/self/status; env; cat $DIR/hosts; readlink /proc/self/fd/0; exit 42");
+    let (stdout, _) = guest.expect_exit(42);
     for expected in [
         "10.64.3.11",
         "CapBnd:\t0000000000000000",
@@ -138,68 +88,61 @@ fn sets_up_unprivileged_app_environment() {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn applies_env_only_to_app() {
-    let guest = Guest::new("exit 0");
-    guest.edit_config(r#""env":{"#, r#""env":{"LD_PRELOAD":"/no/such/library","#);
-    let output = guest.run();
-    let loader_errors = String::from_utf8_lossy(&output.stderr).matches("/no/such/library").count();
-    assert_eq!(loader_errors, 1, "only the app should try to preload the library: {output:?}");
+    let mut guest = guest("exit 0");
+    guest.config["env"]["LD_PRELOAD"] = json!("/no/such/library");
+    let (_, stderr) = guest.expect_exit(0);
+    assert_eq!(stderr.matches("/no/such/library").count(), 1, "only the app should preload the library: {stderr}");
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn warns_of_dependency_port_conflict() {
-    let guest = Guest::new("exit 0");
-    let warns_of_conflict = || {
-        String::from_utf8_lossy(&guest.run().stderr)
-            .contains("port 443 is used by both the app and dependency db.t.nova")
-    };
-    assert!(!warns_of_conflict(), "different ports should not cause a warning");
-    guest.edit_config(r#"{"tcp":80}"#, r#"{"tcp":443}"#);
-    assert!(warns_of_conflict());
+    let mut guest = guest("exit 0");
+    let warning = "port 443 is used by both the app and dependency db.t.nova";
+    assert!(!guest.expect_exit(0).1.contains(warning), "different ports should not cause a warning");
+    guest.config["ingress"] = json!([{"tcp": 443}]);
+    assert!(guest.expect_exit(0).1.contains(warning));
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn app_cannot_inspect_relay() {
     // Worst case: the app runs as the same user as the relay. In a microVM their users differ.
-    let guest = Guest::new(
+    let guest = guest(
         "for pid in $(cat /proc/$PPID/task/$PPID/children); do
            [ $pid = $$ ] && continue
            cat /proc/$pid/environ && echo READ environ; head -c 1 /proc/$pid/mem && echo READ mem
            readlink /proc/$pid/fd/0 && echo READ fd; tr '\\0' ' ' < /proc/$pid/cmdline; echo
          done; exit 0",
     );
-    let output = guest.run();
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    assert!(stdout.contains("nova-relay"), "the app should have found the relay process: {output:?}");
-    assert!(!stdout.contains("READ") && !stdout.contains("a5a5a5"), "{output:?}");
+    let (stdout, stderr) = guest.expect_exit(0);
+    assert!(stdout.contains("nova-relay"), "the app should have found the relay process: {stdout}{stderr}");
+    assert!(!stdout.contains("READ") && !stdout.contains("a5a5a5"), "{stdout}");
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn starts_relay_before_app() {
-    let guest = Guest::new("test -S $DIR/guest_15080");
-    assert_eq!(guest.run().status.code(), Some(0));
+    guest("test -S $DIR/guest_15080").expect_exit(0);
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn does_not_start_app_without_relay() {
-    let guest = Guest::new("touch $DIR/started");
-    guest.edit_config(env!("CARGO_BIN_EXE_nova-relay"), "/bin/false");
-    assert_eq!(guest.run().status.code(), Some(78));
+    let mut guest = guest("touch $DIR/started");
+    guest.config["relay"] = json!("/bin/false");
+    guest.expect_exit(78);
     assert!(!guest.path("started").exists());
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn exits_when_relay_dies() {
-    let guest = Guest::new(
+    let guest = guest(
         "for pid in $(cat /proc/$PPID/task/$PPID/children); do [ $pid = $$ ] || kill -9 $pid; done; exec sleep 1000",
     );
-    let output = guest.run();
-    assert_eq!(output.status.code(), Some(70));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("relay exited with code 137"), "{output:?}");
+    let (_, stderr) = guest.expect_exit(70);
+    assert!(stderr.contains("relay exited with code 137"), "{stderr}");
 }
 
 #[test]
@@ -208,14 +151,9 @@ fn kills_escaped_app_when_relay_dies() {
     if std::env::var_os(APP_ENV).is_some() {
         leave_group_and_kill_relay();
     }
-    let test = test_name();
-    let test_binary = std::env::current_exe().unwrap();
-    let guest = Guest::new(&format!(
-        "{APP_ENV}=1 exec '{}' --exact {test} --include-ignored --nocapture",
-        test_binary.display()
-    ));
-    let output = guest.run();
-    assert_eq!(output.status.code(), Some(70), "{output:?}");
+    let mut guest = guest("");
+    guest.use_test_as_app();
+    guest.expect_exit(70);
     assert!(!guest.path("signalled").exists(), "the app was given time to impersonate the relay");
     assert!(!guest.path("late").exists(), "the app was not killed");
 }
@@ -233,18 +171,17 @@ fn leave_group_and_kill_relay() -> ! {
 #[ignore = "userns: needs user namespaces"]
 fn stops_app_before_relay_on_sigterm() {
     let guest =
-        Guest::new("trap 'test -S $DIR/guest_15080 && exit 7' TERM; echo $$ > $DIR/pid; while :; do sleep 0.05; done");
+        guest("trap 'test -S $DIR/guest_15080 && exit 7' TERM; echo $$ > $DIR/pid; while :; do sleep 0.05; done");
     let child = guest.start();
     wait_for("the app to start", || read_complete(&guest.path("pid")));
-    kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGTERM).unwrap();
-    let output = child.wait_with_output().unwrap();
-    assert_eq!(output.status.code(), Some(7), "{output:?}");
+    send_signal(child.id(), Signal::SIGTERM);
+    expect_exit(child, 7);
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn stop_request_requires_boot_token() {
-    let guest = Guest::new("trap 'exit 7' TERM; echo $$ > $DIR/pid; while :; do sleep 0.05; done");
+    let guest = guest("trap 'exit 7' TERM; echo $$ > $DIR/pid; while :; do sleep 0.05; done");
     let child = guest.start();
     wait_for("the app to start", || read_complete(&guest.path("pid")));
     let send_hello = |kind, token| {
@@ -262,18 +199,16 @@ fn stop_request_requires_boot_token() {
     assert_eq!(send_hello(HelloKind::Stop, [1; 16]), Some(HelloStatus::Denied));
     assert_eq!(send_hello(HelloKind::Presence, TOKEN), Some(HelloStatus::Denied));
     assert_eq!(send_hello(HelloKind::Stop, TOKEN), Some(HelloStatus::Ok));
-    let output = child.wait_with_output().unwrap();
-    assert_eq!(output.status.code(), Some(7), "{output:?}");
+    expect_exit(child, 7);
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn kills_orphans_on_exit() {
-    let guest = Guest::new(
-        "setsid sh -c 'echo $$ > $DIR/orphan; exec sleep 1000' & \
-                            until [ -s $DIR/orphan ]; do sleep 0.02; done; exit 3",
+    let guest = guest(
+        "setsid sh -c 'echo $$ > $DIR/orphan; exec sleep 1000' & until [ -s $DIR/orphan ]; do sleep 0.02; done; exit 3",
     );
-    assert_eq!(guest.run().status.code(), Some(3));
+    guest.expect_exit(3);
     let orphan = read_complete(&guest.path("orphan")).unwrap();
-    wait_for("the orphan to exit", || (!Path::new(&format!("/proc/{}", orphan.trim())).exists()).then_some(()));
+    wait_until("the orphan to exit", || !Path::new(&format!("/proc/{}", orphan.trim())).exists());
 }

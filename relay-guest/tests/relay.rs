@@ -1,8 +1,9 @@
 //! Black-box tests of the `nova-relay` process from the host side and the app side.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, TcpStream};
 use std::os::unix::net::UnixListener;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -10,7 +11,9 @@ use nova_proto::hello::{HEADER_LEN, Hello, HelloKind};
 use nova_relay::config::IngressTarget;
 use nova_testkit::{TIMEOUT, free_port, wait_for};
 
-use crate::common::{FIN, Guest, RST, TOKEN, data_record, read_exact, read_to_end};
+use crate::common::{
+    FIN, Guest, RST, TOKEN, data_record, encode_records, pattern, read_exact, read_records, read_to_end,
+};
 
 fn reset_on_close(stream: &TcpStream) {
     socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO)).unwrap();
@@ -220,11 +223,8 @@ fn relays_large_bodies_full_duplex() {
     for framed in [false, true] {
         let (guest, mut host) = Guest::started(framed);
         let (app, supervisor) = guest.egress(&mut host);
-        let body: Vec<u8> = (0..3_000_000_u32).map(|index| (index % 251) as u8).collect();
-        let wire: Vec<u8> = match framed {
-            true => body.chunks(60_000).flat_map(data_record).chain(FIN.iter().copied()).collect(),
-            false => body.clone(),
-        };
+        let body = pattern(3_000_000);
+        let wire = if framed { encode_records(&body, FIN) } else { body.clone() };
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 (&app).write_all(&body).unwrap();
@@ -236,22 +236,16 @@ fn relays_large_bodies_full_duplex() {
             });
             let received = scope.spawn(|| read_to_end(&supervisor));
             assert!(read_to_end(&app) == body, "host to app, framed {framed}");
-            let received = received.join().unwrap();
-            let received = if framed { decode_records(&received) } else { received };
+            let mut received = received.join().unwrap();
+            if framed {
+                let mut records = &received[..];
+                let payload = read_records(&mut records);
+                assert_eq!(records, b"", "nothing may follow FIN");
+                received = payload;
+            }
             assert!(received == body, "app to host, framed {framed}");
         });
     }
-}
-
-fn decode_records(mut wire: &[u8]) -> Vec<u8> {
-    let mut out = Vec::new();
-    while let [0, high, low, rest @ ..] = wire {
-        let len = usize::from(u16::from_be_bytes([*high, *low]));
-        out.extend_from_slice(&rest[..len]);
-        wire = &rest[len..];
-    }
-    assert_eq!(wire, FIN);
-    out
 }
 
 #[test]
@@ -277,12 +271,10 @@ fn queues_egress_without_starving_ingress() {
     let mut apps: Vec<TcpStream> = (0..1000).map(|_| guest.dial_proxy()).collect();
     // A quarter of the 200 slots is reserved for the host.
     let mut relayed: Vec<_> = (0..150).map(|_| host.accept().1).collect();
-    host.listener().set_nonblocking(true).unwrap();
-    assert_eq!(
-        host.listener().accept().expect_err("the connection limit should have been reached").kind(),
-        ErrorKind::WouldBlock
-    );
-    host.listener().set_nonblocking(false).unwrap();
+    host.listener.set_nonblocking(true).unwrap();
+    let error = host.listener.accept().expect_err("the connection limit should have been reached");
+    assert_eq!(error.kind(), ErrorKind::WouldBlock);
+    host.listener.set_nonblocking(false).unwrap();
     let _ingress = guest.ingress();
 
     // Each connection that the host closes admits the next queued one.
@@ -321,20 +313,20 @@ fn deprioritizes_dead_instance() {
     let dead_instance = guest.host(15001);
     // Simulates a vsock muxer with no supervisor behind it, which accepts and closes.
     let _closer = std::thread::spawn(move || {
-        while let Ok(stream) = dead_instance.listener().accept() {
+        while let Ok(stream) = dead_instance.listener.accept() {
             drop(stream)
         }
     });
     let mut second = guest.host(15002);
     guest.start();
     let (_presence, _open) = second.accept_bytes(HEADER_LEN);
-    second.listener().set_nonblocking(true).unwrap();
+    second.listener.set_nonblocking(true).unwrap();
     wait_for("a connection to reach the live instance", || {
         // The reset may arrive before `connect` returns.
         let _app = TcpStream::connect((Ipv4Addr::LOCALHOST, guest.config.proxy_port));
         let deadline = Instant::now() + Duration::from_millis(100);
         while Instant::now() < deadline {
-            if second.listener().accept().is_ok() {
+            if second.listener.accept().is_ok() {
                 return Some(());
             }
         }
@@ -354,17 +346,12 @@ fn reconnects_presence() {
 
 #[test]
 fn reports_all_config_errors() {
-    let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    drop(port);
-    let mut child = std::process::Command::new(env!("CARGO_BIN_EXE_nova-relay"))
-        .stdin(std::process::Stdio::piped())
-        .stderr(std::process::Stdio::piped())
-        .spawn()
-        .unwrap();
     let guest = Guest::new(true, |config| {
         config.host_ports.clear();
         config.guest_port = 1024;
     });
+    let mut relay = Command::new(env!("CARGO_BIN_EXE_nova-relay"));
+    let mut child = relay.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let text = serde_json::to_vec(&guest.config).unwrap();
     child.stdin.take().unwrap().write_all(&text).unwrap();
     let output = child.wait_with_output().unwrap();

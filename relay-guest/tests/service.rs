@@ -2,60 +2,50 @@
 //! socket.
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_proto::push::{MAX_CONFIG_LEN, PushResponse, RESPONSE_HEADER_LEN, encode_header};
 use nova_relay::init::config::GuestConfig;
 use nova_testkit::programs::write_script;
-use nova_testkit::{TIMEOUT, free_port, wait_for, workspace_root};
+use nova_testkit::{TIMEOUT, wait_for, workspace_root};
 use serde_json::{Value, json};
-use tempfile::TempDir;
+
+use crate::common::process_guest::{INIT, ProcessGuest, expect_exit};
+use crate::common::{read_exact, send_signal};
 
 struct Service {
-    dir: TempDir,
+    guest: ProcessGuest,
     init: Option<Child>,
 }
 
 impl Service {
     /// Starts `nova-init` and waits until it listens for a configuration.
     fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
+        let mut guest = ProcessGuest::service();
+        guest.config["ingress"] = json!([{"tcp": 8080}]);
         let init = Command::new("unshare")
-            .args(["-Urn", env!("CARGO_BIN_EXE_nova-init"), "--config"])
-            .arg(format!("unix:{}", dir.path().join("push").display()))
+            .args(["-Urn", INIT, "--config"])
+            .arg(format!("unix:{}", guest.path("push").display()))
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
             .expect("failed to run unshare");
-        let service = Self { dir, init: Some(init) };
-        wait_for("the push socket to accept connections", || UnixStream::connect(service.path("push")).ok());
+        let service = Self { guest, init: Some(init) };
+        wait_for("the push socket to accept connections", || UnixStream::connect(service.guest.path("push")).ok());
         service
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
     }
 
     fn pid(&self) -> u32 {
         self.init.as_ref().unwrap().id()
     }
 
-    fn config(&self) -> Value {
-        json!({
-            "workload": "x", "workload_ip": "10.64.3.11", "boot_token": "a5".repeat(16),
-            "link": {"unix": {"dir": self.dir.path()}}, "host_ports": [15001], "guest_port": 15080, "framed": true,
-            "proxy_port": free_port(), "ingress": [{"tcp": 8080}], "relay": env!("CARGO_BIN_EXE_nova-relay"),
-            "ready_timeout_s": 60,
-        })
-    }
-
     fn dial(&self) -> UnixStream {
-        let stream = UnixStream::connect(self.path("push")).unwrap();
+        let stream = UnixStream::connect(self.guest.path("push")).unwrap();
         // Longer than the configured `ready_timeout_s`.
         stream.set_read_timeout(Some(TIMEOUT * 2)).unwrap();
         stream
@@ -68,14 +58,21 @@ impl Service {
         read_response(stream)
     }
 
+    #[track_caller]
+    fn configure(&self) {
+        assert_eq!(self.push(&self.guest.config), PushResponse::Ready);
+    }
+
     fn relay_pid(&self) -> Option<u32> {
         let pid = self.pid();
         let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).ok()?;
         children.split_whitespace().next()?.parse().ok()
     }
 
-    fn wait(mut self) -> Output {
-        self.init.take().unwrap().wait_with_output().unwrap()
+    /// Returns the stderr of `nova-init`. Panics unless it exits with `code`.
+    #[track_caller]
+    fn expect_exit(mut self, code: i32) -> String {
+        expect_exit(self.init.take().unwrap(), code).1
     }
 }
 
@@ -89,13 +86,9 @@ impl Drop for Service {
     }
 }
 
-fn read_response(mut stream: UnixStream) -> PushResponse {
-    let mut head = [0; RESPONSE_HEADER_LEN];
-    stream.read_exact(&mut head).unwrap();
-    let head = PushResponse::parse_header(head).unwrap();
-    let mut text = vec![0; head.text_len];
-    stream.read_exact(&mut text).unwrap();
-    head.with_text(&text)
+fn read_response(stream: UnixStream) -> PushResponse {
+    let head = PushResponse::parse_header(read_exact(&stream, RESPONSE_HEADER_LEN).try_into().unwrap()).unwrap();
+    head.with_text(&read_exact(&stream, head.text_len))
 }
 
 fn rejection_message(response: PushResponse) -> String {
@@ -109,11 +102,11 @@ fn rejection_message(response: PushResponse) -> String {
 #[ignore = "userns: needs user namespaces"]
 fn accepts_only_first_config() {
     let service = Service::start();
-    assert_eq!(service.push(&service.config()), PushResponse::Ready);
-    assert!(service.path("guest_15080").exists(), "the relay should listen before readiness is reported");
+    service.configure();
+    assert!(service.guest.path("guest_15080").exists(), "the relay should listen before readiness is reported");
     let other_config = json!({"workload": "other"});
     assert_eq!(service.push(&other_config), PushResponse::AlreadyConfigured);
-    assert_eq!(service.push(&service.config()), PushResponse::AlreadyConfigured);
+    assert_eq!(service.push(&service.guest.config), PushResponse::AlreadyConfigured);
 }
 
 #[test]
@@ -125,26 +118,26 @@ fn ignores_empty_and_truncated_pushes() {
     truncated.write_all(&encode_header(1000).unwrap()).unwrap();
     truncated.write_all(b"{\"workload\":").unwrap();
     drop(truncated);
-    assert_eq!(service.push(&service.config()), PushResponse::Ready);
+    service.configure();
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn accepts_retry_after_invalid_config() {
     let service = Service::start();
-    let mut config = service.config();
+    let mut config = service.guest.config.clone();
     config["boot_token"] = json!("short");
     config["relay_uid"] = json!(0);
     assert!(rejection_message(service.push(&config)).contains("boot_token must be 32 hex digits"));
     config["boot_token"] = json!("a5".repeat(16));
     assert!(rejection_message(service.push(&config)).contains("relay_uid is 0"));
-    let mut guest_init = service.config();
+    let mut guest_init = service.guest.config.clone();
     guest_init["is_guest_init"] = json!(true);
     guest_init["command"] = json!(["/bin/true"]);
     guest_init["relay_uid"] = json!(1);
     guest_init["app_uid"] = json!(2);
     assert!(rejection_message(service.push(&guest_init)).contains("is_guest_init must be false"));
-    assert_eq!(service.push(&service.config()), PushResponse::Ready);
+    service.configure();
 }
 
 #[test]
@@ -155,30 +148,28 @@ fn rejects_oversized_config_by_header() {
     let length = u32::try_from(MAX_CONFIG_LEN + 1).unwrap();
     stream.write_all(&length.to_be_bytes()).unwrap();
     assert!(rejection_message(read_response(stream)).contains("1 to 1048576 bytes"));
-    assert_eq!(service.push(&service.config()), PushResponse::Ready);
+    service.configure();
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn exits_when_relay_dies() {
     let service = Service::start();
-    assert_eq!(service.push(&service.config()), PushResponse::Ready);
+    service.configure();
     let relay = wait_for("the relay to start", || service.relay_pid());
-    kill(Pid::from_raw(relay.cast_signed()), Signal::SIGKILL).unwrap();
-    let output = service.wait();
-    assert_eq!(output.status.code(), Some(70), "{output:?}");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("relay exited with code 137"), "{output:?}");
+    send_signal(relay, Signal::SIGKILL);
+    let stderr = service.expect_exit(70);
+    assert!(stderr.contains("relay exited with code 137"), "{stderr}");
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn stops_relay_and_exits_on_sigterm() {
     let service = Service::start();
-    assert_eq!(service.push(&service.config()), PushResponse::Ready);
+    service.configure();
     let relay = wait_for("the relay to start", || service.relay_pid());
-    kill(Pid::from_raw(service.pid().cast_signed()), Signal::SIGTERM).unwrap();
-    let output = service.wait();
-    assert_eq!(output.status.code(), Some(0), "{output:?}");
+    send_signal(service.pid(), Signal::SIGTERM);
+    service.expect_exit(0);
     assert!(!PathBuf::from(format!("/proc/{relay}")).exists(), "the relay outlived nova-init");
 }
 
@@ -186,14 +177,14 @@ fn stops_relay_and_exits_on_sigterm() {
 #[ignore = "userns: needs user namespaces"]
 fn exits_on_relay_ready_timeout() {
     let service = Service::start();
-    let slow_relay = service.path("slow");
+    let slow_relay = service.guest.path("slow");
     write_script(&slow_relay, "#!/bin/sh\nexec sleep 1000\n");
-    let mut config = service.config();
+    let mut config = service.guest.config.clone();
     config["relay"] = json!(slow_relay);
     config["ready_timeout_s"] = json!(1);
     let message = rejection_message(service.push(&config));
     assert!(message.contains("the relay was not ready within 1 s"), "{message}");
-    assert_eq!(service.wait().status.code(), Some(78));
+    service.expect_exit(78);
 }
 
 #[test]
@@ -209,7 +200,7 @@ fn documented_kata_config_is_service() {
 #[ignore = "userns: needs user namespaces"]
 fn does_not_leak_boot_token() {
     let service = Service::start();
-    assert_eq!(service.push(&service.config()), PushResponse::Ready);
+    service.configure();
     let relay = wait_for("the relay to start", || service.relay_pid());
     for pid in [service.pid(), relay] {
         for file in ["cmdline", "environ"] {
@@ -218,7 +209,7 @@ fn does_not_leak_boot_token() {
             assert!(!String::from_utf8_lossy(&text).contains("a5a5a5"), "{file} of {pid}");
         }
     }
-    let files = fs::read_dir(service.dir.path()).unwrap().flatten();
+    let files = fs::read_dir(service.guest.path("")).unwrap().flatten();
     let written: Vec<_> = files.filter(|file| file.file_type().is_ok_and(|kind| kind.is_file())).collect();
     assert!(written.is_empty(), "no files should be written: {written:?}");
 }

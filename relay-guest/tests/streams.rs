@@ -7,36 +7,14 @@ use std::time::Duration;
 
 use nova_proto::hello::HelloKind;
 
-use crate::common::{FIN, Guest, RST, TOKEN, data_record, read_exact, read_to_end};
+use crate::common::{
+    FIN, Guest, RST, TOKEN, data_record, encode_records, pattern, read_exact, read_records, read_to_end,
+};
 
 const MEBIBYTE: usize = 1 << 20;
 /// Larger than the host's socket buffer, but smaller than that buffer, the relay's buffer and the relay's socket buffer
 /// combined.
 const BUFFERED_LEN: usize = 256 * 1024;
-
-fn pattern(length: usize) -> Vec<u8> {
-    (0..length).map(|index| (index % 251) as u8).collect()
-}
-
-/// Encodes `body` as data records followed by FIN.
-fn encode_records(body: &[u8]) -> Vec<u8> {
-    body.chunks(60_000).flat_map(data_record).chain(FIN.iter().copied()).collect()
-}
-
-/// Reads data records up to FIN and returns their payload.
-fn read_records(mut stream: &UnixStream) -> Vec<u8> {
-    let mut body = Vec::new();
-    loop {
-        let head = read_exact(&mut stream, 3);
-        match head[0] {
-            0 => body.extend(read_exact(&mut stream, usize::from(u16::from_be_bytes([head[1], head[2]])))),
-            _ => {
-                assert_eq!(head, FIN);
-                return body;
-            }
-        }
-    }
-}
 
 #[test]
 fn delivers_response_after_half_close() {
@@ -47,7 +25,7 @@ fn delivers_response_after_half_close() {
     app.write_all(b"ten bytes!").unwrap();
     app.shutdown(Shutdown::Write).unwrap();
     assert_eq!(read_records(&supervisor), b"ten bytes!");
-    let wire = encode_records(&response);
+    let wire = encode_records(&response, FIN);
     std::thread::scope(|scope| {
         scope.spawn(|| supervisor.write_all(&wire).unwrap());
         assert!(read_to_end(&app) == response, "egress response differs");
@@ -86,31 +64,26 @@ fn delivers_response_despite_unread_data() {
     let (mut app, supervisor) = guest.egress(&mut host);
     app.write_all(b"req").unwrap();
     assert_eq!(read_exact(&supervisor, 6), data_record(b"req"));
-    let wire = encode_records(&response);
-    let sender = std::thread::spawn(move || {
-        let mut supervisor = supervisor;
-        supervisor.write_all(&wire).unwrap();
-    });
+    let wire = encode_records(&response, FIN);
+    let sender = std::thread::spawn(move || (&supervisor).write_all(&wire).unwrap());
     assert!(read_slowly_while_writing(&mut app) == response, "egress response differs");
     sender.join().unwrap();
 
     // Ingress: the app responds and closes. Data still in its send buffer would be lost, so the response must fit in
     // the buffers along the path.
     let response = pattern(BUFFERED_LEN);
-    let (mut supervisor, app) = guest.ingress();
+    let (mut supervisor, mut app) = guest.ingress();
     supervisor.write_all(&data_record(b"req")).unwrap();
     assert_eq!(read_exact(&app, 3), b"req");
     let body = response.clone();
     let sender = std::thread::spawn(move || {
-        let mut app = app;
         app.write_all(&body).unwrap();
         app.shutdown(Shutdown::Write).unwrap();
         while !has_sent_all(&app) {
             std::thread::sleep(Duration::from_millis(1));
         }
         // Wait for more data from the host, then close without reading it.
-        let mut byte = [0];
-        let _ = app.peek(&mut byte);
+        let _ = app.peek(&mut [0]);
     });
     let head = read_exact(&supervisor, 3);
     supervisor.write_all(&data_record(b"more")).unwrap();
@@ -150,20 +123,8 @@ fn flushes_upload_after_sender_closes() {
     let (guest, mut host) = Guest::started(true);
     let (mut app, supervisor) = guest.egress(&mut host);
     let sent = body.clone();
-    let sender = std::thread::spawn(move || {
-        app.write_all(&sent).unwrap();
-        drop(app);
-    });
-    let mut slow = SlowReader(&supervisor);
-    let mut received = Vec::new();
-    loop {
-        let head = read_exact(&mut slow, 3);
-        if head == FIN {
-            break;
-        }
-        assert_eq!(head[0], 0);
-        received.extend(read_exact(&mut slow, usize::from(u16::from_be_bytes([head[1], head[2]]))));
-    }
+    let sender = std::thread::spawn(move || app.write_all(&sent).unwrap());
+    let received = read_records(SlowReader(&supervisor));
     assert!(received == body, "{} of {} bytes", received.len(), body.len());
     sender.join().unwrap();
 }
@@ -173,7 +134,7 @@ fn flushes_response_before_reset() {
     let response = pattern(MEBIBYTE);
     let (guest, mut host) = Guest::started(true);
     let (mut app, mut supervisor) = guest.egress(&mut host);
-    let wire: Vec<u8> = response.chunks(60_000).flat_map(data_record).chain(RST.iter().copied()).collect();
+    let wire = encode_records(&response, RST);
     let sender = std::thread::spawn(move || supervisor.write_all(&wire).unwrap());
     let (mut received, mut buffer) = (Vec::new(), vec![0; 16 * 1024]);
     let result = loop {

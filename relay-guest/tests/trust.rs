@@ -5,42 +5,34 @@ use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
-use std::process::{Command, Output};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::channel;
 
 use nova_proto::hello::{HEADER_LEN, HelloKind, parse_header};
 use nova_proto::trust::encode;
-use nova_testkit::{free_port, wait_for};
-use tempfile::TempDir;
+use nova_testkit::wait_until;
+use serde_json::json;
 
 use crate::common::data_record;
+use crate::common::process_guest::{ProcessGuest, expect_exit};
 
 const CA: &str = "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n";
 const OTHER_CA: &str = "-----BEGIN CERTIFICATE-----\nBAUG\n-----END CERTIFICATE-----\n";
 
-struct Guest {
-    dir: TempDir,
-}
+struct Guest(ProcessGuest);
 
 impl Guest {
     fn new(script: &str, ports: &[u32]) -> Self {
-        let guest = Self { dir: tempfile::tempdir().unwrap() };
-        let config = serde_json::json!({
-            "workload": "x", "workload_ip": "10.64.3.11", "boot_token": "a5".repeat(16),
-            "link": {"unix": {"dir": guest.dir.path()}}, "host_ports": ports, "guest_port": 15080, "framed": true,
-            "proxy_port": free_port(), "trust_dir": guest.path("trust"), "relay": env!("CARGO_BIN_EXE_nova-relay"),
-            "command": ["/bin/sh", "-c", script], "env": {"DIR": guest.dir.path(), "JAVA_TOOL_OPTIONS": "-Xmx1g"},
-            "ready_timeout_s": 60,
-        });
-        fs::write(guest.path("guest.json"), config.to_string()).unwrap();
-        fs::set_permissions(guest.path("guest.json"), fs::Permissions::from_mode(0o600)).unwrap();
-        guest
+        let mut guest = ProcessGuest::shell(script);
+        guest.config["host_ports"] = json!(ports);
+        guest.config["trust_dir"] = json!(guest.path("trust"));
+        guest.config["env"]["JAVA_TOOL_OPTIONS"] = json!("-Xmx1g");
+        Self(guest)
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.dir.path().join(name)
+        self.0.path(name)
     }
 
     /// Runs a mock supervisor that sends `pem` once. It closes the first request without a response to force a retry.
@@ -49,11 +41,8 @@ impl Guest {
         self.serve_trust(port, move |attempt, connection| {
             if attempt > 1 {
                 connection.send_pem(&pem);
-                assert_eq!(
-                    connection.read_ack(),
-                    Some(u8::from(!pem.is_empty())),
-                    "the guest should acknowledge a non-empty bundle as installed"
-                );
+                let is_installed = u8::from(!pem.is_empty());
+                assert_eq!(connection.read_ack(), Some(is_installed), "only a non-empty bundle is installed");
                 connection.read_ack();
             }
         });
@@ -81,13 +70,10 @@ impl Guest {
         });
     }
 
-    /// Runs the guest with umask 077.
-    fn run(&self) -> Output {
-        Command::new("sh")
-            .args(["-c", "umask 077 && exec unshare -Urn \"$@\"", "sh", env!("CARGO_BIN_EXE_nova-init"), "--config"])
-            .arg(self.path("guest.json"))
-            .output()
-            .expect("failed to run unshare")
+    /// Runs the guest with umask 077 and returns its stdout and stderr. Panics unless the app exits with 42.
+    #[track_caller]
+    fn run(&self) -> (String, String) {
+        expect_exit(self.0.start_under(&["sh", "-c", "umask 077 && exec unshare -Urn \"$@\"", "sh"]), 42)
     }
 }
 
@@ -125,9 +111,7 @@ const PRINT_TRUST: &str = "env; cat $DIR/trust/ca.pem $SSL_CERT_FILE; exit 42";
 #[ignore = "userns: needs user namespaces"]
 fn starts_without_ca_on_timeout() {
     let guest = Guest::new("env; ls $DIR/trust; exit 42", &[15001]);
-    let output = guest.run();
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert_eq!(output.status.code(), Some(42), "{output:?}");
+    let (stdout, stderr) = guest.run();
     assert!(!stdout.contains("SSL_CERT_FILE") && !stdout.contains("NODE_EXTRA_CA_CERTS"), "{stdout}");
     assert!(stderr.contains("timed out fetching the interception CA"), "{stderr}");
     assert!(!guest.path("trust").exists());
@@ -138,9 +122,7 @@ fn starts_without_ca_on_timeout() {
 fn installs_nothing_without_interception() {
     let guest = Guest::new("env; ls $DIR/trust; exit 42", &[15001]);
     guest.serve_ca(15001, "");
-    let output = guest.run();
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert_eq!(output.status.code(), Some(42), "{output:?}");
+    let (stdout, stderr) = guest.run();
     assert!(!stdout.contains("SSL_CERT_FILE") && !stdout.contains("trustStore"), "{stdout}");
     assert!(!stderr.contains("timed out fetching"), "{stderr}");
     assert!(!guest.path("trust").exists());
@@ -151,15 +133,10 @@ fn installs_nothing_without_interception() {
 fn installs_ca_for_common_runtimes() {
     let guest = Guest::new(PRINT_TRUST, &[15001]);
     guest.serve_ca(15001, CA);
-    let output = guest.run();
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(output.status.code(), Some(42), "{output:?}");
+    let (stdout, _) = guest.run();
     let dir = guest.path("trust").display().to_string();
-    assert_eq!(
-        fs::metadata(&dir).unwrap().permissions().mode() & 0o777,
-        0o755,
-        "the directory must be readable by the app's user"
-    );
+    let mode = fs::metadata(&dir).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o755, "the directory must be readable by the app's user");
     for variable in [
         "SSL_CERT_FILE",
         "CURL_CA_BUNDLE",
@@ -190,11 +167,9 @@ fn fetches_ca_from_each_instance() {
     guest.serve_ca(15001, CA);
     guest.serve_ca(15002, OTHER_CA);
     // Retry, because the guest waits only briefly for the second instance, which may be slow on a loaded machine.
-    wait_for("both CAs to be installed at startup", || {
-        let output = guest.run();
-        assert_eq!(output.status.code(), Some(42), "{output:?}");
-        let stdout = String::from_utf8_lossy(&output.stdout);
-        (stdout.matches(CA).count() == 2 && stdout.matches(OTHER_CA).count() == 2).then_some(())
+    wait_until("both CAs to be installed at startup", || {
+        let (stdout, _) = guest.run();
+        stdout.matches(CA).count() == 2 && stdout.matches(OTHER_CA).count() == 2
     });
 }
 
@@ -204,8 +179,8 @@ fn starts_despite_absent_instance() {
     let guest = Guest::new(PRINT_TRUST, &[15001, 15002]);
     guest.serve_ca(15002, CA);
     // The unit test `absent_instance_delays_start_only_briefly` checks the delay.
-    let output = guest.run();
-    assert_eq!(String::from_utf8_lossy(&output.stdout).matches(CA).count(), 2, "{output:?}");
+    let (stdout, stderr) = guest.run();
+    assert_eq!(stdout.matches(CA).count(), 2, "{stdout}{stderr}");
 }
 
 #[test]
@@ -219,15 +194,13 @@ fn installs_and_acks_ca_update() {
         // The guest may have timed out and reconnected.
         let Some(first) = connection.read_ack() else { return };
         assert!(!acknowledged.swap(true, Ordering::Relaxed), "the guest should keep its connection");
-        wait_for("the app to start", || started.exists().then_some(()));
+        wait_until("the app to start", || started.exists());
         connection.send_pem(&format!("{CA}{OTHER_CA}"));
         let _ = tx.send((first, connection.read_ack()));
         // Hold the connection until the guest exits. Otherwise it reconnects and reinstalls only the first CA.
         connection.read_ack();
     });
-    let output = guest.run();
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    assert_eq!(output.status.code(), Some(42), "{output:?}");
+    let (stdout, _) = guest.run();
     assert_eq!(stdout, format!("{CA}{OTHER_CA}"), "both CAs should be trusted");
     assert_eq!(rx.recv().unwrap(), (1, Some(1)));
     let store = fs::read(guest.path("trust/truststore.p12")).unwrap();
@@ -243,7 +216,7 @@ fn replaces_ca_after_supervisor_restart() {
         1 => {
             connection.send_pem(CA);
             connection.read_ack();
-            wait_for("the app to start", || started.exists().then_some(()));
+            wait_until("the app to start", || started.exists());
         }
         // The supervisor is still restarting.
         2 | 3 => {}
@@ -253,9 +226,7 @@ fn replaces_ca_after_supervisor_restart() {
             connection.read_ack();
         }
     });
-    let output = guest.run();
-    assert_eq!(output.status.code(), Some(42), "{output:?}");
-    assert_eq!(String::from_utf8_lossy(&output.stdout), OTHER_CA, "the old CA should have been removed");
+    assert_eq!(guest.run().0, OTHER_CA, "the old CA should have been removed");
 }
 
 #[test]
@@ -272,10 +243,8 @@ fn declines_ca_if_app_started_without_one() {
         fs::write(&done, "").unwrap();
         connection.read_ack();
     });
-    let output = guest.run();
-    let stderr = String::from_utf8_lossy(&output.stderr);
+    let (_, stderr) = guest.run();
     assert_eq!(rx.recv().unwrap(), (0, Some(0)));
-    assert_eq!(output.status.code(), Some(42), "{output:?}");
     assert!(stderr.contains("restart the guest"), "{stderr}");
     assert!(!guest.path("trust").exists());
 }
@@ -294,26 +263,14 @@ fn updates_system_bundle_only_in_guest() {
     guest.serve_trust(15001, move |_, connection| {
         connection.send_pem(CA);
         connection.read_ack();
-        wait_for("the app to start", || started.exists().then_some(()));
+        wait_until("the app to start", || started.exists());
         connection.send_pem(OTHER_CA);
         while connection.read_ack().is_some() {}
     });
     // The outer shell stands in for a host that shares its mount namespace with nova-init.
     let host = format!("\"$@\" && ! grep -qx BAUG {SYSTEM_BUNDLE}");
-    let mut command = Command::new("unshare");
-    command.args([
-        "-Urnm",
-        "--propagation=shared",
-        "sh",
-        "-c",
-        &host,
-        "sh",
-        env!("CARGO_BIN_EXE_nova-init"),
-        "--config",
-    ]);
-    let output = command.arg(guest.path("guest.json")).output().expect("failed to run unshare");
-    assert!(output.status.success(), "{:?}: {}", output.status, String::from_utf8_lossy(&output.stderr));
-    let stdout = String::from_utf8_lossy(&output.stdout);
+    let init = guest.0.start_under(&["unshare", "-Urnm", "--propagation=shared", "sh", "-c", &host, "sh"]);
+    let (stdout, _) = expect_exit(init, 0);
     assert!(stdout.ends_with(OTHER_CA) && !stdout.contains(CA));
     assert_eq!(stdout.matches("BEGIN CERT").count(), before.matches("BEGIN CERT").count() + 1);
 }

@@ -307,6 +307,10 @@ unsafe impl GlobalAlloc for AccountingAllocator {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+    use std::hint::black_box;
+    use std::os::unix::fs::FileExt;
+
     use super::*;
 
     #[global_allocator]
@@ -350,24 +354,28 @@ mod tests {
         assert_eq!((outer.bytes(), inner.bytes()), (0, 0));
     }
 
+    /// Counts the `secret` bytes in 3,000 bytes at `address`, except at the edges, where the system allocator keeps its
+    /// own data. The kernel does the reading, because Rust may not read freed or uninitialized memory.
+    fn count_at(memory: &File, address: usize, secret: u8) -> usize {
+        let mut bytes = [0; 3000];
+        memory.read_exact_at(&mut bytes, address as u64).unwrap();
+        bytes[32..2900].iter().filter(|byte| **byte == secret).count()
+    }
+
+    /// Counts `secret` bytes that survive a free and show up in the next allocation of the same size, which usually
+    /// reuses the block.
+    fn count_leftover(secret: u8) -> usize {
+        let memory = File::open("/proc/self/mem").unwrap();
+        let count = |_| {
+            drop(black_box(vec![secret; 3000]));
+            let next = black_box(Vec::<u8>::with_capacity(3000));
+            count_at(&memory, next.as_ptr().addr(), secret)
+        };
+        (0..100).map(count).sum()
+    }
+
     #[test]
     fn wipes_on_free_and_realloc() {
-        /// Counts `secret` bytes that survive a free. Freed memory cannot be read directly, so this inspects the next
-        /// allocation of the same size, which usually reuses the block.
-        fn count_leftover(secret: u8) -> usize {
-            let mut count = 0;
-            for _ in 0..100 {
-                let block = vec![secret; 3000];
-                drop(block);
-                let next: Vec<MaybeUninit<u8>> = Vec::with_capacity(3000);
-                // Skip the first bytes, where the system allocator stores free-list pointers. SAFETY: test only. The
-                // reads are within the allocation, and are volatile because the memory is uninitialized.
-                count += (32..2900)
-                    .filter(|index| unsafe { next.as_ptr().add(*index).cast::<u8>().read_volatile() } == secret)
-                    .count();
-            }
-            count
-        }
         let unwiped = std::thread::spawn(|| count_leftover(0xa7)).join().unwrap();
         assert!(unwiped > 100_000, "control: freed memory is normally left intact ({unwiped})");
         let wiped = std::thread::spawn(|| {
@@ -377,7 +385,10 @@ mod tests {
                 grown.extend_from_slice(&[0xb6; 100]);
             }
             assert!(grown.iter().all(|byte| *byte == 0xb6), "reallocation must preserve the contents");
-            drop(grown);
+            let (memory, old_address) = (File::open("/proc/self/mem").unwrap(), grown.as_ptr().addr());
+            grown.reserve_exact(grown.capacity());
+            assert_eq!(count_at(&memory, old_address, 0xb6), 0, "reallocation must wipe the old block");
+            drop(black_box(grown));
             count_leftover(0xb6)
         });
         assert_eq!(wiped.join().unwrap(), 0);

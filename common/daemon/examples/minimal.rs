@@ -128,13 +128,9 @@ fn main() -> ExitCode {
         Command::Ready(client) => client.show(&AdminRequest::Ready, render).map(drop),
         Command::Ask { client, word } => client.show(&AdminRequest::Ask { word }, render).map(drop),
     };
-    outcome.map_or_else(
-        |error| {
-            eprintln!("{error}");
-            error.exit_code()
-        },
-        |()| ExitCode::SUCCESS,
-    )
+    let Err(error) = outcome else { return ExitCode::SUCCESS };
+    eprintln!("{error}");
+    error.exit_code()
 }
 
 fn load(path: &Path) -> Result<Config, CliError> {
@@ -176,11 +172,8 @@ async fn serve(config: &Config) -> Result<(), BoxError> {
             if allowed {
                 return Ok(json!({"allowed": word}));
             }
-            Err(AdminError::new(
-                ErrorCode::Forbidden,
-                format!("{word:?} is not allowed"),
-                "add it to the allowlist file",
-            ))
+            let message = format!("{word:?} is not allowed");
+            Err(AdminError::new(ErrorCode::Forbidden, message, "add it to the allowlist file"))
         }
     };
     admin::serve(&socket, handler, shutdown.wait()).await?;

@@ -88,9 +88,8 @@ struct PartialInt {
 
 impl Default for AuthorityRewriter {
     fn default() -> Self {
-        let frame_header = [0; FRAME_HEADER_LEN];
         Self {
-            frame_header,
+            frame_header: [0; FRAME_HEADER_LEN],
             filled: 0,
             skip: PREFACE_LEN,
             block: 0,

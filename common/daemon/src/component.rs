@@ -81,10 +81,8 @@ impl ComponentRegistry {
 
     /// Returns the name and current problem of each required component.
     pub fn required(&self) -> impl Iterator<Item = (String, Option<String>)> {
-        self.0
-            .iter()
-            .filter(|entry| entry.component.is_required())
-            .map(|entry| (entry.component.name(), entry.component.problem()))
+        let required = self.0.iter().map(|entry| &entry.component).filter(|component| component.is_required());
+        required.map(|component| (component.name(), component.problem()))
     }
 
     /// Returns the reload errors and warnings of all components.

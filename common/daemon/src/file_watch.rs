@@ -4,7 +4,7 @@
 //! consecutive polls agree. Polling uses stat(2), because an inotify watch on the file would miss renames and the
 //! symlink swaps that Kubernetes performs.
 
-use std::fs::{File, Metadata};
+use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -88,14 +88,11 @@ pub fn read(path: &Path, max_bytes: u64) -> Result<Vec<u8>, ReadError> {
         FileError::TooLarge(max_bytes) => ReadError::TooLarge { path: path.to_owned(), max_bytes },
     };
     let file = files::open(path).map_err(to_read_error)?;
-    let before = fingerprint_of(&file).map_err(|error| to_read_error(error.into()))?;
+    let fingerprint =
+        || file.metadata().map(|meta| Fingerprint::from(&meta)).map_err(|error| to_read_error(error.into()));
+    let before = fingerprint()?;
     let bytes = files::read_bounded(&file, max_bytes).map_err(to_read_error)?;
-    let after = fingerprint_of(&file).map_err(|error| to_read_error(error.into()))?;
-    if after == before { Ok(bytes) } else { Err(ReadError::ChangedDuringRead(path.to_owned())) }
-}
-
-fn fingerprint_of(file: &File) -> io::Result<Fingerprint> {
-    Ok(Fingerprint::from(&file.metadata()?))
+    if fingerprint()? == before { Ok(bytes) } else { Err(ReadError::ChangedDuringRead(path.to_owned())) }
 }
 
 /// A set of paths with their fingerprints. `None` marks a missing or inaccessible file.

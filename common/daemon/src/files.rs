@@ -50,17 +50,11 @@ pub fn open(path: &Path) -> Result<File, FileError> {
 }
 
 /// Reads an entire regular file of at most `max_bytes`.
-///
-/// # Errors
-/// Returns the errors of [`open`], or [`FileError::TooLarge`].
 pub fn read(path: &Path, max_bytes: u64) -> Result<Vec<u8>, FileError> {
     read_bounded(open(path)?, max_bytes)
 }
 
-/// Reads `source` to the end.
-///
-/// # Errors
-/// Returns [`FileError::TooLarge`] if it holds more than `max_bytes`, or [`FileError::Io`].
+/// Reads `source` to the end, or fails with [`FileError::TooLarge`] if it holds more than `max_bytes`.
 pub fn read_bounded(source: impl Read, max_bytes: u64) -> Result<Vec<u8>, FileError> {
     let mut content = Vec::new();
     let size = source.take(max_bytes.saturating_add(1)).read_to_end(&mut content)?;
@@ -71,6 +65,11 @@ pub fn read_bounded(source: impl Read, max_bytes: u64) -> Result<Vec<u8>, FileEr
 pub fn check_writable(path: &Path) -> io::Result<()> {
     let search = if path.is_dir() { AccessFlags::X_OK } else { AccessFlags::empty() };
     eaccess(path, AccessFlags::W_OK | search).map_err(io::Error::from)
+}
+
+/// Returns the directory that contains `path`, which is `.` for a bare file name.
+pub fn parent_dir(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Suggests a fix for `error`, falling back to `permission_remedy` if the errno has no more specific one.

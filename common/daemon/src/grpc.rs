@@ -1,6 +1,5 @@
 //! gRPC connections to other processes on the node over Unix sockets.
 
-use std::future::Future;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;

@@ -29,9 +29,6 @@ pub enum LoggingError {
 }
 
 /// Installs the global `tracing` subscriber, which also receives records from the `log` crate.
-///
-/// # Errors
-/// Fails if `RUST_LOG` or `NOVA_LOG_FORMAT` is invalid, or if a subscriber is already installed.
 pub fn init() -> Result<(), LoggingError> {
     let var = |name, default: &str| {
         let value = env::var_os(name).filter(|value| !value.is_empty());

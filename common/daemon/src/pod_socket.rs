@@ -154,11 +154,8 @@ mod tests {
     fn rejects_egress_socket() {
         let pod = Pod::new();
         let _listener = UnixListener::bind(pod.path("mesh.sock")).unwrap();
-        assert_eq!(
-            pod.open("mesh.sock").err(),
-            Some(BrokerError::Forbidden),
-            "the caller would gain the app's identity"
-        );
+        let error = pod.open("mesh.sock").err();
+        assert_eq!(error, Some(BrokerError::Forbidden), "the caller would gain the app's identity");
     }
 
     #[test]

@@ -23,7 +23,7 @@ pub struct AcceptPressure(Arc<AtomicUsize>);
 
 impl AcceptPressure {
     /// Returns `true` if no accept loop is backing off.
-    pub fn is_clear(&self) -> bool {
+    fn is_clear(&self) -> bool {
         self.0.load(Ordering::Relaxed) == 0
     }
 
@@ -117,18 +117,9 @@ impl Drop for AcceptBackoff {
 
 /// Returns `true` if `error` affects only one connection, so the next accept may succeed.
 fn is_connection_error(error: &io::Error) -> bool {
-    use nix::libc;
+    use nix::libc::{EHOSTDOWN, EHOSTUNREACH, ENETDOWN, ENETUNREACH, ENONET, ENOPROTOOPT, EOPNOTSUPP, EPROTO};
     // accept(2) also reports network errors that are already pending on the new connection.
-    let network_errors = [
-        libc::ENETDOWN,
-        libc::EPROTO,
-        libc::ENOPROTOOPT,
-        libc::EHOSTDOWN,
-        libc::ENONET,
-        libc::EHOSTUNREACH,
-        libc::EOPNOTSUPP,
-        libc::ENETUNREACH,
-    ];
+    let network_errors = [ENETDOWN, EPROTO, ENOPROTOOPT, EHOSTDOWN, ENONET, EHOSTUNREACH, EOPNOTSUPP, ENETUNREACH];
     let kinds = [io::ErrorKind::ConnectionAborted, io::ErrorKind::ConnectionReset, io::ErrorKind::Interrupted];
     kinds.contains(&error.kind()) || error.raw_os_error().is_some_and(|code| network_errors.contains(&code))
 }
@@ -155,11 +146,9 @@ mod tests {
     fn reports_pressure_from_any_loop() {
         let pressure = AcceptPressure::default();
         let (mut first, mut second) = (pressure.accept_loop(), pressure.accept_loop());
-        let _ = (
-            first.on_failure(&emfile(), "a port"),
-            first.on_failure(&emfile(), "a port"),
-            second.on_failure(&emfile(), "a guest"),
-        );
+        first.on_failure(&emfile(), "a port");
+        first.on_failure(&emfile(), "a port");
+        second.on_failure(&emfile(), "a guest");
         first.on_success();
         assert!(!pressure.is_clear());
         drop(second);

@@ -25,7 +25,6 @@ pub enum PrivilegeError {
         /// The requested GID.
         gid: u32,
         /// The error from `setgroups`, `setresgid` or `setresuid`.
-        #[source]
         source: nix::Error,
     },
     /// A system call failed.
@@ -34,7 +33,6 @@ pub enum PrivilegeError {
         /// A description of the failed step.
         step: &'static str,
         /// The underlying error.
-        #[source]
         source: io::Error,
     },
     /// The kernel still reports these capabilities after they were dropped.

@@ -14,9 +14,6 @@ pub struct ShutdownSignal {
 
 impl ShutdownSignal {
     /// Installs the signal handlers. `SIGHUP` is ignored, because files are reloaded automatically.
-    ///
-    /// # Errors
-    /// Returns errors from sigaction(2).
     pub fn install() -> io::Result<Self> {
         tokio::spawn(ignore_hangups(signal(SignalKind::hangup())?));
         // The default action of `SIGQUIT` is a core dump, which would contain keys.

@@ -74,7 +74,7 @@ impl Report {
 
     /// Adds a diagnostic, truncating overlong text. Does nothing if the report is full.
     pub fn push(&mut self, mut diagnostic: Diagnostic) {
-        if self.problems.len() < MAX_DIAGNOSTICS {
+        if !self.is_full() {
             truncate(&mut diagnostic.message);
             truncate(&mut diagnostic.remedy);
             self.problems.push(diagnostic);
@@ -107,8 +107,7 @@ impl Report {
 
 fn truncate(text: &mut String) {
     if text.len() > MAX_TEXT_LEN {
-        let end = (0..=MAX_TEXT_LEN).rev().find(|index| text.is_char_boundary(*index)).unwrap_or(0);
-        text.truncate(end);
+        text.truncate(text.floor_char_boundary(MAX_TEXT_LEN));
         text.push_str("...");
     }
 }
@@ -136,13 +135,7 @@ pub fn decode_utf8<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, Report> {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, diagnostic) in self.problems.iter().enumerate() {
-            if index > 0 {
-                f.write_str("\n")?;
-            }
-            write!(f, "{diagnostic}")?;
-        }
-        Ok(())
+        f.write_str(&self.problems.iter().map(Diagnostic::to_string).collect::<Vec<_>>().join("\n"))
     }
 }
 

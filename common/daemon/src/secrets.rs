@@ -4,7 +4,6 @@
 //! this thread the allocator zeroes every block when it is freed. Store long-lived secrets in
 //! [`SecretBytes`](crate::sys::SecretBytes).
 
-use std::future::Future;
 use std::io;
 
 use nova_alloc::enable_wipe_on_free;

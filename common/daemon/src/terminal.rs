@@ -65,10 +65,7 @@ pub fn cell(text: impl AsRef<str>) -> String {
     if text.is_empty() {
         return "-".to_owned();
     }
-    text.replace('\n', "; ")
-        .chars()
-        .map(|char| if char.is_control() { char::REPLACEMENT_CHARACTER } else { char })
-        .collect()
+    text.replace('\n', "; ").replace(char::is_control, "\u{fffd}")
 }
 
 #[cfg(test)]

@@ -48,10 +48,8 @@ impl TokenBucket {
     /// Returns unused tokens to the bucket.
     pub fn release(&self, amount: u64, rate: u64) {
         let cost = cost(amount, rate);
-        // Cannot fail, since the closure always returns `Some`. The next acquisition clamps a past time to now.
-        let _ = self
-            .full_at
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |full_at| Some(full_at.saturating_sub(cost)));
+        // The next acquisition clamps a past time to now.
+        self.full_at.update(Ordering::Relaxed, Ordering::Relaxed, |full_at| full_at.saturating_sub(cost));
     }
 
     fn acquire_at(&self, now: u64, amount: u64, rate: u64, max_wait: u64) -> Option<Duration> {

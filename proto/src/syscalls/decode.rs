@@ -11,36 +11,38 @@ const INSTRUCTION_LEN: usize = 8;
 /// Maximum number of filters in a plan.
 const MAX_FILTERS: usize = 8;
 
+type Result<T> = std::result::Result<T, MalformedMessageError>;
+
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    fn take(&mut self, length: usize) -> Result<&'a [u8], MalformedMessageError> {
+    fn take(&mut self, length: usize) -> Result<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(length).ok_or(MalformedMessageError)?;
         self.0 = rest;
         Ok(taken)
     }
 
-    fn bytes<const N: usize>(&mut self) -> Result<[u8; N], MalformedMessageError> {
+    fn bytes<const N: usize>(&mut self) -> Result<[u8; N]> {
         self.take(N)?.try_into().map_err(|_| MalformedMessageError)
     }
 
-    fn u8(&mut self) -> Result<u8, MalformedMessageError> {
+    fn u8(&mut self) -> Result<u8> {
         self.bytes().map(u8::from_be_bytes)
     }
 
-    fn u16(&mut self) -> Result<u16, MalformedMessageError> {
+    fn u16(&mut self) -> Result<u16> {
         self.bytes().map(u16::from_be_bytes)
     }
 
-    fn u32(&mut self) -> Result<u32, MalformedMessageError> {
+    fn u32(&mut self) -> Result<u32> {
         self.bytes().map(u32::from_be_bytes)
     }
 
-    fn u64(&mut self) -> Result<u64, MalformedMessageError> {
+    fn u64(&mut self) -> Result<u64> {
         self.bytes().map(u64::from_be_bytes)
     }
 
-    fn flag(&mut self) -> Result<bool, MalformedMessageError> {
+    fn flag(&mut self) -> Result<bool> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
@@ -48,31 +50,24 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn text(&mut self, max_len: usize) -> Result<Vec<u8>, MalformedMessageError> {
+    fn text(&mut self, max_len: usize) -> Result<Vec<u8>> {
         let length = usize::from(self.u16()?);
         if length > max_len { Err(MalformedMessageError) } else { self.take(length).map(<[u8]>::to_vec) }
     }
 
-    fn list<T>(
-        &mut self,
-        max_count: usize,
-        read: impl Fn(&mut Self) -> Result<T, MalformedMessageError>,
-    ) -> Result<Vec<T>, MalformedMessageError> {
+    fn list<T>(&mut self, max_count: usize, read: impl Fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         let count = usize::from(self.u16()?);
         if count > max_count { Err(MalformedMessageError) } else { (0..count).map(|_| read(self)).collect() }
     }
 
-    fn finish<T>(self, message: T) -> Result<T, MalformedMessageError> {
+    fn finish<T>(self, message: T) -> Result<T> {
         if self.0.is_empty() { Ok(message) } else { Err(MalformedMessageError) }
     }
 }
 
 impl SyscallRequest {
-    /// Decodes a message body (without the length header).
-    ///
-    /// # Errors
-    /// Fails unless `message` is exactly one valid request.
-    pub fn decode(message: &[u8]) -> Result<Self, MalformedMessageError> {
+    /// Decodes a message body (without the length header), which must be exactly one valid request.
+    pub fn decode(message: &[u8]) -> Result<Self> {
         let mut reader = Reader(message);
         let request = match reader.u8()? {
             kind::START => Self::Start { id: reader.u64()?, arch: reader.u32()? },
@@ -89,7 +84,7 @@ impl SyscallRequest {
     }
 }
 
-fn decode_call(reader: &mut Reader<'_>) -> Result<PendingCall, MalformedMessageError> {
+fn decode_call(reader: &mut Reader<'_>) -> Result<PendingCall> {
     let (id, thread, arch, number) = (reader.u64()?, reader.u32()?, reader.u32()?, reader.u32()?);
     let mut registers = [0; 6];
     for register in &mut registers {
@@ -99,7 +94,7 @@ fn decode_call(reader: &mut Reader<'_>) -> Result<PendingCall, MalformedMessageE
     Ok(PendingCall { id, thread, arch, number, registers, exec })
 }
 
-fn decode_exec_target(reader: &mut Reader<'_>) -> Result<ExecTarget, MalformedMessageError> {
+fn decode_exec_target(reader: &mut Reader<'_>) -> Result<ExecTarget> {
     let files = reader.list(MAX_FILES, |reader| {
         let path = reader.text(MAX_TEXT_LEN)?;
         let sha256 = if reader.flag()? { Some(reader.bytes()?) } else { None };
@@ -118,11 +113,8 @@ fn decode_exec_target(reader: &mut Reader<'_>) -> Result<ExecTarget, MalformedMe
 }
 
 impl SyscallResponse {
-    /// Decodes a message body (without the length header).
-    ///
-    /// # Errors
-    /// Fails unless `message` is exactly one valid response.
-    pub fn decode(message: &[u8]) -> Result<Self, MalformedMessageError> {
+    /// Decodes a message body (without the length header), which must be exactly one valid response.
+    pub fn decode(message: &[u8]) -> Result<Self> {
         let mut reader = Reader(message);
         let (kind, id) = (reader.u8()?, reader.u64()?);
         let response = match kind {

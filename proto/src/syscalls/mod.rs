@@ -155,10 +155,8 @@ pub struct MalformedMessageError;
 /// # Errors
 /// Fails if the length is zero or exceeds [`MAX_MESSAGE_LEN`].
 pub fn parse_header(header: [u8; HEADER_LEN]) -> Result<usize, MalformedMessageError> {
-    usize::try_from(u32::from_be_bytes(header))
-        .ok()
-        .filter(|length| (1..=MAX_MESSAGE_LEN).contains(length))
-        .ok_or(MalformedMessageError)
+    let length = usize::try_from(u32::from_be_bytes(header)).ok();
+    length.filter(|length| (1..=MAX_MESSAGE_LEN).contains(length)).ok_or(MalformedMessageError)
 }
 
 /// Shortens the longest arguments to a common length, so that all of them fit into `max_bytes`. A shortened argument
@@ -198,14 +196,8 @@ mod tests {
     }
 
     fn call(exec: Option<ExecTarget>) -> SyscallRequest {
-        SyscallRequest::Call(PendingCall {
-            id: 7,
-            thread: 12,
-            arch: 0xc000_003e,
-            number: 59,
-            registers: [1, 2, 3, 4, 5, u64::MAX],
-            exec,
-        })
+        let registers = [1, 2, 3, 4, 5, u64::MAX];
+        SyscallRequest::Call(PendingCall { id: 7, thread: 12, arch: 0xc000_003e, number: 59, registers, exec })
     }
 
     /// Checks the header of `message` and returns its body.
@@ -233,15 +225,10 @@ mod tests {
         ] {
             assert_eq!(SyscallRequest::decode(body(&request.encode())), Ok(request));
         }
+        let filters = vec![vec![1; 16], vec![2; 8]];
+        let plan = LaunchPlan { filters, executable_paths: vec![b"/usr".to_vec()], hold_ms: 7 };
         for response in [
-            SyscallResponse::Plan {
-                id: 1,
-                plan: LaunchPlan {
-                    filters: vec![vec![1; 16], vec![2; 8]],
-                    executable_paths: vec![b"/usr".to_vec()],
-                    hold_ms: 7,
-                },
-            },
+            SyscallResponse::Plan { id: 1, plan },
             SyscallResponse::NoPlan { id: 2, reason: "no profile".to_owned() },
             SyscallResponse::Verdict { id: 3, errno: 1 },
         ] {
@@ -280,10 +267,8 @@ mod tests {
         // Exec flag set, zero files, zero arguments.
         assert!(older.ends_with(&[0xff, 1, 0, 0, 0, 0]), "{older:?}");
         assert_eq!(newer, [&older[..], &[0, 3], b"/ld"].concat());
-        assert!(
-            SyscallRequest::decode(&[&older[..], &[0, 0]].concat()).is_err(),
-            "an absent loader must be omitted, not sent empty"
-        );
+        let sent_empty = [&older[..], &[0, 0]].concat();
+        assert!(SyscallRequest::decode(&sent_empty).is_err(), "an absent loader must be omitted, not sent empty");
     }
 
     proptest! {

@@ -5,7 +5,6 @@ use std::os::fd::AsFd;
 use std::process::ExitCode;
 
 use clap::Parser;
-use nova_relay::log;
 use nova_relay::relay::config::RelayConfig;
 use nova_relay::relay::handover::{self, RelayFds};
 use nova_relay::relay::{self, Relay};
@@ -20,7 +19,7 @@ struct Cli {}
 
 fn main() -> ExitCode {
     Cli::parse();
-    log::to_stderr();
+    nova_relay::init_logging();
     match run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

@@ -7,11 +7,11 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nova_relay::relay::harden_process;
 use nova_relay::shim::config::ForwardConfig;
 use nova_relay::shim::exec::{self, ExecOptions};
 use nova_relay::shim::forward::Forwarder;
 use nova_relay::shim::socket::DEFAULT_SOCKET;
-use nova_relay::{log, relay};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Put the app's syscalls under the node's control
@@ -52,7 +52,7 @@ fn main() -> ExitCode {
             ExitCode::from(error.exit_code())
         }
         Action::Forward => {
-            log::to_stderr();
+            nova_relay::init_logging();
             match forward() {
                 Ok(()) => ExitCode::SUCCESS,
                 Err(error) => {
@@ -65,7 +65,7 @@ fn main() -> ExitCode {
 }
 
 fn forward() -> Result<(), Box<dyn std::error::Error>> {
-    relay::harden_process()?;
+    harden_process()?;
     if !cfg!(target_feature = "crt-static") {
         tracing::warn!(
             "nova-shim is dynamically linked: control of the environment of `nova-shim exec` or of its \

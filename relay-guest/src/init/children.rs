@@ -6,6 +6,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
@@ -35,7 +36,6 @@ pub(crate) const FORWARDER: &str = "the syscall forwarder";
 /// An error starting a child process.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The process could not be spawned.
     #[error("cannot start {name}: {source}")]
     Spawn { name: &'static str, source: io::Error },
     /// The process exited or timed out before signalling readiness.
@@ -112,10 +112,9 @@ impl Children {
     pub(crate) async fn wait_any(&mut self) -> (Pid, i32) {
         loop {
             self.reap();
-            let exited = self.watched.iter().find_map(|(pid, code)| code.map(|code| (*pid, code)));
-            if let Some(exited) = exited {
-                self.watched.remove(&exited.0);
-                return exited;
+            if let Some((pid, code)) = self.watched.iter().find_map(|(pid, code)| Some((*pid, (*code)?))) {
+                self.watched.remove(&pid);
+                return (pid, code);
             }
             self.signals.recv().await;
         }
@@ -162,8 +161,7 @@ impl Children {
     async fn wait_for(&mut self, pid: Pid) -> i32 {
         loop {
             self.reap();
-            if let Some(Some(code)) = self.watched.get(&pid) {
-                let code = *code;
+            if let Some(&Some(code)) = self.watched.get(&pid) {
                 self.watched.remove(&pid);
                 return code;
             }
@@ -226,12 +224,11 @@ fn group_options(config: &GuestConfig, primary_gid: Option<u32>) -> Vec<String> 
 }
 
 /// Builds a `nova-init exec` command that runs `command` unprivileged in a new process group.
-fn unprivileged_command<O: AsRef<OsStr>, S: AsRef<OsStr>>(
+fn unprivileged_command(
     uid: Option<u32>,
-    options: &[O],
-    command: &[S],
+    options: &[impl AsRef<OsStr>],
+    command: &[impl AsRef<OsStr>],
 ) -> io::Result<Command> {
-    use std::os::unix::process::CommandExt;
     let mut exec = Command::new(std::env::current_exe()?);
     exec.arg("exec").args(options).process_group(0);
     if let Some(uid) = uid {

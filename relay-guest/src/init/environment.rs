@@ -9,8 +9,8 @@ use std::{fs, io};
 use nix::unistd::geteuid;
 
 use super::config::GuestConfig;
-use super::dirs::create_world_readable;
 use super::trust::TrustFiles;
+use crate::files::create_world_readable;
 
 /// Default `PATH` of the app.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -22,7 +22,7 @@ const JAVA_OPTIONS_VAR: &str = "JAVA_TOOL_OPTIONS";
 const PASSWD_PATH: &str = "/etc/passwd";
 
 /// Renders the hosts file. The guest has no resolver, so the proxy resolves all other names.
-pub(crate) fn render_hosts(config: &GuestConfig) -> String {
+fn render_hosts(config: &GuestConfig) -> String {
     let mut text = format!("127.0.0.1 localhost\n{} {}\n", config.workload_ip, config.workload);
     for dependency in &config.dependencies {
         let _ = writeln!(text, "{} {}", dependency.guest_ip, dependency.host);
@@ -44,12 +44,10 @@ pub fn environment(config: &GuestConfig, trust: Option<&TrustFiles>) -> BTreeMap
     let http = format!("http://127.0.0.1:{}", config.proxy_port);
     // `127.0.0.1` is listed separately for clients that do not support CIDR ranges.
     let no_proxy = format!("localhost,127.0.0.1,127.0.0.0/8,0.0.0.0,{}", config.workload_ip);
+    let uid = config.app_uid.unwrap_or_else(|| geteuid().as_raw());
     let defaults = [
         ("PATH", PATH.to_owned()),
-        (
-            "HOME",
-            home_dir(&fs::read(PASSWD_PATH).unwrap_or_default(), config.app_uid.unwrap_or_else(|| geteuid().as_raw())),
-        ),
+        ("HOME", home_dir(&fs::read(PASSWD_PATH).unwrap_or_default(), uid)),
         ("HTTP_PROXY", http.clone()),
         ("http_proxy", http.clone()),
         ("HTTPS_PROXY", http.clone()),
@@ -122,10 +120,7 @@ mod tests {
         }
         assert_eq!(environment["K"], "V");
         assert!(!environment.contains_key("NOVA_EGRESS_SOCKET"), "egress_dir is not set");
-        assert!(
-            !environment.values().any(|value| value.contains("000102030405")),
-            "boot token leaked into the environment"
-        );
+        assert!(!environment.values().any(|value| value.contains("000102030405")), "the boot token leaked");
     }
 
     #[test]

@@ -20,17 +20,16 @@
 //! SIGTERM, SIGINT          -> stop the relay -> 0: the service manager decides the machine's fate
 //! ```
 
-pub(crate) mod children;
+mod children;
 pub mod config;
 mod container_env;
-mod dirs;
 pub mod environment;
-pub(crate) mod mounts;
+mod mounts;
 pub mod net;
 pub mod ping;
 pub mod privileges;
 mod push;
-pub(crate) mod sockets;
+mod sockets;
 pub mod source;
 mod stop;
 pub mod trust;
@@ -71,34 +70,26 @@ const SERVICE_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// An error that prevents the guest from running.
 #[derive(Debug, thiserror::Error)]
 pub enum InitError {
-    /// The configuration is missing or invalid.
     #[error(transparent)]
     Config(#[from] GuestConfigError),
-    /// The listener for a pushed configuration could not be bound.
     #[error(
         "failed to listen for a configuration on {address}: {source}; the guest kernel needs vsock support, \
          and only one nova-init may run"
     )]
     Listen { address: PushAddress, source: io::Error },
-    /// Setting up or powering off the machine failed.
     #[error(transparent)]
     Machine(#[from] MachineError),
-    /// Network setup failed.
     #[error(transparent)]
     Net(#[from] NetError),
-    /// The hosts file could not be written.
     #[error("cannot write the hosts file {path}: {source}", path = .path.display())]
     Hosts { path: PathBuf, source: io::Error },
-    /// The egress sockets could not be created.
     #[error(transparent)]
     Sockets(#[from] SocketError),
-    /// The app's trusted CA certificates could not be written.
     #[error(
         "failed to write the trusted CA certificates to trust_dir: {0}; set it to a directory that nova-init \
          can write to"
     )]
     Trust(#[source] io::Error),
-    /// A child process failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
     /// Setting up the runtime or its signal handlers failed.
@@ -212,12 +203,15 @@ async fn supervise(
             let service = if pid == relay { RELAY } else { FORWARDER };
             match app {
                 Some(app) if pid == app => code,
-                Some(app) => handle_service_exit(children, service, app, code).await,
-                None => {
-                    report_exit(service, code);
-                    // Containers are still running and one could impersonate the relay, so skip the graceful shutdown
-                    // and kill the rest.
-                    return Ok(EXIT_SERVICE_DIED);
+                _ => {
+                    eprintln!("nova-init: {service} exited with code {code}: shutting down the guest; start a new one");
+                    // In service mode, containers are still running and one could impersonate the relay, so skip the
+                    // graceful shutdown and kill the rest.
+                    let Some(app) = app else { return Ok(EXIT_SERVICE_DIED) };
+                    // Kill without a grace period: the app could otherwise bind the relay's port and receive the boot
+                    // token from the supervisor.
+                    children.kill(app).await;
+                    EXIT_SERVICE_DIED
                 }
             }
         }
@@ -258,18 +252,6 @@ async fn refresh_trust(refresher: Option<trust::TrustRefresher>) -> Infallible {
         Some(refresher) => refresher.run().await,
         None => std::future::pending().await,
     }
-}
-
-async fn handle_service_exit(children: &mut Children, name: &str, app: Pid, code: i32) -> i32 {
-    report_exit(name, code);
-    // Kill without a grace period: the app could otherwise bind the relay's port and receive the boot token from the
-    // supervisor.
-    children.kill(app).await;
-    EXIT_SERVICE_DIED
-}
-
-fn report_exit(name: &str, code: i32) {
-    eprintln!("nova-init: {name} exited with code {code}: shutting down the guest; start a new one");
 }
 
 #[cfg(test)]

@@ -52,10 +52,7 @@ pub(crate) fn prepare(config: &GuestConfig) -> Result<(), MachineError> {
     sethostname(&config.workload).map_err(|error| MachineError::HostName(error.into()))
 }
 
-/// Syncs the filesystems and powers off the machine.
-///
-/// # Errors
-/// Fails unless the process is root in the initial namespaces.
+/// Syncs the filesystems and powers off the machine. Fails unless the process is root in the initial namespaces.
 pub(crate) fn power_off() -> io::Result<Infallible> {
     nix::unistd::sync();
     Ok(reboot(RebootMode::RB_POWER_OFF)?)
@@ -68,19 +65,10 @@ struct Mount {
     options: &'static str,
 }
 
-const fn flags(list: &[MsFlags]) -> MsFlags {
-    let (mut bits, mut index) = (0, 0);
-    while index < list.len() {
-        bits |= list[index].bits();
-        index += 1;
-    }
-    MsFlags::from_bits_retain(bits)
-}
-
-const RESTRICTED: MsFlags = flags(&[MsFlags::MS_NOSUID, MsFlags::MS_NODEV, MsFlags::MS_NOEXEC]);
+pub(super) const RESTRICTED: MsFlags = NO_DEVICES.union(MsFlags::MS_NOEXEC);
 /// `MS_NOSYMFOLLOW`, available since Linux 5.10.
 const NO_SYMLINKS: MsFlags = MsFlags::from_bits_retain(256);
-const NO_DEVICES: MsFlags = flags(&[MsFlags::MS_NOSUID, MsFlags::MS_NODEV]);
+const NO_DEVICES: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
 
 /// Directory for sockets and PID files.
 const RUN: &str = "/run";

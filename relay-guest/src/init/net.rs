@@ -23,13 +23,10 @@ const LOCAL_TABLE: u32 = 255;
 /// An error setting up the guest network.
 #[derive(Debug, thiserror::Error)]
 pub enum NetError {
-    /// The netlink socket could not be opened.
     #[error("failed to open netlink socket: {0}")]
     Open(#[source] io::Error),
-    /// A netlink request failed.
     #[error("failed to {operation}: {source}; nova-init needs its own network namespace (unshare -Urn, or a microVM)")]
     Netlink { operation: String, source: rtnetlink::Error },
-    /// An interface other than `lo` would allow bypassing the supervisor.
     #[error(
         "network interface {0} would bypass the supervisor: remove it (a microVM must have no NIC, and a \
          process guest needs its own network namespace)"
@@ -37,13 +34,11 @@ pub enum NetError {
     OtherInterface(String),
     #[error("the guest has no loopback interface")]
     NoLoopback,
-    /// The TUN device for ICMP could not be created.
     #[error(
         "failed to create the TUN device for ping: {0}; enable TUN in the guest kernel (CONFIG_TUN, or the \
          tun module in `modules`), or set icmp to false"
     )]
     Tun(#[source] io::Error),
-    /// A sysctl could not be written.
     #[error("cannot write {path}: {source}")]
     Sysctl { path: &'static str, source: io::Error },
 }
@@ -52,12 +47,11 @@ pub enum NetError {
 ///
 /// `lowest_port` is the lowest port below 1024 that unprivileged processes in the guest must be able to bind.
 pub async fn prepare(workload_ip: Ipv4Addr, lowest_port: Option<u16>) -> Result<(), NetError> {
-    let (connection, handle, _) = new_connection().map_err(NetError::Open)?;
-    let connection = tokio::spawn(connection);
-    let result = configure_loopback(&handle, workload_ip).await;
-    connection.abort();
-    result?;
-    disable_ipv6()?;
+    with_netlink(async |handle| configure_loopback(handle, workload_ip).await).await?;
+    // The sysctls do not exist on a kernel without IPv6.
+    for path in DISABLE_IPV6_SYSCTLS.into_iter().filter(|path| Path::new(path).exists()) {
+        write_sysctl(path, "1")?;
+    }
     // By default only loopback addresses reuse ports in TIME_WAIT, which would cap the relay at 470 connections per
     // second.
     write_sysctl(TCP_TW_REUSE, "1")?;
@@ -82,13 +76,8 @@ async fn configure_loopback(handle: &Handle, workload_ip: Ipv4Addr) -> Result<()
     // would.
     let route = RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(CALLER_IP, 32).output_interface(lo);
     let route = route.table_id(LOCAL_TABLE).kind(RouteType::Local).scope(RouteScope::Host).build();
-    handle
-        .route()
-        .add(route)
-        .replace()
-        .execute()
-        .await
-        .map_err(netlink_error(&format!("add a local route for {CALLER_IP}")))
+    let add = handle.route().add(route).replace();
+    add.execute().await.map_err(netlink_error(&format!("add a local route for {CALLER_IP}")))
 }
 
 /// Returns whether traffic could leave the guest through `link`. Built-in tunnel devices that are down are harmless
@@ -110,12 +99,13 @@ fn link_name(link: &LinkMessage) -> String {
     name.unwrap_or_else(|| format!("with index {}", link.header.index))
 }
 
-fn disable_ipv6() -> Result<(), NetError> {
-    // The sysctls do not exist on a kernel without IPv6.
-    DISABLE_IPV6_SYSCTLS
-        .into_iter()
-        .filter(|path| Path::new(path).exists())
-        .try_for_each(|path| write_sysctl(path, "1"))
+/// Runs `configure` with a netlink connection that is closed afterwards.
+pub(super) async fn with_netlink(configure: impl AsyncFnOnce(&Handle) -> Result<(), NetError>) -> Result<(), NetError> {
+    let (connection, handle, _) = new_connection().map_err(NetError::Open)?;
+    let connection = tokio::spawn(connection);
+    let result = configure(&handle).await;
+    connection.abort();
+    result
 }
 
 pub(super) fn write_sysctl(path: &'static str, value: &str) -> Result<(), NetError> {

@@ -16,9 +16,9 @@ use std::{fs, io};
 
 use rtnetlink::packet_route::IpProtocol;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RulePortRange};
-use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder, new_connection};
+use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 
-use super::net::{NetError, netlink_error, write_sysctl};
+use super::net::{NetError, netlink_error, with_netlink, write_sysctl};
 use crate::relay::ping::DEVICE;
 use crate::sys;
 
@@ -35,11 +35,7 @@ const SOURCE_PROBE_PORT: u16 = 1025;
 /// Creates the TUN device and routing rules, and allows `group` to open ICMP sockets. IPv6 must already be disabled.
 pub async fn prepare(source_ip: Ipv4Addr, relay_uid: Option<u32>, group: u32) -> Result<OwnedFd, NetError> {
     let tun = create_tun(relay_uid).map_err(NetError::Tun)?;
-    let (connection, handle, _) = new_connection().map_err(NetError::Open)?;
-    let connection = tokio::spawn(connection);
-    let result = add_routes(&handle, source_ip).await;
-    connection.abort();
-    result?;
+    with_netlink(async |handle| add_routes(handle, source_ip).await).await?;
     write_sysctl(PING_GROUPS, &format!("{group} {group}"))?;
     Ok(tun)
 }
@@ -63,9 +59,8 @@ async fn add_routes(handle: &Handle, source_ip: Ipv4Addr) -> Result<(), NetError
     for selector in [icmp, probe] {
         let mut rule = handle.rule().add().v4().table_id(TABLE).priority(PRIORITY).action(RuleAction::ToTable);
         rule.message_mut().attributes.extend(selector);
-        rule.execute()
-            .await
-            .map_err(netlink_error("add the ICMP routing rule (requires Linux 4.17 or later in the guest)"))?;
+        let operation = "add the ICMP routing rule (requires Linux 4.17 or later in the guest)";
+        rule.execute().await.map_err(netlink_error(operation))?;
     }
     Ok(())
 }

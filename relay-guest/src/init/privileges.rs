@@ -22,13 +22,10 @@ pub const INSPECTION_CAPS: CapabilitySet = CapabilitySet::SYS_PTRACE.union(Capab
 /// An error dropping privileges or executing the program.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {
-    /// Stdin does not contain a valid environment.
     #[error("failed to read the environment from stdin: {0}; pass a JSON object of strings, or omit --environment")]
     Environment(#[source] serde_json::Error),
-    /// A privilege could not be dropped; the program was not started.
     #[error("cannot {operation}: {source}; the program was not started")]
     Drop { operation: &'static str, source: io::Error },
-    /// `execve` failed.
     #[error("cannot start {program:?}: {source}")]
     Start { program: OsString, source: io::Error },
 }

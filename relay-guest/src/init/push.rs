@@ -16,7 +16,7 @@ use std::time::Duration;
 use nova_proto::push::{HEADER_LEN, InvalidLengthError, PushResponse, parse_header};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::oneshot;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_vsock::VMADDR_CID_HOST;
 
 use super::config::GuestConfig;
@@ -29,22 +29,16 @@ use crate::relay::stream::Stream;
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the client to read the response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay after a failed `accept`.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Name of the configuration in error messages.
 const ORIGIN_NAME: &str = "pushed data";
 
 /// Listener for pushed configurations.
 #[derive(Debug)]
-pub(super) struct ConfigListener {
-    listener: LinkListener,
-}
+pub(super) struct ConfigListener(LinkListener);
 
 /// A client that has pushed a configuration and is waiting for the response.
 #[derive(Debug)]
-pub(super) struct PushClient {
-    stream: Stream,
-}
+pub(super) struct PushClient(Stream);
 
 impl ConfigListener {
     /// Binds the listener. On `AF_VSOCK`, connections from peers other than the host are closed silently.
@@ -53,7 +47,7 @@ impl ConfigListener {
             PushAddress::Vsock(port) => HostLink::Vsock { host_cid: VMADDR_CID_HOST }.listen(*port)?,
             PushAddress::Unix(path) => LinkListener::bind_unix(path)?,
         };
-        Ok(Self { listener })
+        Ok(Self(listener))
     }
 
     /// Waits for the first valid configuration.
@@ -81,12 +75,9 @@ impl ConfigListener {
 
     async fn accept(&self) -> (PushClient, Result<Vec<u8>, InvalidLengthError>) {
         loop {
-            let Ok(mut stream) = self.listener.accept().await else {
-                sleep(ACCEPT_RETRY_DELAY).await;
-                continue;
-            };
+            let mut stream = self.0.accept_with_retry().await;
             if let Ok(Ok(message)) = timeout(RECEIVE_TIMEOUT, receive(&mut stream)).await {
-                return (PushClient { stream }, message);
+                return (PushClient(stream), message);
             }
         }
     }
@@ -118,9 +109,9 @@ impl PushClient {
     /// Sends a response and waits for the client to close, since powering off would discard data in flight.
     async fn reply(mut self, reply: &PushResponse) {
         let send = async {
-            self.stream.write_all(&reply.encode()).await?;
-            self.stream.flush().await?;
-            while self.stream.read(&mut [0; 1024]).await? > 0 {}
+            self.0.write_all(&reply.encode()).await?;
+            self.0.flush().await?;
+            while self.0.read(&mut [0; 1024]).await? > 0 {}
             Ok::<(), io::Error>(())
         };
         // The client may have disconnected.
@@ -144,9 +135,8 @@ async fn receive(stream: &mut Stream) -> io::Result<Result<Vec<u8>, InvalidLengt
 fn parse_config(text: &[u8]) -> Result<GuestConfig, String> {
     let config = GuestConfig::parse(text, Path::new(ORIGIN_NAME)).map_err(|error| error.to_string())?;
     if config.is_guest_init {
-        return Err(
-            "is_guest_init must be false in a pushed configuration, because the guest has already booted".into()
-        );
+        let message = "is_guest_init must be false in a pushed configuration, because the guest has already booted";
+        return Err(message.into());
     }
     Ok(config)
 }

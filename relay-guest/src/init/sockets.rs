@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use nix::sys::socket::{Backlog, listen};
 
 use super::config::{GuestConfig, are_nested};
-use super::dirs::create_world_readable;
+use crate::files::{create_world_readable, remove_if_exists};
 use crate::relay::link::BACKLOG;
 
 /// World-readable, but writable only by root.
@@ -51,10 +51,7 @@ pub(crate) fn bind_all(config: &GuestConfig) -> Result<Vec<UnixListener>, Socket
 }
 
 fn bind(path: &Path) -> io::Result<UnixListener> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    remove_if_exists(path)?;
     let socket = UnixListener::bind(path)?;
     // The standard library's backlog of 128 fills in one burst.
     listen(&socket, Backlog::new(BACKLOG)?)?;

@@ -10,7 +10,7 @@ use nova_proto::ids::BootToken;
 use nova_proto::link::STOP_PORT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::config::GuestConfig;
 use crate::relay::link::LinkListener;
@@ -18,8 +18,6 @@ use crate::relay::stream::Stream;
 
 /// Timeout for reading a hello and responding to it.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay after a failed `accept`.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// All sources of shutdown requests.
 pub(super) struct ShutdownRequests {
@@ -37,11 +35,8 @@ struct StopListener {
 impl ShutdownRequests {
     /// Listens for signals only. Until the app starts, killing the guest loses no data.
     pub(super) fn new() -> io::Result<Self> {
-        Ok(Self {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-            agent: None,
-        })
+        let (terminate, interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        Ok(Self { terminate, interrupt, agent: None })
     }
 
     /// Also accepts stop requests from the node agent. Call this before starting the app, so that the app cannot bind
@@ -75,10 +70,7 @@ impl ShutdownRequests {
 impl StopListener {
     async fn wait_for_stop(&self) {
         loop {
-            let Ok(mut stream) = self.listener.accept().await else {
-                sleep(ACCEPT_RETRY_DELAY).await;
-                continue;
-            };
+            let mut stream = self.listener.accept_with_retry().await;
             if matches!(timeout(HELLO_TIMEOUT, self.read_request(&mut stream)).await, Ok(Ok(true))) {
                 return;
             }

@@ -26,7 +26,6 @@ pub(crate) struct ConnectionPermit {
 }
 
 impl ConnectionBudget {
-    /// Creates a budget of `max` connections.
     pub(crate) fn new(max: usize) -> Self {
         let direction = max - RESERVED.min(max / 4);
         Self {
@@ -56,34 +55,25 @@ impl ConnectionBudget {
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
-    use std::task::{Context, Poll, Waker};
+    use futures_util::FutureExt;
 
     use super::*;
-
-    /// Returns the permit if it is available without waiting.
-    fn try_now(permit: impl Future<Output = ConnectionPermit>) -> Option<ConnectionPermit> {
-        match pin!(permit).poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(permit) => Some(permit),
-            Poll::Pending => None,
-        }
-    }
 
     #[test]
     fn reserves_share_for_each_direction() {
         let budget = ConnectionBudget::new(900);
-        let outbound: Vec<ConnectionPermit> = std::iter::from_fn(|| try_now(budget.outbound())).collect();
+        let outbound: Vec<ConnectionPermit> = std::iter::from_fn(|| budget.outbound().now_or_never()).collect();
         assert_eq!(outbound.len(), 836);
-        let inbound: Vec<ConnectionPermit> = std::iter::from_fn(|| try_now(budget.inbound())).collect();
+        let inbound: Vec<ConnectionPermit> = std::iter::from_fn(|| budget.inbound().now_or_never()).collect();
         assert_eq!(inbound.len(), 64);
         drop(outbound);
-        assert!(try_now(budget.outbound()).is_some());
+        assert!(budget.outbound().now_or_never().is_some());
     }
 
     #[test]
     fn allows_limit_of_one() {
         let budget = ConnectionBudget::new(1);
-        let permit = try_now(budget.inbound());
-        assert!(permit.is_some() && try_now(budget.outbound()).is_none());
+        let permit = budget.inbound().now_or_never();
+        assert!(permit.is_some() && budget.outbound().now_or_never().is_none());
     }
 }

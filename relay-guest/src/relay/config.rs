@@ -54,11 +54,9 @@ pub struct RelayConfig {
     #[serde(default)]
     pub egress_sockets: Vec<EgressSocket>,
     /// Source address of the app's pings. Set if `nova-init` passes a TUN device.
-    #[serde(default)]
     pub ping_from: Option<Ipv4Addr>,
     /// The workload address. Set if `nova-init` has configured both it and `CALLER_IP`; otherwise the app is dialed
     /// over loopback.
-    #[serde(default)]
     pub workload_ip: Option<Ipv4Addr>,
 }
 
@@ -67,7 +65,6 @@ pub struct RelayConfig {
 pub enum ReadError {
     #[error("cannot read the configuration from standard input: {0}")]
     Io(#[from] std::io::Error),
-    /// The input is not valid JSON or does not match the schema.
     #[error("invalid relay configuration on stdin: {0}; the relay must be started by nova-init")]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
@@ -94,44 +91,36 @@ impl RelayConfig {
 
     /// Validates every field and reports all errors together.
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
-        let mut diagnostics = Diagnostics::default();
-        diagnostics
-            .require(!self.host_ports.is_empty(), || "host_ports is empty: add the supervisor's port, 15001".into());
-        diagnostics.require(self.guest_port >= MIN_GUEST_PORT, || {
-            format!(
-                "guest_port {} is below {MIN_GUEST_PORT}, so the supervisor will not dial it: use 15080",
-                self.guest_port
-            )
+        let mut errors = Diagnostics::default();
+        errors.require(!self.host_ports.is_empty(), || "host_ports is empty: add the supervisor's port, 15001".into());
+        errors.require(self.guest_port >= MIN_GUEST_PORT, || {
+            let port = self.guest_port;
+            format!("guest_port {port} is below {MIN_GUEST_PORT}, so the supervisor will not dial it: use 15080")
         });
-        diagnostics.require(self.proxy_port != 0, || "proxy_port is 0: use 3128".into());
-        diagnostics
-            .require((1..=60_000).contains(&self.max_connections), || "max_connections must be 1 to 60000".into());
+        errors.require(self.proxy_port != 0, || "proxy_port is 0: use 3128".into());
+        errors.require((1..=60_000).contains(&self.max_connections), || "max_connections must be 1 to 60000".into());
         for ingress in &self.ingress {
-            self.check_ingress(ingress, &mut diagnostics);
+            self.check_ingress(ingress, &mut errors);
         }
         for (index, dependency) in self.dependencies.iter().enumerate() {
-            check_dependency(dependency, &mut diagnostics);
-            let is_duplicate =
-                self.dependencies[..index].iter().any(|other| other.listen_addr() == dependency.listen_addr());
-            diagnostics.require(!is_duplicate, || {
-                format!(
-                    "dependency {} shares {} with another dependency: assign it a unique guest_ip",
-                    dependency.host,
-                    dependency.listen_addr()
-                )
+            check_dependency(dependency, &mut errors);
+            let (host, address) = (&dependency.host, dependency.listen_addr());
+            let is_duplicate = self.dependencies[..index].iter().any(|other| other.listen_addr() == address);
+            errors.require(!is_duplicate, || {
+                format!("dependency {host} shares {address} with another dependency: assign it a unique guest_ip")
             });
         }
-        diagnostics.finish()
+        errors.finish()
     }
 
-    fn check_ingress(&self, ingress: &IngressTarget, diagnostics: &mut Diagnostics) {
+    fn check_ingress(&self, ingress: &IngressTarget, errors: &mut Diagnostics) {
         match ingress {
             IngressTarget::Tcp(port) => {
-                diagnostics.require(*port != 0, || "ingress has tcp port 0".into());
-                diagnostics
+                errors.require(*port != 0, || "ingress has tcp port 0".into());
+                errors
                     .require(*port != self.proxy_port, || format!("ingress port {port} is the relay's own proxy_port"));
             }
-            IngressTarget::Socket(name) => diagnostics.require(is_socket_name(name), || {
+            IngressTarget::Socket(name) => errors.require(is_socket_name(name), || {
                 format!("ingress socket {name:?} must be a single file name in printable ASCII")
             }),
         }
@@ -152,17 +141,16 @@ impl RelayConfig {
     }
 }
 
-fn check_dependency(dependency: &Dependency, diagnostics: &mut Diagnostics) {
+fn check_dependency(dependency: &Dependency, errors: &mut Diagnostics) {
     let Dependency { host, port, guest_ip, socket: _ } = dependency;
-    diagnostics
-        .require(is_host_name(host) && host.len() <= 240, || format!("dependency host {host:?} is not a host name"));
-    diagnostics.require(*port != 0, || format!("dependency {host:?} has port 0"));
-    diagnostics
+    errors.require(is_host_name(host) && host.len() <= 240, || format!("dependency host {host:?} is not a host name"));
+    errors.require(*port != 0, || format!("dependency {host:?} has port 0"));
+    errors
         .require(guest_ip.is_loopback(), || format!("dependency {host:?}: guest_ip {guest_ip} is not in 127.0.0.0/8"));
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
 
     fn json(change: impl FnOnce(&mut serde_json::Value)) -> String {

@@ -81,7 +81,6 @@ async fn run(
     .await
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Side {
     App,
     Link,
@@ -178,10 +177,8 @@ impl Pipe {
         W: AsyncWrite + Unpin,
     {
         let mut read = ReadBuf::new(buffer);
-        match Pin::new(source).poll_read(cx, &mut read) {
-            Poll::Pending => return Ok(Poll::Pending),
-            Poll::Ready(result) => result.map_err(PipeError::Source)?,
-        }
+        let Poll::Ready(result) = Pin::new(source).poll_read(cx, &mut read) else { return Ok(Poll::Pending) };
+        result.map_err(PipeError::Source)?;
         let bytes = read.filled();
         if bytes.is_empty() {
             self.source_eof = true;

@@ -40,25 +40,18 @@ impl RelayFds {
         let sockets = self.sockets.iter().map(AsFd::as_fd);
         let fds: Vec<BorrowedFd<'_>> = sockets.chain(self.tun.as_ref().map(AsFd::as_fd)).collect();
         for batch in fds.chunks(MAX_FDS_PER_MESSAGE) {
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE))];
-            let mut control = SendAncillaryBuffer::new(&mut space);
-            control.push(SendAncillaryMessage::ScmRights(batch));
-            sendmsg(&stream, &[IoSlice::new(b" ")], &mut control, SendFlags::NOSIGNAL)?;
+            send_with_fds(&stream, b' ', batch)?;
         }
         stream.write_all(config)
     }
 
-    /// Assigns received descriptors to their roles.
-    ///
-    /// # Errors
-    /// Fails if their number does not match the configuration.
+    /// Assigns received descriptors to their roles. Fails if their number does not match the configuration.
     pub fn from_fds(config: &RelayConfig, descriptors: Vec<OwnedFd>) -> io::Result<Self> {
         let expected = config.egress_sockets.len() + usize::from(config.ping_from.is_some());
-        if descriptors.len() != expected {
-            let detail = format!(
-                "the configuration requires {expected} file descriptors, but {} were received",
-                descriptors.len()
-            );
+        let received = descriptors.len();
+        if received != expected {
+            let detail =
+                format!("the configuration requires {expected} file descriptors, but {received} were received");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, detail));
         }
         let mut descriptors = descriptors.into_iter();
@@ -90,6 +83,14 @@ pub fn receive(fd: BorrowedFd<'_>) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     }
 }
 
+/// Sends one byte with up to 128 descriptors attached (`SCM_RIGHTS`).
+pub fn send_with_fds(stream: &UnixStream, byte: u8, fds: &[BorrowedFd<'_>]) -> rustix::io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FDS_PER_MESSAGE))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    control.push(SendAncillaryMessage::ScmRights(fds));
+    sendmsg(stream, &[IoSlice::new(&[byte])], &mut control, SendFlags::NOSIGNAL).map(drop)
+}
+
 /// Performs one `recvmsg(2)`, appending any received descriptors to `descriptors`.
 pub(crate) fn recv_with_fds(
     fd: BorrowedFd<'_>,
@@ -111,26 +112,18 @@ pub(crate) fn recv_with_fds(
 mod tests {
     use super::*;
 
-    fn listener(dir: &tempfile::TempDir, name: &str) -> UnixListener {
-        UnixListener::bind(dir.path().join(name)).unwrap()
-    }
-
     #[test]
     fn receives_descriptors_in_order() {
         let dir = tempfile::tempdir().unwrap();
-        let names: Vec<String> = (0..300).map(|number| number.to_string()).collect();
-        let sockets = names.iter().map(|name| listener(&dir, name)).collect();
+        let paths: Vec<_> = (0..300).map(|number| dir.path().join(number.to_string())).collect();
+        let sockets = paths.iter().map(|path| UnixListener::bind(path).unwrap()).collect();
         let (sender, receiver) = UnixStream::pair().unwrap();
         let sent = std::thread::spawn(move || RelayFds { sockets, tun: None }.send(sender, b"{}"));
         let (text, descriptors) = receive(receiver.as_fd()).unwrap();
         sent.join().unwrap().unwrap();
         assert_eq!(text.trim_ascii(), b"{}");
-        let received: Vec<String> = descriptors
-            .into_iter()
-            .map(|fd| UnixListener::from(fd).local_addr().unwrap())
-            .map(|address| address.as_pathname().unwrap().display().to_string())
-            .collect();
-        assert_eq!(received, names.iter().map(|name| dir.path().join(name).display().to_string()).collect::<Vec<_>>());
+        let path_of = |fd| UnixListener::from(fd).local_addr().unwrap().as_pathname().unwrap().to_owned();
+        assert_eq!(descriptors.into_iter().map(path_of).collect::<Vec<_>>(), paths);
     }
 
     #[test]

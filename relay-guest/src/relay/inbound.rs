@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use nova_proto::framed::Channel;
-use nova_proto::hello::{HEADER_LEN, Hello, HelloKind, HelloStatus, parse_header};
+use nova_proto::hello::{Hello, HelloKind, HelloStatus};
 use nova_proto::ids::BootToken;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -51,7 +51,6 @@ pub(crate) struct IngressTargets {
 }
 
 impl IngressTargets {
-    /// Takes the targets from the relay's configuration.
     pub(crate) fn new(config: &RelayConfig) -> Self {
         Self {
             token: config.boot_token,
@@ -100,7 +99,7 @@ pub(crate) async fn serve(listener: LinkListener, targets: IngressTargets, budge
 }
 
 async fn serve_connection(mut stream: Stream, targets: Arc<IngressTargets>, budget: ConnectionBudget) {
-    let Ok(Ok(hello)) = timeout(HELLO_TIMEOUT, read_hello(&mut stream)).await else {
+    let Ok(Ok(hello)) = timeout(HELLO_TIMEOUT, Hello::read(&mut stream)).await else {
         tracing::debug!("closed host connection without a valid hello");
         return;
     };
@@ -110,16 +109,6 @@ async fn serve_connection(mut stream: Stream, targets: Arc<IngressTargets>, budg
     if let (Ok((app, _permit)), Ok(Ok(()))) = (app, status_sent) {
         copy(app, Channel::new(stream, hello.framed)).await;
     }
-}
-
-async fn read_hello(stream: &mut Stream) -> io::Result<Hello> {
-    let invalid_data = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-    let mut head = [0; HEADER_LEN];
-    stream.read_exact(&mut head).await?;
-    let head = parse_header(&head).map_err(invalid_data)?;
-    let mut target = vec![0; head.target_len];
-    stream.read_exact(&mut target).await?;
-    head.with_target(&target).map_err(invalid_data)
 }
 
 async fn connect(
@@ -139,11 +128,7 @@ async fn connect(
         };
         app.map(|app| (app, permit))
     });
-    match connected.await {
-        Ok(Ok(stream)) => Ok(stream),
-        Ok(Err(error)) => Err(targets.status_for(declared, &error)),
-        Err(_) => Err(HelloStatus::Timeout),
-    }
+    connected.await.map_err(|_| HelloStatus::Timeout)?.map_err(|error| targets.status_for(declared, &error))
 }
 
 fn matches_hello(ingress: &IngressTarget, hello: &Hello) -> bool {

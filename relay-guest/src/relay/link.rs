@@ -15,11 +15,13 @@ use tokio_vsock::{VMADDR_CID_ANY, VsockListener, VsockStream};
 
 use super::stream::Stream;
 use crate::config::HostLink;
+use crate::files::remove_if_exists;
 use crate::sys::disable_fd_passing;
 
 /// Listen backlog. A full backlog stalls the whole VM on hybrid vsock, and tokio-vsock's default of 128 fills in one
 /// burst.
 pub(crate) const BACKLOG: i32 = 4096;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Retry delay when a Unix socket's backlog is full.
 const BACKLOG_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -79,6 +81,16 @@ impl LinkListener {
             Self::Unix { listener, .. } => Ok(Stream::Unix(listener.accept().await?.0)),
         }
     }
+
+    /// Like [`Self::accept`], but retries after an error.
+    pub(crate) async fn accept_with_retry(&self) -> Stream {
+        loop {
+            match self.accept().await {
+                Ok(stream) => return stream,
+                Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
+            }
+        }
+    }
 }
 
 impl Drop for LinkListener {
@@ -113,10 +125,7 @@ fn listen_vsock(port: u32) -> io::Result<VsockListener> {
 
 /// Binds `path`, replacing any stale socket. This is safe because a guest runs only one relay.
 fn listen_unix(path: &Path) -> io::Result<UnixListener> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    remove_if_exists(path)?;
     let listener = UnixListener::bind(path)?;
     // Tokio's default backlog is shorter.
     listen(&listener, Backlog::new(BACKLOG)?)?;

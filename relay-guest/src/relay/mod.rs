@@ -1,12 +1,12 @@
 //! The in-guest relay, which forwards connections between the app and the supervisor.
 
-pub(crate) mod budget;
+mod budget;
 pub mod config;
-pub(crate) mod copy;
+mod copy;
 pub mod handover;
-pub(crate) mod inbound;
+mod inbound;
 pub(crate) mod link;
-pub(crate) mod outbound;
+mod outbound;
 pub mod ping;
 pub(crate) mod slots;
 pub(crate) mod stream;
@@ -25,7 +25,7 @@ use self::budget::ConnectionBudget;
 use self::config::RelayConfig;
 use self::handover::RelayFds;
 use self::inbound::IngressTargets;
-use self::outbound::{Listener, Outbound, Purpose};
+use self::outbound::{Listener, Purpose};
 use self::slots::SupervisorSlots;
 use crate::config::{Dependency, EgressSocket};
 
@@ -38,13 +38,10 @@ pub enum RelayError {
     /// The process could not be made non-dumpable.
     #[error("failed to protect the relay's memory from the app: {0}")]
     Harden(#[source] nix::Error),
-    /// The listener for host connections could not be bound.
     #[error("cannot listen for the host on guest port {port}: {source}; is the guest's vsock driver loaded?")]
     Link { port: u32, source: io::Error },
-    /// A listener for the app could not be bound.
     #[error("cannot listen on {address} for {purpose}: {source}")]
     Bind { address: SocketAddrV4, purpose: String, source: io::Error },
-    /// A descriptor passed by `nova-init` is unusable.
     #[error("failed to use {name} received from nova-init: {source}")]
     Handover { name: String, source: io::Error },
 }
@@ -88,7 +85,7 @@ impl Relay {
         let mut tasks = JoinSet::new();
         tasks.spawn(inbound::serve(listener, IngressTargets::new(&config), budget.clone()));
         for (listener, purpose) in listeners {
-            tasks.spawn(Outbound::new(listener, purpose, Arc::clone(&slots), budget.clone()).serve());
+            tasks.spawn(outbound::serve(listener, purpose, Arc::clone(&slots), budget.clone()));
         }
         if let Some((tun, source_ip)) = tun.zip(config.ping_from) {
             tasks.spawn(ping::serve(tun, source_ip, Arc::clone(&slots)));
@@ -107,16 +104,13 @@ impl Relay {
 
 fn bind_app_ports(config: &RelayConfig) -> Result<Vec<(Listener, Purpose)>, RelayError> {
     let proxy = (SocketAddrV4::new(Ipv4Addr::LOCALHOST, config.proxy_port), HelloKind::Proxy, String::new());
-    let dependencies = config
-        .dependencies
-        .iter()
-        .map(|dependency| (dependency.listen_addr(), HelloKind::Dependency, dependency.target()));
+    let dependency = |dependency: &Dependency| (dependency.listen_addr(), HelloKind::Dependency, dependency.target());
     let bind = |(address, kind, target): (SocketAddrV4, HelloKind, String)| {
         let purpose = if target.is_empty() { "the app's proxy".into() } else { format!("dependency {target}") };
         let listener = Listener::tcp(address).map_err(|source| RelayError::Bind { address, purpose, source })?;
         Ok((listener, Purpose { kind, target }))
     };
-    std::iter::once(proxy).chain(dependencies).map(bind).collect()
+    std::iter::once(proxy).chain(config.dependencies.iter().map(dependency)).map(bind).collect()
 }
 
 fn egress_sockets(config: &RelayConfig, sockets: Vec<UnixListener>) -> Result<Vec<(Listener, Purpose)>, RelayError> {

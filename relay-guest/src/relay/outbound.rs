@@ -23,17 +23,7 @@ use crate::sys::disable_fd_passing;
 /// Delay after a failed `accept` (such as `EMFILE`), so that the loop does not spin.
 pub(super) const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Forwards the connections of one guest listener to the supervisor.
-#[derive(Debug)]
-pub(crate) struct Outbound {
-    listener: Listener,
-    purpose: Arc<Purpose>,
-    slots: Arc<SupervisorSlots>,
-    budget: ConnectionBudget,
-}
-
 /// The kind and target sent in the hello of each connection from a listener.
-#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Purpose {
     pub kind: HelloKind,
     pub target: String,
@@ -73,35 +63,24 @@ impl Listener {
     }
 }
 
-impl Outbound {
-    /// Creates a forwarder for `listener`.
-    pub(crate) fn new(
-        listener: Listener,
-        purpose: Purpose,
-        slots: Arc<SupervisorSlots>,
-        budget: ConnectionBudget,
-    ) -> Self {
-        Self { listener, purpose: Arc::new(purpose), slots, budget }
-    }
-
-    /// Accepts connections forever, serving each in its own task. While the budget is exhausted, new connections wait
-    /// in the listen backlog.
-    pub(crate) async fn serve(self) {
-        let mut connections = JoinSet::new();
-        loop {
-            tokio::select! {
-                accepted = self.listener.accept() => match accepted {
-                    Ok(app) => {
-                        let permit = self.budget.outbound().await;
-                        connections.spawn(serve_connection(app, Arc::clone(&self.purpose), Arc::clone(&self.slots), permit));
-                    }
-                    Err(error) => {
-                        tracing::debug!(%error, "cannot accept from the app");
-                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                    }
-                },
-                Some(_) = connections.join_next() => {}
-            }
+/// Accepts connections forever, serving each in its own task. While the budget is exhausted, new connections wait in
+/// the listen backlog.
+pub(crate) async fn serve(listener: Listener, purpose: Purpose, slots: Arc<SupervisorSlots>, budget: ConnectionBudget) {
+    let purpose = Arc::new(purpose);
+    let mut connections = JoinSet::new();
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => match accepted {
+                Ok(app) => {
+                    let permit = budget.outbound().await;
+                    connections.spawn(serve_connection(app, Arc::clone(&purpose), Arc::clone(&slots), permit));
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "cannot accept from the app");
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                }
+            },
+            Some(_) = connections.join_next() => {}
         }
     }
 }

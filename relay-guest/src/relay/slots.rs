@@ -103,12 +103,10 @@ impl SupervisorSlots {
         Self { link, token, framed, slots: ports.iter().map(slot).collect(), round_robin: AtomicUsize::new(0) }
     }
 
-    /// Returns whether connections are framed.
     pub fn framed(&self) -> bool {
         self.framed
     }
 
-    /// Returns the number of instances.
     pub fn count(&self) -> usize {
         self.slots.len()
     }

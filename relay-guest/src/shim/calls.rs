@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::libc;
+use nova_proto::syscalls::never::{self, ENOSYS, EPERM, X32};
 use nova_proto::syscalls::{ExecFile, ExecTarget, PendingCall, SyscallRequest, SyscallResponse};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Semaphore;
@@ -22,10 +23,9 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::digest::DigestCache;
-use super::never::{errno, forced_errno};
 use super::node::{LocalDenial, NodeClient};
 use super::program::{self, ResolvedExec};
-use super::sys::notify::{self, ListenerState, Notification};
+use super::sys::notify::{self, ARCH, ListenerState, Notification};
 
 /// Maximum number of concurrent executable lookups. Each takes microseconds.
 const MAX_LOOKUPS: usize = 8;
@@ -59,13 +59,8 @@ impl SyscallDispatcher {
     /// seccomp user notification.
     pub(super) fn new(node: Arc<NodeClient>, verdict_timeout: Duration) -> io::Result<Self> {
         let lookup_permits = Arc::new(Semaphore::new(MAX_LOOKUPS));
-        Ok(Self {
-            node,
-            digests: DigestCache::new(),
-            lookup_permits,
-            verdict_timeout,
-            notification_size: notify::notification_size()?,
-        })
+        let notification_size = notify::notification_size()?;
+        Ok(Self { node, digests: DigestCache::new(), lookup_permits, verdict_timeout, notification_size })
     }
 
     /// Stops trusting root-owned files to be immutable, because an app that can write them is starting.
@@ -124,11 +119,11 @@ impl SyscallDispatcher {
         let inspected = tokio::select! {
             biased;
             inspected = self.inspect(*call) => inspected,
-            () = killed => return errno(libc::EPERM),
+            () = killed => return EPERM,
         };
         // Otherwise the thread id may have been reused, and the data is another thread's.
         if !app.is_waiting(call) {
-            return errno(libc::EPERM);
+            return EPERM;
         }
         match inspected {
             Ok(target) => self.decide(app, call, Some(target)).await,
@@ -142,7 +137,7 @@ impl SyscallDispatcher {
     async fn decide(&self, app: &App, call: &Notification, target: Option<ExecTarget>) -> u16 {
         self.request_verdict(app.verdict_timeout, call, target).await.unwrap_or_else(|| {
             self.node.count_denial(LocalDenial { arch: call.arch, number: call.number, timed_out: true });
-            errno(libc::EPERM)
+            EPERM
         })
     }
 
@@ -171,7 +166,7 @@ impl SyscallDispatcher {
     /// Finds and hashes the files that an exec would run. A file that is not hashed in time has no digest.
     async fn inspect(&self, call: Notification) -> Result<ExecTarget, u16> {
         let deadline = Instant::now() + INSPECT_TIMEOUT;
-        let found = timeout_at(deadline, self.find(call)).await.map_err(|_| errno(libc::EPERM))?;
+        let found = timeout_at(deadline, self.find(call)).await.map_err(|_| EPERM)?;
         let ResolvedExec { files: found, arguments, loader } = found?;
         let mut files = Vec::new();
         for (path, file) in found {
@@ -185,19 +180,63 @@ impl SyscallDispatcher {
     }
 
     async fn find(&self, call: Notification) -> Result<ResolvedExec, u16> {
-        let denied = errno(libc::EPERM);
-        let permit = Arc::clone(&self.lookup_permits).acquire_owned().await.map_err(|_| denied)?;
+        let permit = Arc::clone(&self.lookup_permits).acquire_owned().await.map_err(|_| EPERM)?;
         let lookup = move || {
             let found = program::resolve(&call);
             drop(permit);
             found
         };
-        spawn_blocking(lookup).await.map_err(|_| denied)?.map_err(|error| errno(error.raw_os_error()))
+        spawn_blocking(lookup).await.map_err(|_| EPERM)?.map_err(|error| errno(error.raw_os_error()))
     }
 }
 
 impl App {
     fn is_waiting(&self, call: &Notification) -> bool {
         notify::is_waiting(self.listener.as_fd(), call.id)
+    }
+}
+
+/// Returns the errno for a syscall that is never allowed. The seccomp filter and the node deny it too.
+fn forced_errno(call: &Notification) -> Option<u16> {
+    // x32 syscalls report the same architecture as x86-64, and no native syscall number is that high.
+    let is_foreign = call.arch != ARCH || call.number >= X32;
+    if is_foreign { Some(ENOSYS) } else { never::denial_errno(call.arch, call.number, &call.registers) }
+}
+
+/// Converts an errno to its wire representation.
+fn errno(number: i32) -> u16 {
+    u16::try_from(number).unwrap_or(EPERM)
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::libc::c_long;
+
+    use super::*;
+
+    fn errno_for(arch: u32, number: c_long, registers: [u64; 6]) -> Option<u16> {
+        let number = u32::try_from(number).unwrap();
+        forced_errno(&Notification { id: 1, thread: 1, arch, number, registers })
+    }
+
+    #[test]
+    fn denies_forbidden_syscalls_locally() {
+        let no_args = [0; 6];
+        for number in [libc::SYS_mount, libc::SYS_bpf, libc::SYS_io_uring_setup, libc::SYS_ptrace] {
+            assert_eq!(errno_for(ARCH, number, no_args), Some(1), "{number}");
+        }
+        // ENOSYS forces a fallback to clone, whose flags are visible.
+        assert_eq!(errno_for(ARCH, libc::SYS_clone3, no_args), Some(38));
+        for (number, registers) in [
+            (libc::SYS_clone, [0x1000_0000, 0, 0, 0, 0, 0]),
+            (libc::SYS_seccomp, [1, 8 | 32, 0, 0, 0, 0]),
+            (libc::SYS_socket, [40, 1, 0, 0, 0, 0]),
+        ] {
+            assert_eq!(errno_for(ARCH, number, registers), Some(1), "{number}");
+            assert_eq!(errno_for(ARCH, number, no_args), None, "{number}: the node decides");
+        }
+        assert_eq!(errno_for(0x4000_0003, libc::SYS_getpid, no_args), Some(38), "foreign architecture");
+        assert_eq!(errno_for(ARCH, libc::SYS_getpid | 0x4000_0000, no_args), Some(38), "x32");
+        assert_eq!(errno_for(ARCH, libc::SYS_execve, no_args), None);
     }
 }

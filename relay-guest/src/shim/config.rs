@@ -41,7 +41,6 @@ pub struct ForwardConfig {
 pub enum ReadError {
     #[error("cannot read the configuration from standard input: {0}")]
     Io(#[from] io::Error),
-    /// The input is not valid JSON or does not match the schema.
     #[error("invalid forwarder configuration on stdin: {0}; expected JSON with boot_token and link")]
     Json(#[from] serde_json::Error),
     #[error(transparent)]
@@ -63,13 +62,8 @@ fn default_verdict_timeout_ms() -> u64 {
 impl ForwardConfig {
     /// Creates a configuration with defaults for all other fields.
     pub fn new(boot_token: BootToken, link: HostLink) -> Self {
-        Self {
-            boot_token,
-            link,
-            host_port: default_port(),
-            socket: default_socket(),
-            verdict_timeout_ms: default_verdict_timeout_ms(),
-        }
+        let verdict_timeout_ms = default_verdict_timeout_ms();
+        Self { boot_token, link, host_port: default_port(), socket: default_socket(), verdict_timeout_ms }
     }
 
     /// Reads `source` to EOF, then parses and validates it.
@@ -77,22 +71,21 @@ impl ForwardConfig {
         let mut text = Vec::new();
         source.take(MAX_CONFIG_SIZE).read_to_end(&mut text)?;
         let config: Self = serde_json::from_slice(&text)?;
-        let mut diagnostics = Diagnostics::default();
+        let mut errors = Diagnostics::default();
         let name = config.socket.strip_prefix('@').unwrap_or(&config.socket);
-        diagnostics.require((1..=MAX_NAME_LEN).contains(&name.len()) && !name.contains('\0'), || {
+        errors.require((1..=MAX_NAME_LEN).contains(&name.len()) && !name.contains('\0'), || {
             format!(
                 "socket is not a valid abstract socket name: use {DEFAULT_SOCKET}, or @ followed by 1 to \
                  {MAX_NAME_LEN} bytes"
             )
         });
-        diagnostics.require((1..=60_000).contains(&config.verdict_timeout_ms), || {
+        errors.require((1..=60_000).contains(&config.verdict_timeout_ms), || {
             "verdict_timeout_ms must be 1 to 60000".into()
         });
-        diagnostics.finish()?;
+        errors.finish()?;
         Ok(config)
     }
 
-    /// Returns the timeout for the node's verdict.
     pub(crate) fn verdict_timeout(&self) -> Duration {
         Duration::from_millis(self.verdict_timeout_ms)
     }

@@ -224,11 +224,8 @@ mod tests {
         assert_eq!(digest_with_poisoned_cache(&digests, &path).await, expected, "world-writable");
         std::fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
         digests.distrust_root();
-        assert_eq!(
-            digest_with_poisoned_cache(&digests, &path).await,
-            expected,
-            "writable by its owner, even if that is root"
-        );
+        let digest = digest_with_poisoned_cache(&digests, &path).await;
+        assert_eq!(digest, expected, "writable by its owner, even if that is root");
     }
 
     #[tokio::test]

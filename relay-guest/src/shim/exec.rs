@@ -2,8 +2,7 @@
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsStr, OsString};
-use std::io::{self, IoSlice, Read, Write};
-use std::mem::MaybeUninit;
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
@@ -20,11 +19,11 @@ use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use nova_proto::syscalls::{HEADER_LEN, LaunchPlan, SyscallRequest, SyscallResponse, parse_header};
 use rustix::fs::{Access, Mode, OFlags};
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
 use super::socket::{ACK, abstract_address};
 use super::sys::notify::ARCH;
 use super::sys::start::{LaunchError, LaunchState, Program, exec_filtered};
+use crate::relay::handover::send_with_fds;
 
 /// Timeout for each read from the forwarder, which in turn waits for the node.
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
@@ -49,25 +48,19 @@ pub struct ExecOptions {
 /// An error starting the program.
 #[derive(Debug, thiserror::Error)]
 pub enum ExecError {
-    /// The program was not found.
     #[error("program {0:?} not found: use its path, or a name in PATH")]
     NotFound(OsString),
-    /// A setup step failed.
     #[error("cannot {operation}: {source}; the program was not started")]
     Setup { operation: &'static str, source: io::Error },
-    /// The forwarder's socket is unreachable.
     #[error("cannot reach the forwarder at {socket}: {source}; start `nova-shim forward` in this guest first")]
     NoForwarder { socket: String, source: io::Error },
-    /// The forwarder's socket is bound by another user.
     #[error(
         "the forwarder's socket is held by uid {found}, expected uid {expected}: correct --forwarder-uid, or \
          stop that process"
     )]
     UntrustedForwarder { found: u32, expected: u32 },
-    /// The node declined to provide a launch plan.
     #[error("the node refused to start the program: {0}")]
     NoPlan(String),
-    /// `execve` failed.
     #[error("cannot start {program:?}: {source}; if the node denied it, see its denial log for the reason")]
     Start { program: CString, source: io::Error },
 }
@@ -216,7 +209,7 @@ fn hand_over(forwarder: &UnixStream, progress: &LaunchState, program: &CString) 
         check_failure(progress, program)?;
         thread::yield_now();
     };
-    send_listener(forwarder, &listener).map_err(setup_error("send the seccomp listener"))?;
+    send_with_fds(forwarder, ACK, &[listener.as_fd()]).map_err(setup_error("send the seccomp listener"))?;
     // Leave the forwarder as the only holder, so that syscalls fail instead of blocking if it dies.
     drop(listener);
     let mut ack = [0];
@@ -238,13 +231,4 @@ fn check_failure(progress: &LaunchState, program: &CString) -> Result<(), ExecEr
         Some(LaunchError::Filter(source)) => Err(setup_error("install the node's seccomp filter")(source)),
         Some(LaunchError::Start(source)) => Err(ExecError::Start { program: program.clone(), source }),
     }
-}
-
-fn send_listener(stream: &UnixStream, listener: &OwnedFd) -> io::Result<()> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    let descriptors = [listener.as_fd()];
-    control.push(SendAncillaryMessage::ScmRights(&descriptors));
-    sendmsg(stream, &[IoSlice::new(&[ACK])], &mut control, SendFlags::NOSIGNAL)?;
-    Ok(())
 }

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixListener as StdUnixListener;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,8 @@ use tokio::time::{sleep, timeout};
 use super::calls::SyscallDispatcher;
 use super::config::ForwardConfig;
 use super::node::NodeClient;
-use super::peer::is_privileged;
+use super::path::proc_fd_path;
+use super::permission::is_privileged;
 use super::pinned::PinnedFiles;
 use super::quota::{Closer, FailureLog, PendingStart, StartQuotas};
 use super::socket::{ACK, abstract_address, read_message};
@@ -52,10 +53,8 @@ pub enum ForwardError {
     /// The socket could not be bound, usually because another forwarder is running.
     #[error("cannot listen on {socket}: {source}; is another forwarder running in this guest?")]
     Listen { socket: String, source: io::Error },
-    /// The kernel does not support seccomp user notification.
     #[error("seccomp user notification is unavailable: {0}; the guest needs Linux 5.6 or later with seccomp")]
     Kernel(#[source] io::Error),
-    /// A thread could not be spawned.
     #[error("cannot start a thread: {0}; raise the guest's process limit")]
     Thread(#[source] io::Error),
 }
@@ -246,7 +245,7 @@ async fn receive_listener(app: &UnixStream) -> io::Result<OwnedFd> {
     app.async_io(Interest::READABLE, receive).await?;
     let descriptor = descriptors.pop().ok_or_else(|| io::Error::other("no descriptor received"))?;
     // Any client can send any descriptor, and seccomp ioctls on another kind of file could have side effects.
-    let name = std::fs::read_link(format!("/proc/self/fd/{}", descriptor.as_raw_fd()))?;
+    let name = std::fs::read_link(proc_fd_path(&descriptor))?;
     if name.as_os_str() == LISTENER_LINK {
         Ok(descriptor)
     } else {

@@ -232,7 +232,6 @@ impl NodeClient {
         Ok(())
     }
 
-    /// Resets the per-connection state.
     fn reset_connection_state(&self) {
         let mut state = self.state();
         (state.first_unsent, state.supports_loader) = (0, false);
@@ -286,15 +285,8 @@ mod tests {
     #[test]
     fn omits_loader_for_older_nodes() {
         let make_request = |loader: &[u8]| {
-            let target = Some(ExecTarget { loader: loader.to_vec(), ..ExecTarget::default() });
-            SyscallRequest::Call(PendingCall {
-                id: 1,
-                thread: 1,
-                arch: ARCH,
-                number: 59,
-                registers: [0; 6],
-                exec: target,
-            })
+            let exec = Some(ExecTarget { loader: loader.to_vec(), ..ExecTarget::default() });
+            SyscallRequest::Call(PendingCall { id: 1, thread: 1, arch: ARCH, number: 59, registers: [0; 6], exec })
         };
         for (supports_loader, expected) in [(true, &b"/ld"[..]), (false, b"")] {
             let (node, (response_tx, _response_rx)) = (NodeClient::new(), oneshot::channel());

@@ -38,7 +38,6 @@ enum LinkTarget {
 }
 
 impl ThreadFsView {
-    /// Opens the view of `thread`.
     pub(super) fn for_thread(thread: u32) -> Result<Self, Errno> {
         let thread =
             open(format!("/proc/{thread}"), OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
@@ -184,7 +183,7 @@ fn is_same_inode(a: &OwnedFd, b: &OwnedFd) -> Result<bool, Errno> {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::io::{Read, Write};
+    use std::io::Write;
     use std::os::unix::fs::symlink;
 
     use super::*;
@@ -194,9 +193,7 @@ mod tests {
     }
 
     fn read(file: &OwnedFd) -> String {
-        let mut text = String::new();
-        fs::File::open(proc_fd_path(file)).unwrap().read_to_string(&mut text).unwrap();
-        text
+        fs::read_to_string(proc_fd_path(file)).unwrap()
     }
 
     #[test]

@@ -1,9 +1,9 @@
-//! Emulates the kernel's search and execute permission checks for a thread of the app.
+//! Determines an app's file privileges, and emulates the kernel's search and execute permission checks for its threads.
 //!
 //! The forwarder can read every directory, but an exec must fail as it would without supervision: a `PATH` search
 //! continues after `EACCES`, and the app must not learn the contents of a directory it cannot search.
 //!
-//! These checks grant nothing, since the kernel repeats them, so uncertain cases count as permitted.
+//! The emulated checks grant nothing, since the kernel repeats them, so uncertain cases count as permitted.
 
 use std::fs::File;
 use std::io::Read;
@@ -12,6 +12,7 @@ use std::str::SplitWhitespace;
 
 use rustix::fs::{Mode, OFlags, PROC_SUPER_MAGIC, Stat, fstat, fstatfs, getxattr, openat};
 use rustix::thread::CapabilitySet;
+use tokio::net::UnixStream;
 
 /// The execute bits for owner, group and others.
 const ALL_EXECUTE: u32 = 0o111;
@@ -24,6 +25,22 @@ pub(super) fn is_exec_denied(thread: &OwnedFd, file: &OwnedFd, link: &str) -> bo
     let has_acl = getxattr(link, "system.posix_acl_access", &mut [0_u8; 0]).is_ok();
     let is_procfs = fstatfs(file).is_ok_and(|system| system.f_type == PROC_SUPER_MAGIC);
     !has_acl && !is_procfs && status(thread).and_then(|status| mode_allows(&status, &stat)) == Some(false)
+}
+
+/// Returns whether the peer can write root-owned files, now or after restoring a saved UID. A peer that cannot be
+/// inspected is assumed to be privileged. The app cannot gain more, because `nova-shim exec` sets `no_new_privs`.
+pub(super) fn is_privileged(app: &UnixStream) -> bool {
+    let pid = app.peer_cred().ok().and_then(|peer| peer.pid());
+    let status = pid.and_then(|pid| std::fs::read_to_string(format!("/proc/{pid}/status")).ok());
+    status.is_none_or(|status| !is_unprivileged(&status))
+}
+
+/// Returns whether `status` shows no root UID and no permitted capabilities.
+fn is_unprivileged(status: &str) -> bool {
+    let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));
+    let is_non_root = |uids: &str| uids.split_whitespace().all(|uid| uid != "0");
+    let is_empty_set = |capabilities: &str| capabilities.trim().bytes().all(|digit| digit == b'0');
+    field("Uid:").is_some_and(is_non_root) && field("CapPrm:").is_some_and(is_empty_set)
 }
 
 /// Reads `status` in a thread's procfs directory.
@@ -75,5 +92,19 @@ mod tests {
             assert_eq!(mode_allows(&status(0), &file), Some(false), "{owner}:{group}");
             assert_eq!(mode_allows(&status(2), &file), Some(true), "{owner}:{group}");
         }
+    }
+
+    #[test]
+    fn detects_root_uids_and_capabilities() {
+        for (uids, capabilities, expected) in [
+            ("1000\t1000\t1000\t1000", "0000000000000000", true),
+            ("0\t0\t0\t0", "0000000000000000", false),
+            ("1000\t1000\t0\t1000", "0000000000000000", false),
+            ("1000\t1000\t1000\t1000", "0000000000000002", false),
+        ] {
+            let status = format!("Name:\tapp\nUid:\t{uids}\nGid:\t0\t0\t0\t0\nCapPrm:\t{capabilities}\nSeccomp:\t0\n");
+            assert_eq!(is_unprivileged(&status), expected, "{status}");
+        }
+        assert!(!is_unprivileged(""), "an unknown status counts as privileged");
     }
 }

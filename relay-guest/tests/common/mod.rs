@@ -1,6 +1,8 @@
 //! Runs a real `nova-relay` over the Unix host link, with the test acting as both host and app. All I/O is blocking,
 //! with a timeout.
 
+pub(crate) mod process_guest;
+
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
@@ -8,6 +10,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use nova_proto::hello::{HEADER_LEN, Hello, HelloKind, parse_header};
 use nova_proto::ids::BootToken;
 use nova_relay::config::{Dependency, HostLink, IngressTarget};
@@ -26,9 +30,31 @@ pub(crate) fn data_record(bytes: &[u8]) -> Vec<u8> {
     [&[0, len[0], len[1]], bytes].concat()
 }
 
+/// Encodes `body` as data records followed by `end`.
+pub(crate) fn encode_records(body: &[u8], end: &[u8]) -> Vec<u8> {
+    body.chunks(60_000).flat_map(data_record).chain(end.iter().copied()).collect()
+}
+
+/// Reads data records up to FIN and returns their payload.
+pub(crate) fn read_records(mut stream: impl Read) -> Vec<u8> {
+    let mut body = Vec::new();
+    loop {
+        let head = read_exact(&mut stream, 3);
+        let [0, high, low] = head[..] else {
+            assert_eq!(head, FIN);
+            return body;
+        };
+        body.extend(read_exact(&mut stream, u16::from_be_bytes([high, low]).into()));
+    }
+}
+
+pub(crate) fn pattern(length: usize) -> Vec<u8> {
+    (0..length).map(|index| (index % 251) as u8).collect()
+}
+
 /// The host side of one supervisor instance.
 pub(crate) struct Host {
-    listener: UnixListener,
+    pub(crate) listener: UnixListener,
     presences: Vec<UnixStream>,
 }
 
@@ -41,9 +67,9 @@ impl Host {
     /// Accepts the next connection other than a presence connection and reads its hello.
     pub(crate) fn accept(&mut self) -> (Hello, UnixStream) {
         loop {
-            let (mut stream, _) = self.listener.accept().unwrap();
-            stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-            let hello = read_hello(&mut stream);
+            let (head, stream) = self.accept_bytes(HEADER_LEN);
+            let head = parse_header(&head.try_into().unwrap()).unwrap();
+            let hello = head.with_target(&read_exact(&stream, head.target_len)).unwrap();
             if hello.kind != HelloKind::Presence {
                 return (hello, stream);
             }
@@ -53,25 +79,10 @@ impl Host {
 
     /// Accepts the next connection of any kind and reads `len` raw bytes.
     pub(crate) fn accept_bytes(&mut self, len: usize) -> (Vec<u8>, UnixStream) {
-        let (mut stream, _) = self.listener.accept().unwrap();
+        let (stream, _) = self.listener.accept().unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let mut bytes = vec![0; len];
-        stream.read_exact(&mut bytes).unwrap();
-        (bytes, stream)
+        (read_exact(&stream, len), stream)
     }
-
-    pub(crate) fn listener(&self) -> &UnixListener {
-        &self.listener
-    }
-}
-
-fn read_hello(stream: &mut UnixStream) -> Hello {
-    let mut head = [0; HEADER_LEN];
-    stream.read_exact(&mut head).unwrap();
-    let head = parse_header(&head).unwrap();
-    let mut target = vec![0; head.target_len];
-    stream.read_exact(&mut target).unwrap();
-    head.with_target(&target).unwrap()
 }
 
 pub(crate) struct Guest {
@@ -123,8 +134,7 @@ impl Guest {
     /// Starts the relay and waits for its readiness message.
     pub(crate) fn start(&mut self) {
         let mut relay = self.spawn(Stdio::inherit());
-        let mut line = String::new();
-        BufReader::new(relay.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        let line = first_line(&mut relay);
         self.relay = Some(KillOnDrop(relay));
         assert_eq!(line, "ready\n");
     }
@@ -137,7 +147,7 @@ impl Guest {
     fn spawn(&self, stderr: Stdio) -> Child {
         let (parent_end, child_end) = UnixStream::pair().unwrap();
         let program = env!("CARGO_BIN_EXE_nova-relay");
-        let mut command = Command::new(if self.is_confined { env!("CARGO_BIN_EXE_nova-init") } else { program });
+        let mut command = Command::new(if self.is_confined { process_guest::INIT } else { program });
         if self.is_confined {
             command.args(["exec", "--", program]);
         }
@@ -172,7 +182,11 @@ impl Guest {
 
     /// Connects from the host to the guest.
     pub(crate) fn dial(&self) -> UnixStream {
-        let stream = UnixStream::connect(self.path("guest_15080")).unwrap();
+        self.dial_socket("guest_15080")
+    }
+
+    pub(crate) fn dial_socket(&self, name: &str) -> UnixStream {
+        let stream = UnixStream::connect(self.path(name)).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream
     }
@@ -182,9 +196,7 @@ impl Guest {
         let mut stream = self.dial();
         let hello = Hello { kind, framed: self.config.framed, token, target: target.into() };
         stream.write_all(&hello.encode().unwrap()).unwrap();
-        let mut status = [0];
-        stream.read_exact(&mut status).unwrap();
-        (status[0], stream)
+        (read_exact(&stream, 1)[0], stream)
     }
 
     pub(crate) fn app_port(&self) -> u16 {
@@ -219,7 +231,12 @@ pub(crate) fn read_exact(mut stream: impl Read, len: usize) -> Vec<u8> {
     bytes
 }
 
-/// Returns the full name of the running test, for `--exact`. libtest names the test's thread after it.
-pub(crate) fn test_name() -> String {
-    std::thread::current().name().unwrap().to_owned()
+pub(crate) fn first_line(child: &mut Child) -> String {
+    let mut line = String::new();
+    BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
+    line
+}
+
+pub(crate) fn send_signal(pid: u32, signal: Signal) {
+    kill(Pid::from_raw(pid.cast_signed()), signal).unwrap();
 }

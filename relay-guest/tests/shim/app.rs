@@ -3,7 +3,7 @@
 use std::ffi::CString;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{IntoRawFd, OwnedFd};
 use std::path::Path;
 use std::process::{ChildStdin, ChildStdout, Command, Stdio};
 
@@ -15,9 +15,8 @@ use nova_testkit::programs::KillOnDrop;
 
 use super::fixture::test_binary;
 use super::sys;
+use crate::common::process_guest::APP_ENV;
 
-/// Environment variable that is set when the test binary runs as the app.
-const APP_ENV: &str = "NOVA_TEST_APP";
 /// Prefix that distinguishes the app's results from libtest output.
 const RESULT_PREFIX: &str = "errno ";
 
@@ -80,7 +79,7 @@ fn serve_commands() {
             "move-up" => move_up(Path::new(path)).map_err(|error| to_errno(&error)),
             "flip" => exec_with_path_race(path),
             "memory" => sys::exec_fd(&memfd_program()),
-            "memory-by-path" => sys::spawn(&shared_path(&format!("/proc/self/fd/{}", leaked_memfd_program()))),
+            "memory-by-path" => sys::spawn(&shared_path(&format!("/proc/self/fd/{}", memfd_program().into_raw_fd()))),
             "deleted" => {
                 let file = File::open(path).unwrap();
                 fs::remove_file(path).unwrap();
@@ -135,12 +134,4 @@ fn memfd_program() -> OwnedFd {
     let mut file = File::from(memfd.try_clone().unwrap());
     file.write_all(&fs::read("/bin/true").unwrap()).unwrap();
     memfd
-}
-
-/// Leaks such a memfd and returns its descriptor number.
-fn leaked_memfd_program() -> i32 {
-    let memfd = memfd_program();
-    let fd = memfd.as_raw_fd();
-    std::mem::forget(memfd);
-    fd
 }

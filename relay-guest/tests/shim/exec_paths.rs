@@ -4,11 +4,12 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use nix::libc::EPERM;
 use nova_testkit::programs::{copy_program, write_script};
 
 use super::app::App;
 use super::fixture::{Fixture, test_binary};
-use super::{EPERM, exec_targets, node};
+use super::{exec_targets, node};
 
 /// Paths of glibc's dynamic loader on x86-64 and AArch64.
 const LOADERS: [&str; 2] = ["/lib64/ld-linux-x86-64.so.2", "/lib/ld-linux-aarch64.so.1"];
@@ -46,11 +47,8 @@ fn denies_direct_loader_invocation() {
     assert_eq!(fixture.run(&[loader, "/bin/true"]).status.code(), Some(126));
     let target = exec_targets(&fixture).pop().unwrap();
     assert_eq!(target.files[0].path, node::canonical(loader));
-    assert_eq!(
-        target.arguments,
-        [loader.as_bytes(), b"/bin/true"],
-        "the arguments should name the program passed to the loader"
-    );
+    let expected = [loader.as_bytes(), b"/bin/true"];
+    assert_eq!(target.arguments, expected, "the arguments should name the program passed to the loader");
 }
 
 #[test]
@@ -96,12 +94,10 @@ fn reports_custom_loader() {
     fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
     fixture.node.allow(&program);
     let run = || fixture.command(&[&program]).current_dir(fixture.path("")).output().unwrap().status;
-    let mut allowed_paths: Vec<&str> = vec!["/usr", "/bin", "/lib", "/lib64", &program];
-    fixture.node.restrict_exec_to(&allowed_paths);
+    fixture.node.restrict_exec_to(&[&program]);
     assert_eq!(run().code(), Some(126), "the loader needs execute permission too");
     assert_eq!(exec_targets(&fixture).pop().unwrap().loader, node::canonical(&custom_loader));
-    allowed_paths.push(&custom_loader);
-    fixture.node.restrict_exec_to(&allowed_paths);
+    fixture.node.restrict_exec_to(&[&program, &custom_loader]);
     assert!(run().success());
 }
 
@@ -118,9 +114,7 @@ fn with_loader(usual: &str, other: &str) -> Vec<u8> {
 #[ignore = "userns: needs user namespaces"]
 fn resolves_proc_self_to_thread_group_leader() {
     let fixture = Fixture::new();
-    for directory in ["thread", "proc"] {
-        fs::create_dir(fixture.path(directory)).unwrap();
-    }
+    fixture.create_dirs(&["thread", "proc"]);
     for program in ["run", "thread/run"] {
         copy_program("/bin/true", fixture.path(program));
     }
@@ -151,9 +145,7 @@ fn resolves_proc_self_to_thread_group_leader() {
 #[ignore = "userns: needs user namespaces"]
 fn dot_dot_leaves_bind_mount_of_root() {
     let fixture = Fixture::new();
-    for directory in ["root", "bin"] {
-        fs::create_dir(fixture.path(directory)).unwrap();
-    }
+    fixture.create_dirs(&["root", "bin"]);
     copy_program("/bin/true", fixture.path("bin/true"));
     fixture.node.allow("/bin/true");
     let path = fixture.path("root/../bin/true").display().to_string();

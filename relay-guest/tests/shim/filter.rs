@@ -55,13 +55,8 @@ pub(crate) fn default_filter() -> Vec<u8> {
 /// Returns a filter that fails `call` with `errno` and allows every other syscall.
 pub(crate) fn deny_one(call: c_long, errno: i32) -> Vec<u8> {
     let deny = libc::SECCOMP_RET_ERRNO | errno.unsigned_abs();
-    let program = [
-        insn(LOAD, 0, 0, 0),
-        insn(JEQ, 0, 1, syscall_nr(call)),
-        insn(RETURN, 0, 0, deny),
-        insn(RETURN, 0, 0, libc::SECCOMP_RET_ALLOW),
-    ];
-    program.concat()
+    let allow = insn(RETURN, 0, 0, libc::SECCOMP_RET_ALLOW);
+    [insn(LOAD, 0, 0, 0), insn(JEQ, 0, 1, syscall_nr(call)), insn(RETURN, 0, 0, deny), allow].concat()
 }
 
 fn syscall_nr(call: c_long) -> u32 {

@@ -1,8 +1,7 @@
 //! Test fixture that runs the real forwarder between a mock node and apps.
 
 use std::cell::RefCell;
-use std::io::{BufRead, BufReader, IoSlice, Read, Write};
-use std::mem::MaybeUninit;
+use std::io::{Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -10,21 +9,21 @@ use std::process::{Child, Command, Output, Stdio};
 use std::thread;
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::{Pid, geteuid};
+use nix::sys::signal::Signal;
+use nix::unistd::geteuid;
 use nova_proto::ids::BootToken;
 use nova_proto::syscalls::{HEADER_LEN, SyscallRequest, parse_header};
 use nova_relay::config::HostLink;
+use nova_relay::relay::handover::send_with_fds;
 use nova_relay::shim::config::ForwardConfig;
 use nova_relay::shim::socket::abstract_address;
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use rustix::process::Uid;
 use rustix::thread::set_thread_uid;
 use tempfile::TempDir;
 
 use super::app::App;
 use super::node::MockNode;
-use crate::common::TOKEN;
+use crate::common::{TOKEN, first_line, send_signal};
 
 const SHIM: &str = env!("CARGO_BIN_EXE_nova-shim");
 /// Verdict timeout without a hold time. Long enough for a loaded machine, yet short enough for tests to wait out.
@@ -63,6 +62,10 @@ impl Fixture {
 
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
+    }
+
+    pub(crate) fn create_dirs(&self, names: &[&str]) {
+        names.iter().for_each(|name| std::fs::create_dir(self.path(name)).unwrap());
     }
 
     /// Builds a `nova-shim exec` invocation of `command`.
@@ -115,11 +118,11 @@ impl Fixture {
     /// Passes a descriptor to the forwarder, as any guest process can. The forwarder is stopped meanwhile so that it
     /// holds the last reference.
     pub(crate) fn pass_to_forwarder(&self, descriptor: OwnedFd) -> UnixStream {
-        let forwarder = Pid::from_raw(self.forwarder.borrow().id().cast_signed());
+        let forwarder = self.forwarder.borrow().id();
         let stream = self.request_plan();
-        kill(forwarder, Signal::SIGSTOP).unwrap();
+        send_signal(forwarder, Signal::SIGSTOP);
         send_fd(&stream, descriptor).unwrap();
-        kill(forwarder, Signal::SIGCONT).unwrap();
+        send_signal(forwarder, Signal::SIGCONT);
         stream
     }
 
@@ -170,7 +173,7 @@ impl Fixture {
 
     pub(crate) fn terminate_forwarder(&self) {
         let mut forwarder = self.forwarder.borrow_mut();
-        kill(Pid::from_raw(forwarder.id().cast_signed()), Signal::SIGTERM).unwrap();
+        send_signal(forwarder.id(), Signal::SIGTERM);
         assert!(forwarder.wait().unwrap().success());
     }
 
@@ -191,22 +194,15 @@ impl Drop for Fixture {
 }
 
 /// Sends `descriptor` with one byte of data and closes the local copy.
-fn send_fd(stream: &UnixStream, descriptor: OwnedFd) -> rustix::io::Result<usize> {
-    let descriptors = [descriptor.as_fd()];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    control.push(SendAncillaryMessage::ScmRights(&descriptors));
-    sendmsg(stream, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())
+fn send_fd(stream: &UnixStream, descriptor: OwnedFd) -> rustix::io::Result<()> {
+    send_with_fds(stream, 0, &[descriptor.as_fd()])
 }
 
 /// Spawns a process that holds a new user namespace. Where ptrace is restricted, an unprivileged user can only inspect
 /// processes inside such a namespace.
 fn spawn_userns_holder() -> Child {
-    let mut holder = Command::new("unshare")
-        .args(["-Ur", "sh", "-c", "echo; exec sleep 1000"])
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("failed to run unshare");
+    let args = ["-Ur", "sh", "-c", "echo; exec sleep 1000"];
+    let mut holder = Command::new("unshare").args(args).stdout(Stdio::piped()).spawn().expect("failed to run unshare");
     assert_eq!(first_line(&mut holder), "\n");
     holder
 }
@@ -216,10 +212,4 @@ fn command_in(userns: Option<&Child>, program: &Path) -> Command {
     let mut nsenter = Command::new("nsenter");
     nsenter.args(["--user", "--preserve-credentials", "--target", &holder.id().to_string(), "--"]).arg(program);
     nsenter
-}
-
-fn first_line(child: &mut Child) -> String {
-    let mut line = String::new();
-    BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
-    line
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
 use nova_testkit::programs::copy_program;
-use nova_testkit::wait_for;
+use nova_testkit::wait_until;
 
 use super::fixture::{Fixture, test_binary};
 
@@ -17,14 +17,12 @@ const OVERLAY: &str = "-t overlay overlay -o lowerdir=image,upperdir=upper,workd
 #[ignore = "userns: needs user namespaces and overlayfs"]
 fn runs_hard_link_after_inode_eviction() {
     let fixture = Fixture::new();
-    for dir in ["image", "upper", "work", "merged"] {
-        fs::create_dir(fixture.path(dir)).unwrap();
-    }
+    fixture.create_dirs(&["image", "upper", "work", "merged"]);
     copy_program("/bin/true", fixture.path("image/one"));
     fs::hard_link(fixture.path("image/one"), fixture.path("image/other")).unwrap();
     let (dir, program) = (fixture.path("merged"), fixture.path("merged/one").display().to_string());
     fixture.node.allow_all();
-    fixture.node.restrict_exec_to(&["/usr", "/bin", "/lib", "/lib64", &program]);
+    fixture.node.restrict_exec_to(&[&program]);
     let script = "while read -r _; do \"$0\"; echo $?; done";
     let mut app = fixture.command_with_mount(OVERLAY, &["/bin/sh", "-c", script, &program]);
     let mut app = app.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
@@ -61,10 +59,10 @@ fn pins_hard_link_while_app_runs() {
     fs::hard_link(fixture.path("one"), fixture.path("other")).unwrap();
     let program = fixture.path("one").canonicalize().unwrap();
     let text = program.to_str().unwrap();
-    fixture.node.restrict_exec_to(&["/usr", "/bin", "/lib", "/lib64", &test_binary(), text]);
+    fixture.node.restrict_exec_to(&[&test_binary(), text]);
     let mut app = fixture.app();
     assert_eq!(app.run("session"), 0, "the app should be running");
     assert!(fixture.forwarder_has_open(&program));
     drop(app);
-    wait_for("the forwarder to close the program", || (!fixture.forwarder_has_open(&program)).then_some(()));
+    wait_until("the forwarder to close the program", || !fixture.forwarder_has_open(&program));
 }

@@ -20,21 +20,17 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::os::unix::fs::symlink;
 use std::time::{Duration, Instant};
 
-use nova_proto::syscalls::{ExecTarget, PendingCall};
+use nix::libc::{self, EACCES, ENOENT, ENOSYS, EPERM};
+use nova_proto::syscalls::ExecTarget;
 use nova_testkit::programs::write_script;
-use nova_testkit::wait_for;
+use nova_testkit::wait_until;
 use rustix::net::sockopt::set_socket_linger;
 
 use fixture::Fixture;
 
-const EPERM: i32 = 1;
-const ENOENT: i32 = 2;
-const EACCES: i32 = 13;
-const ENOSYS: i32 = 38;
-
 /// Returns the exec targets that the node has received.
 fn exec_targets(fixture: &Fixture) -> Vec<ExecTarget> {
-    fixture.node.calls().into_iter().filter_map(|call: PendingCall| call.exec).collect()
+    fixture.node.calls().into_iter().filter_map(|call| call.exec).collect()
 }
 
 #[test]
@@ -79,13 +75,10 @@ fn failed_exec_uses_shell_exit_codes() {
 #[ignore = "userns: needs user namespaces"]
 fn installs_every_filter_in_plan() {
     let fixture = Fixture::new();
-    fixture.node.add_filter(filter::deny_one(nix::libc::SYS_getsid, ENOSYS));
+    fixture.node.add_filter(filter::deny_one(libc::SYS_getsid, ENOSYS));
     let mut app = fixture.app();
-    assert_eq!(
-        (app.run("session"), app.run("mount")),
-        (ENOSYS, EPERM),
-        "both the errno filter and the notifying filter should apply"
-    );
+    assert_eq!(app.run("session"), ENOSYS, "the errno filter should apply");
+    assert_eq!(app.run("mount"), EPERM, "the notifying filter should apply");
 }
 
 #[test]
@@ -98,7 +91,7 @@ fn landlock_overrides_node_verdict() {
     fixture.node.allow(path);
     fixture.node.allow("/bin/sh");
     assert_eq!(fixture.run(&[path]).stdout, b"ran\n");
-    fixture.node.restrict_exec_to(&["/usr", "/bin", "/lib", "/lib64"]);
+    fixture.node.restrict_exec_to(&[]);
     let output = fixture.run(&[path]);
     assert!(output.status.code() == Some(126) && output.stdout.is_empty(), "{output:?}");
     assert!(fixture.run(&["/bin/sh", "-c", "exit 0"]).status.success());
@@ -109,12 +102,9 @@ fn landlock_overrides_node_verdict() {
 fn landlock_allows_rename_but_not_proc_mem() {
     let fixture = Fixture::new();
     let read_test_memory = format!("read /proc/{}/mem", std::process::id());
-    assert_eq!(
-        fixture.app().run(&read_test_memory),
-        EACCES,
-        "memory should be protected even without execute restrictions"
-    );
-    fixture.node.restrict_exec_to(&["/usr", "/bin", "/lib", "/lib64", &fixture::test_binary()]);
+    let errno = fixture.app().run(&read_test_memory);
+    assert_eq!(errno, EACCES, "memory should be protected even without execute restrictions");
+    fixture.node.restrict_exec_to(&[&fixture::test_binary()]);
     let mut restricted = fixture.app();
     assert_eq!(restricted.run(&read_test_memory), EACCES);
     let file = fixture.path("dir/file");
@@ -138,11 +128,7 @@ fn script_requires_allowed_interpreter() {
     assert_eq!(fixture.run(&[script]).stdout, b"ran\n");
     let files = exec_targets(&fixture).pop().unwrap().files;
     let paths: Vec<_> = files.into_iter().map(|file| file.path).collect();
-    assert_eq!(
-        paths,
-        [node::canonical(script), node::canonical("/bin/sh")],
-        "the interpreter symlink should be resolved"
-    );
+    assert_eq!(paths, [script, "/bin/sh"].map(node::canonical), "the interpreter symlink should be resolved");
 }
 
 #[test]
@@ -217,9 +203,7 @@ fn tolerates_processes_killed_mid_syscall() {
 #[ignore = "userns: needs user namespaces"]
 fn landlock_stops_exec_path_race() {
     let fixture = Fixture::new();
-    for dir in ["a", "b"] {
-        fs::create_dir(fixture.path(dir)).unwrap();
-    }
+    fixture.create_dirs(&["a", "b"]);
     let (marker, allowed) = (fixture.path("mark"), fixture.path("a/run"));
     write_script(&allowed, "#!/bin/sh\nexit 0\n");
     write_script(&fixture.path("b/run"), &format!("#!/bin/sh\necho >> {}\n", marker.display()));
@@ -229,15 +213,14 @@ fn landlock_stops_exec_path_race() {
 
     // Control: without Landlock, the race defeats the node's verdict.
     let mut unrestricted = fixture.app();
-    wait_for("the race to execute the forbidden program", || {
+    wait_until("the race to execute the forbidden program", || {
         unrestricted.run(&format!("flip {allowed}"));
-        marker.exists().then_some(())
+        marker.exists()
     });
     fs::remove_file(&marker).unwrap();
     drop(unrestricted);
 
-    let allowed_paths = [fixture.path("a").display().to_string(), fixture::test_binary()];
-    fixture.node.restrict_exec_to(&["/usr", "/bin", "/lib", "/lib64", &allowed_paths[0], &allowed_paths[1]]);
+    fixture.node.restrict_exec_to(&[fixture.path("a").to_str().unwrap(), &fixture::test_binary()]);
     let mut restricted = fixture.app();
     for _ in 0..300 {
         restricted.run(&format!("flip {allowed}"));
@@ -261,10 +244,10 @@ fn fails_closed_until_node_recovers() {
     assert_eq!(app.run("session"), EPERM, "the request should time out");
     assert_eq!(app.run("session"), EPERM, "the request should fail fast");
     fixture.node.start();
-    wait_for("the forwarder to reconnect", || (app.run("session") == 0).then_some(()));
-    let number = u32::try_from(nix::libc::SYS_getsid).unwrap();
+    wait_until("the forwarder to reconnect", || app.run("session") == 0);
+    let number = u32::try_from(libc::SYS_getsid).unwrap();
     let is_timeout_report = |report: &(u32, bool, u64)| (report.0, report.1) == (number, true);
-    wait_for("the timeout to be reported", || fixture.node.denials().iter().any(is_timeout_report).then_some(()));
+    wait_until("the timeout to be reported", || fixture.node.denials().iter().any(is_timeout_report));
 }
 
 #[test]
@@ -348,8 +331,8 @@ fn reports_uninspectable_exec() {
     let mut app = fixture.app();
     assert_eq!((app.run("start /none"), app.run("start /dev/null")), (ENOENT, EACCES));
     symlink("loop", fixture.path("loop")).unwrap();
-    assert_eq!(app.run(&format!("start {}", fixture.path("loop").display())), nix::libc::ELOOP);
-    let number = u32::try_from(nix::libc::SYS_execve).unwrap();
+    assert_eq!(app.run(&format!("start {}", fixture.path("loop").display())), libc::ELOOP);
+    let number = u32::try_from(libc::SYS_execve).unwrap();
     let calls = fixture.node.calls();
     let uninspected = calls.iter().filter(|call| call.number == number && call.exec.is_none());
     assert_eq!(uninspected.count(), 1, "a PATH search should not cause denials");
@@ -361,9 +344,9 @@ fn reports_forbidden_syscall_before_failing_it() {
     // The mock node allows every syscall.
     let fixture = Fixture::new();
     let mut app = fixture.app();
-    let x32 = nix::libc::SYS_getpid | 0x4000_0000;
+    let x32 = libc::SYS_getpid | 0x4000_0000;
     for (command, call, errno) in
-        [("mount", nix::libc::SYS_mount, EPERM), ("listen", nix::libc::SYS_seccomp, EPERM), ("x32", x32, ENOSYS)]
+        [("mount", libc::SYS_mount, EPERM), ("listen", libc::SYS_seccomp, EPERM), ("x32", x32, ENOSYS)]
     {
         assert_eq!(app.run(command), errno, "{command}");
         assert_eq!(fixture.node.calls().pop().map(|call| call.number.into()), Some(call), "{command}");
@@ -381,6 +364,6 @@ fn flushes_denials_on_sigterm() {
     // The forwarder is now in its longest reconnect backoff.
     fixture.node.start();
     fixture.terminate_forwarder();
-    let number = u32::try_from(nix::libc::SYS_mount).unwrap();
-    wait_for("the denial report", || (fixture.node.denials() == [(number, false, 1)]).then_some(()));
+    let number = u32::try_from(libc::SYS_mount).unwrap();
+    wait_until("the denial report", || fixture.node.denials() == [(number, false, 1)]);
 }

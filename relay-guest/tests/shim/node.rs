@@ -99,8 +99,10 @@ impl MockNode {
         self.state().allows_all = true;
     }
 
+    /// Restricts execution in future launch plans to the system directories and `paths`.
     pub(crate) fn restrict_exec_to(&self, paths: &[&str]) {
-        self.state().executable_paths = paths.iter().map(|path| path.as_bytes().to_vec()).collect();
+        let paths = ["/usr", "/bin", "/lib", "/lib64"].iter().chain(paths);
+        self.state().executable_paths = paths.map(|path| path.as_bytes().to_vec()).collect();
     }
 
     /// Adds a seccomp filter to future launch plans.
@@ -178,14 +180,8 @@ impl State {
                 Some(reason) => SyscallResponse::NoPlan { id, reason: reason.clone() },
                 None => {
                     let filters = self.extra_filters.iter().cloned().chain([default_filter()]).collect();
-                    SyscallResponse::Plan {
-                        id,
-                        plan: LaunchPlan {
-                            filters,
-                            executable_paths: self.executable_paths.clone(),
-                            hold_ms: self.hold_ms,
-                        },
-                    }
+                    let executable_paths = self.executable_paths.clone();
+                    SyscallResponse::Plan { id, plan: LaunchPlan { filters, executable_paths, hold_ms: self.hold_ms } }
                 }
             },
             SyscallRequest::Call(call) => {

@@ -60,19 +60,13 @@ pub(crate) fn spawn(path: &SharedPath) -> Result<(), Errno> {
 pub(crate) fn exec_fd(program: &OwnedFd) -> Result<(), Errno> {
     let arguments = [c"program".as_ptr(), ptr::null()];
     let environment: [*const c_char; 1] = [ptr::null()];
+    let (fd, arguments, environment) = (program.as_raw_fd(), arguments.as_ptr(), environment.as_ptr());
     // SAFETY: after `fork`, the child only calls the async-signal-safe `execveat` and `_exit` and does not allocate.
     // Both arrays are null-terminated.
     let pid = unsafe {
         let pid = libc::fork();
         if pid == 0 {
-            libc::syscall(
-                libc::SYS_execveat,
-                program.as_raw_fd(),
-                c"".as_ptr(),
-                arguments.as_ptr(),
-                environment.as_ptr(),
-                libc::AT_EMPTY_PATH,
-            );
+            libc::syscall(libc::SYS_execveat, fd, c"".as_ptr(), arguments, environment, libc::AT_EMPTY_PATH);
             libc::_exit(Errno::last_raw());
         }
         pid

@@ -58,8 +58,8 @@ mod tests {
         UnixListener::bind(path_of("admin.sock")).unwrap();
         assert_eq!(sockets(&pattern), [path_of("admin.sock"), path_of("a/admin.sock"), path_of("b/admin.sock")]);
         assert_eq!(
-            sockets(&[path_of("b/admin.sock"), path_of("b/admin.sock"), path_of("none")]),
-            [path_of("b/admin.sock"), path_of("none")]
+            sockets(&["b/admin.sock", "b/admin.sock", "none"].map(path_of)),
+            ["b/admin.sock", "none"].map(path_of)
         );
     }
 }

@@ -106,10 +106,8 @@ fn send_request(socket: &Path, encoded: &[u8]) -> Result<Result<Value, AdminErro
         };
         CliError::Failure(format!("{display_path} is not responding: {cause}"))
     };
-    stream
-        .set_read_timeout(Some(timeout))
-        .and_then(|()| stream.set_write_timeout(Some(timeout)))
-        .map_err(to_cli_error)?;
+    stream.set_read_timeout(Some(timeout)).map_err(to_cli_error)?;
+    stream.set_write_timeout(Some(timeout)).map_err(to_cli_error)?;
     // The server may reject the client before reading the request, which fails the write. Read the response anyway.
     let write_result = (&stream).write_all(encoded);
     let mut line = Vec::new();

@@ -1,5 +1,6 @@
 //! The admin socket server, with limits on client count, request size and time.
 
+use std::fs::File;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,11 +40,12 @@ pub async fn serve<Q: DeserializeOwned + Send + 'static>(
 ) -> io::Result<()> {
     let handler = Arc::new(handler);
     let listener = socket.listener()?;
-    let mut spare = SpareFd::default();
+    // A descriptor held in reserve so that a client can be accepted at the descriptor limit.
+    let mut spare = None;
     let mut clients = JoinSet::new();
     tokio::pin!(stop);
     loop {
-        spare.reserve();
+        spare = spare.or_else(|| File::open("/dev/null").ok());
         tokio::select! {
             () = &mut stop => return Ok(()),
             Some(_) = clients.join_next() => {}
@@ -52,7 +54,7 @@ pub async fn serve<Q: DeserializeOwned + Send + 'static>(
                 // Out of descriptors, which is when operators need this socket most. Use the spare for one client.
                 Err(error) => {
                     tracing::warn!(%error, "failed to accept a client on the admin socket");
-                    spare.release();
+                    spare = None;
                     if let Some(Ok(stream)) = listener.accept().now_or_never() {
                         admit(stream, &handler, &mut clients);
                     }
@@ -68,23 +70,6 @@ pub async fn serve<Q: DeserializeOwned + Send + 'static>(
     }
 }
 
-/// A descriptor held in reserve so that a client can be accepted at the descriptor limit.
-#[derive(Default)]
-struct SpareFd(Option<std::fs::File>);
-
-impl SpareFd {
-    /// Opens a spare descriptor if there is none and one is free.
-    fn reserve(&mut self) {
-        if self.0.is_none() {
-            self.0 = std::fs::File::open("/dev/null").ok();
-        }
-    }
-
-    fn release(&mut self) {
-        self.0 = None;
-    }
-}
-
 fn admit<Q: DeserializeOwned + Send + 'static>(
     stream: UnixStream,
     handler: &Arc<impl RequestHandler<Q>>,
@@ -97,17 +82,14 @@ fn admit<Q: DeserializeOwned + Send + 'static>(
             .then(|| AdminError::new(ErrorCode::Busy, format!("{MAX_CLIENTS} clients are connected"), "try again")),
         _ => {
             tracing::warn!(uid, "rejected unauthorized client on the admin socket");
-            Some(AdminError::new(
-                ErrorCode::Forbidden,
-                "this user may not use the admin socket",
-                format!("run it as root or as uid {daemon_uid}"),
-            ))
+            let remedy = format!("run it as root or as uid {daemon_uid}");
+            Some(AdminError::new(ErrorCode::Forbidden, "this user may not use the admin socket", remedy))
         }
     };
     match rejection {
         // A small write to an empty socket buffer does not block.
         Some(error) => {
-            let _ = send(&stream, &encode_line(&AdminResponse::Error(error)), SendFlags::NOSIGNAL);
+            let _ = send(&stream, &encode_line(Err(error)), SendFlags::NOSIGNAL);
         }
         None => {
             let handler = Arc::clone(handler);
@@ -130,8 +112,8 @@ async fn serve_client<Q: DeserializeOwned + Send + 'static>(
             return Ok(());
         }
         let is_complete = request_line.last() == Some(&b'\n');
-        let response = if is_complete { respond(&request_line, &handler).await } else { too_long() };
-        timeout(REQUEST_TIMEOUT, stream.write_all(&encode_line(&response))).await??;
+        let response = if is_complete { respond(&request_line, &handler).await } else { Err(too_long()) };
+        timeout(REQUEST_TIMEOUT, stream.write_all(&encode_line(response))).await??;
         // After a partial request, the start of the next one is unknown.
         if !is_complete {
             return Ok(());
@@ -142,42 +124,30 @@ async fn serve_client<Q: DeserializeOwned + Send + 'static>(
 async fn respond<Q: DeserializeOwned + Send + 'static>(
     request_line: &[u8],
     handler: &Arc<impl RequestHandler<Q>>,
-) -> AdminResponse {
-    let request: Q = match serde_json::from_slice(request_line) {
-        Ok(request) => request,
-        Err(error) => {
-            let remedy = "send one JSON object per line, such as {\"op\":\"ready\"}";
-            return AdminResponse::Error(AdminError::new(
-                ErrorCode::BadInput,
-                format!("invalid request: {error}"),
-                remedy,
-            ));
-        }
-    };
+) -> Result<Value, AdminError> {
+    let request: Q = serde_json::from_slice(request_line).map_err(|error| {
+        let remedy = "send one JSON object per line, such as {\"op\":\"ready\"}";
+        AdminError::new(ErrorCode::BadInput, format!("invalid request: {error}"), remedy)
+    })?;
     let handler = Arc::clone(handler);
     // A slow handler must not block the other connections on this thread.
     let task = tokio::task::spawn_blocking(move || handler(request));
+    let failed = |message, remedy| Err(AdminError::new(ErrorCode::Failed, message, remedy));
     match timeout(REQUEST_TIMEOUT, task).await {
-        Ok(Ok(Ok(result))) => AdminResponse::Result(result),
-        Ok(Ok(Err(error))) => AdminResponse::Error(error),
-        Ok(Err(_)) => {
-            AdminResponse::Error(AdminError::new(ErrorCode::Failed, "request handler panicked", "see the daemon's log"))
-        }
-        Err(_) => AdminResponse::Error(AdminError::new(
-            ErrorCode::Failed,
-            "request handler timed out",
-            "try again when the node is less busy",
-        )),
+        Ok(Ok(response)) => response,
+        Ok(Err(_)) => failed("request handler panicked", "see the daemon's log"),
+        Err(_) => failed("request handler timed out", "try again when the node is less busy"),
     }
 }
 
-fn too_long() -> AdminResponse {
+fn too_long() -> AdminError {
     let message = format!("request is not terminated within {MAX_REQUEST_LEN} bytes");
-    AdminResponse::Error(AdminError::new(ErrorCode::BadInput, message, "end it with a newline"))
+    AdminError::new(ErrorCode::BadInput, message, "end it with a newline")
 }
 
-fn encode_line(response: &AdminResponse) -> Vec<u8> {
-    let mut bytes = serde_json::to_vec(response).unwrap_or_default();
+fn encode_line(response: Result<Value, AdminError>) -> Vec<u8> {
+    let response = response.map_or_else(AdminResponse::Error, AdminResponse::Result);
+    let mut bytes = serde_json::to_vec(&response).unwrap_or_default();
     bytes.push(b'\n');
     bytes
 }

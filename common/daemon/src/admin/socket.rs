@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use thiserror::Error;
 
-use crate::files;
+use crate::files::{self, parent_dir};
 use crate::sys::Socket;
 use crate::unix::{self, UnixListener};
 
@@ -21,7 +21,6 @@ pub enum AdminSocketError {
         /// The socket's parent directory.
         path: PathBuf,
         /// The underlying error.
-        #[source]
         source: io::Error,
     },
     /// Other users could replace the socket with their own.
@@ -50,7 +49,6 @@ pub enum AdminSocketError {
         /// The configured socket path.
         path: PathBuf,
         /// The underlying error.
-        #[source]
         source: io::Error,
     },
 }
@@ -143,10 +141,6 @@ fn check_dir(dir: &Path) -> Result<(), AdminSocketError> {
         Some(reason) => Err(AdminSocketError::UnsafeDir { path: dir.to_owned(), reason }),
         None => files::check_writable(dir).map_err(to_error),
     }
-}
-
-fn parent_dir(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Removes a stale socket left by a killed daemon. Never removes anything else.

@@ -132,17 +132,13 @@ impl ChainTail {
 /// with any suffix scheme and skips compressed files.
 pub fn latest_rotation(path: &Path) -> Option<PathBuf> {
     let name = path.file_name()?;
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."));
     let is_rotation = |other: &OsStr| other != name && other.as_encoded_bytes().starts_with(name.as_encoded_bytes());
-    let entries = fs::read_dir(dir).ok()?.flatten().filter(|entry| is_rotation(&entry.file_name()));
+    let entries = fs::read_dir(files::parent_dir(path)).ok()?.flatten().filter(|entry| is_rotation(&entry.file_name()));
     let mut rotated: Vec<_> =
         entries.filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path()))).collect();
     rotated.sort();
-    rotated
-        .into_iter()
-        .rev()
-        .map(|(_, path)| path)
-        .find(|path| ChainTail::read(path, TAIL_LEN).is_some_and(|tail| tail.last.is_some()))
+    let is_chained = |path: &PathBuf| ChainTail::read(path, TAIL_LEN).is_some_and(|tail| tail.last.is_some());
+    rotated.into_iter().map(|(_, path)| path).rfind(is_chained)
 }
 
 /// The result of verifying the hash chain across a sequence of files.
@@ -167,8 +163,7 @@ pub struct VerifyReport {
 /// # Errors
 /// Returns the path and I/O error of the first unreadable file.
 pub fn verify(files: &[PathBuf], known: Option<&str>) -> Result<VerifyReport, (PathBuf, io::Error)> {
-    let mut verifier =
-        Verifier { report: VerifyReport::default(), known, last_line: None, gaps: Vec::new(), has_records: false };
+    let mut verifier = Verifier { known, ..Verifier::default() };
     // Open all files up front so that a concurrent rotation cannot affect the result.
     let opened = files.iter().map(|path| snapshot(path).map_err(|error| (path.clone(), error)));
     for (path, file) in files.iter().zip(opened.collect::<Result<Vec<_>, _>>()?) {
@@ -199,6 +194,7 @@ fn snapshot(path: &Path) -> io::Result<io::Take<File>> {
     Ok(file.take(length))
 }
 
+#[derive(Default)]
 struct Verifier<'a> {
     report: VerifyReport,
     known: Option<&'a str>,
@@ -359,10 +355,8 @@ mod tests {
         assert_eq!(report.lines, 4, "{report:?}");
         assert!(report.faults.is_empty(), "{report:?}");
         let current_only = verify_paths(&[&path]);
-        assert!(
-            current_only.lines == 1 && current_only.begins_inside && !report.begins_inside,
-            "a chain may start in a deleted file"
-        );
+        assert_eq!(current_only.lines, 1);
+        assert!(current_only.begins_inside && !report.begins_inside, "a chain may start in a deleted file");
         let faults = verify_paths(&[&path, &rotated]).faults;
         assert!(faults.concat().contains("starts a new chain"), "in the wrong order: {faults:?}");
         let line: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();

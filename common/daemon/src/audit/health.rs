@@ -1,16 +1,20 @@
 //! Lock-free health state of an audit log.
 
+use std::fs::File;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
-
-use super::space::FreeSpace;
+use nix::sys::statvfs::fstatvfs;
 
 /// A syscall that takes longer than this is considered stalled: the disk or file server is gone, or the terminal is not
 /// being read. A busy disk can take seconds, so records are held in memory until then.
-pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Below this many free bytes, new calls are denied. The reserve is for records of open connections and of denials.
+const RESERVED_BYTES: u64 = 64 * 1024 * 1024;
+/// Below this many free bytes, operators are warned.
+const WARNING_THRESHOLD: u64 = 1024 * 1024 * 1024;
 
 /// The epoch for [`now_ms`].
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -26,7 +30,8 @@ pub struct LogHealth {
     syscall_started_ms: AtomicU64,
     /// Whether the current stall has been reported.
     stall_reported: AtomicBool,
-    /// Free space on the disk of the log.
+    /// Number of records that were dropped.
+    lost: AtomicU64,
     pub(super) space: FreeSpace,
 }
 
@@ -34,6 +39,14 @@ impl LogHealth {
     /// Returns the free space on the log's file system in bytes, or the maximum value if the log is a device.
     pub fn free_bytes(&self) -> u64 {
         self.space.free()
+    }
+
+    pub(super) fn lost(&self) -> u64 {
+        self.lost.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn count_lost(&self, records: u64) {
+        self.lost.fetch_add(records, Ordering::Relaxed);
     }
 
     pub(super) fn is_healthy(&self) -> bool {
@@ -45,12 +58,9 @@ impl LogHealth {
         if self.is_stalled() {
             return Some("a write has stalled".to_owned());
         }
-        let describe = || {
-            self.last_error
-                .load()
-                .as_deref()
-                .cloned()
-                .unwrap_or_else(|| "records are arriving faster than they can be written".to_owned())
+        let describe = || match self.last_error.load().as_deref() {
+            Some(error) => error.clone(),
+            None => "records are arriving faster than they can be written".to_owned(),
         };
         self.is_failing.load(Ordering::Relaxed).then(describe)
     }
@@ -94,6 +104,49 @@ pub(super) struct SyscallTimer<'a>(&'a LogHealth);
 impl Drop for SyscallTimer<'_> {
     fn drop(&mut self) {
         self.0.syscall_started_ms.store(0, Ordering::Relaxed);
+    }
+}
+
+/// Free bytes as of the writer's last check.
+pub(super) struct FreeSpace(AtomicU64);
+
+impl Default for FreeSpace {
+    /// Treats unknown free space as unlimited.
+    fn default() -> Self {
+        Self(AtomicU64::new(u64::MAX))
+    }
+}
+
+impl FreeSpace {
+    /// Queries the free space with `fstatvfs`. Anything other than a regular file counts as unlimited.
+    pub(super) fn refresh(&self, file: &File) {
+        let is_file = file.metadata().is_ok_and(|metadata| metadata.is_file());
+        let free = fstatvfs(file).ok().filter(|_| is_file);
+        let free = free.map_or(u64::MAX, |free| free.blocks_available().saturating_mul(free.fragment_size()));
+        self.0.store(free, Ordering::Relaxed);
+    }
+
+    fn free(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Returns an error message if free space has dropped below the reserve.
+    pub(super) fn problem(&self) -> Option<String> {
+        let free = self.free();
+        (free < RESERVED_BYTES).then(|| format!("only {} MiB are free on its disk", free >> 20))
+    }
+
+    /// Returns a warning if free space is low, before new calls are denied.
+    pub(super) fn warning(&self) -> Option<String> {
+        let free = self.free();
+        (free < WARNING_THRESHOLD).then(|| {
+            format!(
+                "{} MiB are free on the audit log's disk; new calls are denied below {} MiB: archive or \
+                 remove old logs",
+                free >> 20,
+                RESERVED_BYTES >> 20
+            )
+        })
     }
 }
 

@@ -3,7 +3,6 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::time::{Duration, Instant};
 
@@ -16,7 +15,7 @@ use super::writer::{self, LogDescription, WriterMessage};
 /// Maximum time that a record stays in a thread's buffer.
 pub const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 /// Buffer size at which a thread submits its records, in bytes.
-pub const FLUSH_BYTES: usize = 64 * 1024;
+const FLUSH_BYTES: usize = 64 * 1024;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between attempts to enqueue a flush request.
 const FLUSH_RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -33,7 +32,6 @@ const MAX_BACKLOG: usize = 16 * 1024 * 1024;
 pub struct AuditLog {
     sender: SyncSender<WriterMessage>,
     health: Arc<LogHealth>,
-    lost: Arc<AtomicU64>,
     description: LogDescription,
 }
 
@@ -53,23 +51,21 @@ impl AuditLog {
     /// # Errors
     /// Fails if the path cannot be opened or has an unsupported file type.
     pub fn open(path: &Path, description: LogDescription) -> io::Result<Self> {
-        let lost = Arc::default();
-        Self::start(LogFile::open(path, &lost)?, lost, description)
+        Self::start(LogFile::open(path)?, description)
     }
 
     /// Like [`Self::open`], but adds the hash of the previous record to each record, which must be a JSON object. See
     /// [`super::verify`].
     pub fn open_chained(path: &Path, description: LogDescription) -> io::Result<Self> {
-        let lost = Arc::default();
-        Self::start(LogFile::open(path, &lost)?.chained(), lost, description)
+        Self::start(LogFile::open(path)?.chained(), description)
     }
 
-    fn start(output: LogFile, lost: Arc<AtomicU64>, description: LogDescription) -> io::Result<Self> {
+    fn start(output: LogFile, description: LogDescription) -> io::Result<Self> {
         let health = Arc::clone(output.health());
         let (sender, receiver) = sync_channel(QUEUE_CAPACITY);
         let write = move || writer::run(output, description, &receiver);
         std::thread::Builder::new().name("audit".into()).spawn(write)?;
-        Ok(Self { sender, health, lost, description })
+        Ok(Self { sender, health, description })
     }
 
     /// Submits one record immediately. Threads that log every request should batch with a [`RecordBuffer`] instead.
@@ -87,7 +83,7 @@ impl AuditLog {
     /// counted as lost.
     pub fn finish(&self, mut buffer: RecordBuffer) {
         self.submit(&mut buffer);
-        self.lost.fetch_add(count_lines(&buffer.bytes), Ordering::Relaxed);
+        self.health.count_lost(count_lines(&buffer.bytes));
     }
 
     /// Appends the output of `write` (one line or nothing) to `buffer` and returns its length.
@@ -105,7 +101,7 @@ impl AuditLog {
         let previous_len = buffer.bytes.len();
         if write(&mut buffer.bytes).is_err() {
             buffer.bytes.truncate(previous_len);
-            self.lost.fetch_add(1, Ordering::Relaxed);
+            self.health.count_lost(1);
         }
         let written = buffer.bytes.len() - previous_len;
         let oldest = *buffer.oldest.get_or_insert_with(Instant::now);
@@ -115,7 +111,7 @@ impl AuditLog {
         // The writer has stalled. Drop the newest record, since the older ones show how the stall began.
         if buffer.bytes.len() > MAX_BACKLOG {
             buffer.bytes.truncate(previous_len);
-            self.lost.fetch_add(1, Ordering::Relaxed);
+            self.health.count_lost(1);
         }
         written
     }
@@ -169,7 +165,7 @@ impl AuditLog {
 
     /// Returns the number of records lost since the log was opened.
     pub fn lost(&self) -> u64 {
-        self.lost.load(Ordering::Relaxed)
+        self.health.lost()
     }
 
     /// Returns the health state that the writer thread maintains.
@@ -189,7 +185,7 @@ impl AuditLog {
             Err(TrySendError::Full(WriterMessage::Lines(bytes))) => self.retain(buffer, bytes),
             Err(_) => {
                 self.health.mark_overrun();
-                self.lost.fetch_add(1, Ordering::Relaxed);
+                self.health.count_lost(1);
             }
         }
     }
@@ -222,7 +218,7 @@ mod tests {
     #[test]
     fn full_backlog_drops_newest_records() {
         let (sender, _stalled_receiver) = sync_channel(0);
-        let log = AuditLog { sender, health: Arc::default(), lost: Arc::default(), description: DESCRIPTION };
+        let log = AuditLog { sender, health: Arc::default(), description: DESCRIPTION };
         let mut buffer = RecordBuffer::default();
         for number in 0..20 {
             let line = [vec![b'a' + number; MAX_BACKLOG / 16 - 1], vec![b'\n']].concat();

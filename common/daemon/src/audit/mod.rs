@@ -10,12 +10,11 @@ mod health;
 mod log;
 mod output;
 mod search;
-mod space;
 mod writer;
 
 pub use chain::{VerifyReport, latest_rotation, verify};
 pub use health::LogHealth;
-pub use log::{AuditLog, FLUSH_BYTES, FLUSH_INTERVAL, RecordBuffer};
+pub use log::{AuditLog, FLUSH_INTERVAL, RecordBuffer};
 pub use output::check_file_type;
 pub use search::{LogTail, find};
 pub use writer::LogDescription;

@@ -5,14 +5,13 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
 use super::chain::Chain;
 use super::health::LogHealth;
-use crate::files;
+use crate::files::{self, FileError};
 
 /// Maximum number of bytes buffered while writes are failing. Denials are recorded up to this limit and only counted
 /// beyond it.
@@ -30,25 +29,21 @@ pub(super) struct LogFile {
     partial_len: usize,
     path_checked_at: Instant,
     space_checked_at: Instant,
-    lost: Arc<AtomicU64>,
     health: Arc<LogHealth>,
     chain: Option<Chain>,
 }
 
 impl LogFile {
-    /// Opens `path` with mode 0600. Dropped lines are counted in `lost`.
-    pub(super) fn open(path: &Path, lost: &Arc<AtomicU64>) -> io::Result<Self> {
-        let (path, file, lost, now) = (path.to_owned(), open(path)?, Arc::clone(lost), Instant::now());
-        let (pending, health) = (Vec::new(), Arc::default());
+    /// Opens `path` with mode 0600.
+    pub(super) fn open(path: &Path) -> io::Result<Self> {
         let mut output = Self {
-            path,
-            file,
-            pending,
+            path: path.to_owned(),
+            file: open(path)?,
+            pending: Vec::new(),
             partial_len: 0,
-            path_checked_at: now,
-            space_checked_at: now,
-            lost,
-            health,
+            path_checked_at: Instant::now(),
+            space_checked_at: Instant::now(),
+            health: Arc::default(),
             chain: None,
         };
         output.health.space.refresh(&output.file);
@@ -73,16 +68,12 @@ impl LogFile {
 
     pub(super) fn enqueue(&mut self, lines: &[u8]) {
         if self.pending.len() + lines.len() > MAX_PENDING_BYTES {
-            return self.count_lost(count_lines(lines));
+            return self.health.count_lost(count_lines(lines));
         }
         match &mut self.chain {
             Some(chain) => chain.link(lines, &mut self.pending),
             None => self.pending.extend_from_slice(lines),
         }
-    }
-
-    pub(super) fn count_lost(&self, lines: u64) {
-        self.lost.fetch_add(lines, Ordering::Relaxed);
     }
 
     /// Writes pending lines to the file currently at `path`. Lines that cannot be written stay pending for the next
@@ -196,10 +187,7 @@ pub fn check_file_type(kind: FileType) -> io::Result<()> {
     if kind.is_file() || kind.is_char_device() {
         return Ok(());
     }
-    Err(io::Error::new(
-        io::ErrorKind::InvalidInput,
-        format!("it is {}, not a regular file", files::describe_type(kind)),
-    ))
+    Err(FileError::NotRegular(files::describe_type(kind)).into())
 }
 
 fn ends_with_newline(path: &Path) -> io::Result<bool> {
@@ -217,12 +205,17 @@ fn ends_with_newline(path: &Path) -> io::Result<bool> {
 mod tests {
     use std::fs;
 
+    use nova_testkit::wait_until;
+
     use super::*;
 
-    fn append_and_read(path: &Path, lines: &[u8]) -> Vec<u8> {
-        let mut output = LogFile::open(path, &Arc::default()).unwrap();
+    fn append(output: &mut LogFile, lines: &[u8]) {
         output.enqueue(lines);
         assert!(output.write().is_none());
+    }
+
+    fn append_and_read(path: &Path, lines: &[u8]) -> Vec<u8> {
+        append(&mut LogFile::open(path).unwrap(), lines);
         fs::read(path).unwrap()
     }
 
@@ -240,32 +233,28 @@ mod tests {
     fn rejects_locked_log() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.jsonl");
-        let first = LogFile::open(&path, &Arc::default()).unwrap();
-        let error = LogFile::open(&path, &Arc::default()).err().unwrap().to_string();
+        let first = LogFile::open(&path).unwrap();
+        let error = LogFile::open(&path).err().unwrap().to_string();
         assert!(error.contains("each instance needs a log of its own"), "{error}");
         drop(first);
-        assert!(LogFile::open(&path, &Arc::default()).is_ok());
+        assert!(LogFile::open(&path).is_ok());
     }
 
     #[test]
     fn reopens_moved_or_removed_log() {
         let dir = tempfile::tempdir().unwrap();
         let (path, moved) = (dir.path().join("audit.jsonl"), dir.path().join("audit.1"));
-        let mut output = LogFile::open(&path, &Arc::default()).unwrap();
-        output.enqueue(b"{1}\n");
-        assert!(output.write().is_none());
+        let mut output = LogFile::open(&path).unwrap();
+        append(&mut output, b"{1}\n");
         fs::rename(&path, &moved).unwrap();
-        output.enqueue(b"{2}\n");
-        assert!(output.write().is_none());
+        append(&mut output, b"{2}\n");
         assert_eq!((fs::read(&moved).unwrap(), fs::read(&path).unwrap()), (b"{1}\n".into(), b"{2}\n".into()));
         fs::remove_file(&path).unwrap();
-        output.enqueue(b"{3}\n");
-        assert!(output.write().is_none());
+        append(&mut output, b"{3}\n");
         assert_eq!(fs::read(&path).unwrap(), b"{3}\n");
         fs::rename(&path, &moved).unwrap();
         fs::write(&path, b"{external writer").unwrap();
-        output.enqueue(b"{4}\n");
-        assert!(output.write().is_none());
+        append(&mut output, b"{4}\n");
         assert_eq!(fs::read(&path).unwrap(), b"{external writer\n{4}\n");
     }
 
@@ -275,7 +264,7 @@ mod tests {
         let dir = dir.path().join("logs");
         fs::create_dir(&dir).unwrap();
         let path = dir.join("audit.jsonl");
-        let mut output = LogFile::open(&path, &Arc::default()).unwrap();
+        let mut output = LogFile::open(&path).unwrap();
         fs::remove_dir_all(&dir).unwrap();
         output.enqueue(b"{1}\n");
         assert!(output.write().is_some_and(|error| error.to_string().contains("No such file")));
@@ -294,7 +283,7 @@ mod tests {
     fn rewrites_partial_line_after_rotation() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.jsonl");
-        let mut output = LogFile::open(&path, &Arc::default()).unwrap();
+        let mut output = LogFile::open(&path).unwrap();
         output.enqueue(b"{1}\n{22}\n");
         // Simulate a short write to a full disk.
         output.advance(6);
@@ -314,7 +303,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = ["audit.3", "audit.2", "audit.1", "audit"].map(|name| dir.path().join(name));
         fs::write(&files[3], b"{\"a\":").unwrap();
-        let mut output = LogFile::open(&files[3], &Arc::default()).unwrap().chained();
+        let mut output = LogFile::open(&files[3]).unwrap().chained();
         output.enqueue(b"{\"a\":1}\n{\"a\":2}\n");
         // The disk takes nothing, then part of a line, then whole lines and part of the next one.
         for (rotated, written) in files.iter().zip([0, 5, 400]) {
@@ -332,7 +321,7 @@ mod tests {
     fn detects_stall_and_recovery() {
         let dir = tempfile::tempdir().unwrap();
         let (mut reader, writer) = std::io::pipe().unwrap();
-        let mut output = LogFile::open(&dir.path().join("audit.jsonl"), &Arc::default()).unwrap();
+        let mut output = LogFile::open(&dir.path().join("audit.jsonl")).unwrap();
         let health = Arc::clone(output.health());
         output.file = File::from(std::os::fd::OwnedFd::from(writer));
         // More than the pipe's capacity, so the write blocks until the reader drains it.
@@ -340,20 +329,13 @@ mod tests {
         let data = line.repeat(4096);
         output.enqueue(&data);
         let writer_thread = std::thread::spawn(move || output.write_pending().map(|()| output));
-        let wait_for_health = |healthy: bool| {
-            let deadline = Instant::now() + Duration::from_secs(60);
-            while health.is_healthy() != healthy {
-                assert!(Instant::now() < deadline, "health never became {healthy}");
-                std::thread::sleep(Duration::from_millis(10));
-            }
-        };
-        wait_for_health(false);
+        wait_until("the stall to be detected", || !health.is_healthy());
         assert!(health.problem().is_some_and(|error| error.to_string().contains("has stalled")));
         assert!(health.is_newly_stalled() && !health.is_newly_stalled(), "a stall is reported once");
         let mut content = vec![0; data.len()];
         reader.read_exact(&mut content).unwrap();
         let output = writer_thread.join().unwrap().unwrap();
-        wait_for_health(true);
+        wait_until("the log to recover", || health.is_healthy());
         assert!(content == data && output.pending_lines() == 0);
     }
 }

@@ -198,8 +198,7 @@ mod tests {
 
     #[test]
     fn tail_omits_partial_and_later_lines() {
-        let mut file = tempfile::NamedTempFile::new().unwrap();
-        writeln!(file, "first\nsecond\nthird").unwrap();
+        let mut file = log(&["first", "second", "third"]);
         let lines = |tail: LogTail| {
             let mut lines = Vec::new();
             tail.for_each_line(|line| lines.push(String::from_utf8_lossy(line).into_owned())).unwrap();

@@ -34,13 +34,11 @@ where
         }
         while tasks.try_join_next().is_some() {}
         match request_listener(broker, request).await {
-            Ok((inode, _)) if current.as_ref().is_some_and(|(current_inode, _)| *current_inode == inode) => {
-                is_failing = false
-            }
             Ok((inode, socket)) => {
-                let task = tasks.spawn(accept(socket));
-                previous = current.replace((inode, task)).map(|(_, task)| task);
                 is_failing = false;
+                if current.as_ref().is_none_or(|(current_inode, _)| *current_inode != inode) {
+                    previous = current.replace((inode, tasks.spawn(accept(socket)))).map(|(_, task)| task);
+                }
             }
             Err(error) if !is_failing => {
                 is_failing = true;

@@ -121,10 +121,8 @@ mod tests {
             file: SocketFile::new("app.sock").unwrap(),
         };
         let path = dir.path().join("broker.sock");
-        let result = request_socket(&path, &request).await;
-        assert!(
-            matches!(&result, Err(BrokerClientError::Unreachable(error)) if error.kind() == io::ErrorKind::NotFound)
-        );
+        let error = request_socket(&path, &request).await.unwrap_err();
+        assert!(matches!(error, BrokerClientError::Unreachable(error) if error.kind() == io::ErrorKind::NotFound));
         // A socket of the wrong type also counts as unreachable.
         let _other = UnixListener::bind(&path).unwrap();
         assert!(matches!(request_socket(&path, &request).await, Err(BrokerClientError::Unreachable(_))));

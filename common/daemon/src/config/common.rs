@@ -33,14 +33,11 @@ pub fn run_as(section: &mut Section<'_>) -> Option<(u32, u32)> {
     // The kernel treats `u32::MAX` as "unchanged", and 0 would retain all privileges.
     let uid = section.optional("uid", value::id(1..=u32::MAX - 1));
     let gid = section.optional("gid", value::id(1..=u32::MAX - 1));
-    match (section.has("uid"), section.has("gid")) {
-        (true, false) => {
-            section.reject("uid", "is set without gid", "add gid, or remove uid to keep running as the invoking user")
+    for (key, other) in [("uid", "gid"), ("gid", "uid")] {
+        if section.has(key) && !section.has(other) {
+            let remedy = format!("add {other}, or remove {key} to keep running as the invoking user");
+            section.reject(key, format!("is set without {other}"), remedy);
         }
-        (false, true) => {
-            section.reject("gid", "is set without uid", "add uid, or remove gid to keep running as the invoking user")
-        }
-        _ => {}
     }
     uid.zip(gid)
 }

@@ -53,11 +53,8 @@ impl<'a> Document<'a> {
         for error in errors {
             let offset = error.span().map_or(0, |span| span.start);
             let message = format!("invalid TOML: {}", error.message().replace('\n', ", "));
-            document.report(
-                offset,
-                "",
-                InvalidValueError::new(message, "use key = value under a [section], with strings in quotes"),
-            );
+            let remedy = "use key = value under a [section], with strings in quotes";
+            document.report(offset, "", InvalidValueError::new(message, remedy));
             let (line, _) = document.line_and_column(offset);
             document.invalid_lines.insert(line);
         }
@@ -80,11 +77,8 @@ impl<'a> Document<'a> {
         let table = entry.and_then(|(_, value)| {
             let table = value.get_ref().as_table();
             if table.is_none() {
-                self.report(
-                    span.start,
-                    name,
-                    InvalidValueError::new("must be a section", format!("write [{name}] on its own line")),
-                );
+                let remedy = format!("write [{name}] on its own line");
+                self.report(span.start, name, InvalidValueError::new("must be a section", remedy));
             }
             table
         });
@@ -124,10 +118,7 @@ impl<'a> Document<'a> {
         }
     }
 
-    /// Completes validation.
-    ///
-    /// # Errors
-    /// Returns all recorded diagnostics in file order, if there are any.
+    /// Completes validation. Fails with all recorded diagnostics in file order, if there are any.
     pub fn finish(self) -> Result<(), Report> {
         let mut diagnostics = self.diagnostics.into_inner();
         diagnostics.sort_by_key(|(offset, _)| *offset);
@@ -196,13 +187,8 @@ impl<'d> Section<'d> {
     pub fn optional<T>(&mut self, key: &'static str, parse: impl Parse<T>) -> Option<T> {
         self.known_keys.push(key);
         let (_, value) = self.find(key)?;
-        match parse(value.get_ref()) {
-            Ok(parsed) => Some(parsed),
-            Err(error) => {
-                self.document.report(value.span().start, &format!("{}.{key}", self.name), error);
-                None
-            }
-        }
+        let report = |error| self.document.report(value.span().start, &format!("{}.{key}", self.name), error);
+        parse(value.get_ref()).map_err(report).ok()
     }
 
     /// Parses a list, reporting each invalid item separately.
@@ -274,13 +260,8 @@ impl<'d> Section<'d> {
 
     /// Returns `path` if it is short enough for a Unix socket; otherwise reports an error at `key`.
     pub fn check_socket_path(&self, key: &str, path: PathBuf) -> Option<PathBuf> {
-        match value::check_socket_path(&path) {
-            Ok(()) => Some(path),
-            Err(error) => {
-                self.reject(key, error.message, error.remedy);
-                None
-            }
-        }
+        value::check_socket_path(&path).map_err(|error| self.reject(key, error.message, error.remedy)).ok()?;
+        Some(path)
     }
 
     /// Reports every key that was never looked up as unknown.
@@ -299,15 +280,14 @@ impl<'d> Section<'d> {
     }
 
     fn items<T>(&self, name: &str, value: &'d Spanned<DeValue<'d>>, parse: &impl Parse<T>) -> Vec<T> {
-        let single = std::slice::from_ref(value);
-        let items: Vec<_> = match value.get_ref() {
-            DeValue::Array(array) => array.iter().collect(),
-            _ => single.iter().collect(),
+        let items = match value.get_ref() {
+            DeValue::Array(array) => &array[..],
+            _ => std::slice::from_ref(value),
         };
         let parse_one = |item: &Spanned<DeValue<'d>>| {
             parse(item.get_ref()).map_err(|error| self.document.report(item.span().start, name, error)).ok()
         };
-        items.into_iter().filter_map(parse_one).collect()
+        items.iter().filter_map(parse_one).collect()
     }
 }
 

@@ -1,11 +1,11 @@
 //! Parsers for individual TOML values. Each returns a typed value or an [`InvalidValueError`] with a remedy.
 
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use nova_proto::uds::MAX_SOCKET_PATH_LEN;
 use toml::de::DeValue;
 
 /// An invalid configuration value. The caller attaches the source location.
@@ -27,21 +27,20 @@ impl InvalidValueError {
 /// The result of parsing a value.
 pub type ParseResult<T> = Result<T, InvalidValueError>;
 
-/// Maximum path length that fits in `sun_path` along with the terminating NUL.
-const MAX_SOCKET_PATH_LEN: usize = 107;
-
 /// Parses a non-empty string without control characters, borrowing from `value`.
 pub fn text<'v>(value: &'v DeValue<'_>) -> ParseResult<&'v str> {
-    let text = value
-        .as_str()
-        .ok_or_else(|| InvalidValueError::new(format!("{} is not a string", describe(value)), "put it in quotes"))?;
+    let not_a_string = || InvalidValueError::new(format!("{} is not a string", describe(value)), "put it in quotes");
+    let text = value.as_str().ok_or_else(not_a_string)?;
     if text.is_empty() || text.chars().any(char::is_control) {
-        return Err(InvalidValueError::new(
-            "is empty or contains control characters",
-            "use a non-empty string of printable characters",
-        ));
+        let remedy = "use a non-empty string of printable characters";
+        return Err(InvalidValueError::new("is empty or contains control characters", remedy));
     }
     Ok(text)
+}
+
+/// Creates an error that quotes the rejected `text`.
+fn invalid(text: &str, problem: &str, remedy: impl Into<String>) -> InvalidValueError {
+    InvalidValueError::new(format!("{text:?} {problem}"), remedy)
 }
 
 fn describe(value: &DeValue<'_>) -> String {
@@ -84,10 +83,8 @@ pub fn dns_name(value: &DeValue<'_>) -> ParseResult<String> {
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.');
     let has_bad_edge = text.starts_with(['-', '.']) || text.ends_with(['-', '.']);
     if text.len() > 253 || !text.bytes().all(is_allowed) || has_bad_edge {
-        return Err(InvalidValueError::new(
-            format!("{text:?} is not a valid name"),
-            "use 1 to 253 of a-z, 0-9, '-' and '.', with a letter or digit at both ends",
-        ));
+        let remedy = "use 1 to 253 of a-z, 0-9, '-' and '.', with a letter or digit at both ends";
+        return Err(invalid(text, "is not a valid name", remedy));
     }
     Ok(text.to_owned())
 }
@@ -102,11 +99,8 @@ pub fn one_of(choices: &'static [&'static str]) -> impl Fn(&DeValue<'_>) -> Pars
     move |value| {
         let text = text(value)?;
         let remedy = || format!("use one of: {}", choices.join(", "));
-        choices
-            .iter()
-            .find(|choice| **choice == text)
-            .copied()
-            .ok_or_else(|| InvalidValueError::new(format!("{text:?} is not a supported value"), remedy()))
+        let choice = choices.iter().copied().find(|choice| *choice == text);
+        choice.ok_or_else(|| invalid(text, "is not a supported value", remedy()))
     }
 }
 
@@ -117,7 +111,7 @@ pub fn path(value: &DeValue<'_>) -> ParseResult<PathBuf> {
 
 /// Checks that `path` fits in `sun_path`. Call this after resolving a relative path.
 pub fn check_socket_path(path: &std::path::Path) -> ParseResult<()> {
-    let len = path.as_os_str().as_bytes().len();
+    let len = path.as_os_str().len();
     if len > MAX_SOCKET_PATH_LEN {
         let message =
             format!("{} is {len} bytes long, but a socket path is limited to {MAX_SOCKET_PATH_LEN}", path.display());
@@ -139,15 +133,13 @@ pub fn duration(value: &DeValue<'_>) -> ParseResult<Duration> {
         .filter(|text| text.len() <= 16 && !text.contains('M'))
         .and_then(|text| humantime::parse_duration(text).ok())
         .filter(|duration| range.contains(duration))
-        .ok_or_else(|| InvalidValueError::new(format!("{text:?} is not a duration between 1ms and 365d"), remedy))
+        .ok_or_else(|| invalid(text, "is not a duration between 1ms and 365d", remedy))
 }
 
 /// Parses an IPv4 or IPv6 address.
 pub fn ip(value: &DeValue<'_>) -> ParseResult<IpAddr> {
     let text = text(value)?;
-    text.parse().map_err(|_| {
-        InvalidValueError::new(format!("{text:?} is not an IP address"), "use an address such as \"10.0.0.2\"")
-    })
+    text.parse().map_err(|_| invalid(text, "is not an IP address", "use an address such as \"10.0.0.2\""))
 }
 
 /// Parses an IP address and an unprivileged port. An IPv4-mapped address is returned as IPv4.
@@ -155,37 +147,28 @@ pub fn listen_address(value: &DeValue<'_>) -> ParseResult<SocketAddr> {
     let text = text(value)?;
     // The highest port is excluded to leave room for the instance in slot 1.
     let address = text.parse().ok().filter(|address: &SocketAddr| (1024..u16::MAX).contains(&address.port()));
-    address.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port())).ok_or_else(|| {
-        InvalidValueError::new(
-            format!("{text:?} is not an IP address with a port from 1024 to 65534"),
-            "write \"127.0.0.1:9464\" or \"[::1]:9464\"",
-        )
-    })
+    let remedy = "write \"127.0.0.1:9464\" or \"[::1]:9464\"";
+    let address =
+        address.ok_or_else(|| invalid(text, "is not an IP address with a port from 1024 to 65534", remedy))?;
+    Ok(SocketAddr::new(address.ip().to_canonical(), address.port()))
 }
 
 /// Parses the address of a DNS server. The port defaults to 53.
 pub fn dns_server(value: &DeValue<'_>) -> ParseResult<SocketAddr> {
     let text = text(value)?;
     let with_port = text.parse().or_else(|_| text.parse().map(|ip: IpAddr| SocketAddr::new(ip, 53)));
+    let remedy = "write \"10.0.0.2\", \"10.0.0.2:53\" or \"[fd00::1]:53\"";
     // Port 0 is not a valid destination.
-    with_port.ok().filter(|server| server.port() > 0).ok_or_else(|| {
-        InvalidValueError::new(
-            format!("{text:?} is not an address"),
-            "write \"10.0.0.2\", \"10.0.0.2:53\" or \"[fd00::1]:53\"",
-        )
-    })
+    with_port.ok().filter(|server| server.port() > 0).ok_or_else(|| invalid(text, "is not an address", remedy))
 }
 
 /// Parses a CIDR block, rejecting one that has host bits set.
 pub fn subnet(value: &DeValue<'_>) -> ParseResult<IpNet> {
     let text = text(value)?;
     let remedy = "write a network such as \"10.64.3.0/24\"";
-    let net: IpNet = text.parse().map_err(|_| InvalidValueError::new(format!("{text:?} is not a network"), remedy))?;
+    let net: IpNet = text.parse().map_err(|_| invalid(text, "is not a network", remedy))?;
     if net.trunc() != net {
-        return Err(InvalidValueError::new(
-            format!("{text:?} has host bits set"),
-            format!("write \"{}\"", net.trunc()),
-        ));
+        return Err(invalid(text, "has host bits set", format!("write \"{}\"", net.trunc())));
     }
     Ok(net)
 }

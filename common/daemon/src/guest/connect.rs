@@ -1,7 +1,7 @@
 //! Host-to-guest connections: connects the transport, sends the hello and reads the status byte.
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -142,6 +142,5 @@ async fn connect_vsock(cid: u32, port: u32) -> io::Result<UnixStream> {
     if let code @ 1.. = sockets::getsockopt(socket.get_ref(), sockets::sockopt::SocketError)? {
         return Err(io::Error::from_raw_os_error(code));
     }
-    let socket: OwnedFd = socket.into_inner();
-    UnixStream::new(socket.into())
+    UnixStream::new(socket.into_inner().into())
 }

@@ -5,7 +5,6 @@
 //! then closes the connection.
 
 use std::collections::HashMap;
-use std::future::Future;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -13,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
+use futures_util::future::BoxFuture;
 use nova_proto::link::{MAX_HYBRID_LINE_LEN, hybrid_connect, parse_hybrid_ok};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Handle;
@@ -70,12 +70,10 @@ async fn handshake(path: PathBuf, vmm_uid: Option<u32>, port: u32) -> io::Result
     }
 }
 
-type HandshakeFuture = Pin<Box<dyn Future<Output = io::Result<UnixStream>> + Send>>;
-
 /// A handshake that runs to completion even if this future is dropped.
 struct Handshake {
     path: PathBuf,
-    future: Option<HandshakeFuture>,
+    future: Option<BoxFuture<'static, io::Result<UnixStream>>>,
 }
 
 impl Future for Handshake {

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use super::GuestSocket;
@@ -72,7 +73,6 @@ impl HybridListener {
 /// Access is restricted by the directory's permissions and the peer UID check. The VMM can write to the directory, so
 /// the mode is set through an `O_PATH | O_NOFOLLOW` descriptor that cannot be redirected by a symlink.
 fn make_world_connectable(path: &Path) -> io::Result<()> {
-    use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
     let flags = nix::libc::O_PATH | nix::libc::O_NOFOLLOW;
     let file = std::fs::OpenOptions::new().read(true).custom_flags(flags).open(path)?;
     if !file.metadata()?.file_type().is_socket() {
@@ -83,7 +83,6 @@ fn make_world_connectable(path: &Path) -> io::Result<()> {
 }
 
 fn remove_stale_socket(path: &Path) -> io::Result<()> {
-    use std::os::unix::fs::FileTypeExt;
     match std::fs::symlink_metadata(path) {
         Ok(meta) if meta.file_type().is_socket() => std::fs::remove_file(path),
         Ok(_) => Err(io::Error::new(io::ErrorKind::AlreadyExists, "path exists and is not a socket")),

@@ -2,7 +2,6 @@
 //! closed.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -38,13 +37,9 @@ impl UnknownGuests {
         // Each update is a single map operation, so a poisoned lock still guards a consistent map.
         let mut last_logged = self.last_logged.lock().unwrap_or_else(PoisonError::into_inner);
         last_logged.retain(|_, time| now.duration_since(*time) < LOG_INTERVAL);
-        match last_logged.entry(cid) {
-            Entry::Occupied(_) => false,
-            Entry::Vacant(entry) => {
-                entry.insert(now);
-                true
-            }
-        }
+        let is_due = !last_logged.contains_key(&cid);
+        last_logged.entry(cid).or_insert(now);
+        is_due
     }
 }
 

@@ -24,6 +24,7 @@ use nix::unistd::{AccessFlags, access};
 
 use crate::component::Component;
 use crate::config::SandboxConfig;
+use crate::files::parent_dir;
 use crate::privileges::{self, PrivilegeError};
 
 type Rights = BitFlags<AccessFs>;
@@ -69,9 +70,6 @@ pub enum SandboxError {
 }
 
 /// Checks that `config` permits a daemon that runs as `uid` on this kernel. Changes nothing.
-///
-/// # Errors
-/// [`SandboxError::Root`] or [`SandboxError::NoLandlock`].
 pub fn check(config: &SandboxConfig, uid: u32) -> Result<(), SandboxError> {
     if uid == 0 && !config.allow_root {
         return Err(SandboxError::Root);
@@ -114,13 +112,13 @@ impl Sandbox {
         if fs::metadata(file).is_ok_and(|metadata| metadata.file_type().is_char_device()) {
             return self.rules.push((file.to_owned(), LOG));
         }
-        self.watched.insert(parent(file).to_owned());
+        self.watched.insert(parent_dir(file).to_owned());
         self.allow_file(file, LOG);
     }
 
     /// Allows creating, replacing and removing `file` and the other regular files of its directory.
     pub fn write(&mut self, file: &Path) {
-        self.watched.insert(parent(file).to_owned());
+        self.watched.insert(parent_dir(file).to_owned());
         self.allow_file(file, WRITE);
     }
 
@@ -132,7 +130,7 @@ impl Sandbox {
 
     /// Allows creating and removing `socket`.
     pub fn listen(&mut self, socket: &Path) {
-        self.listen_beneath(parent(socket));
+        self.listen_beneath(parent_dir(socket));
     }
 
     /// Allows creating and removing sockets anywhere beneath `directory`, without access to the content of files.
@@ -182,11 +180,11 @@ impl Sandbox {
     }
 
     fn allow_file(&mut self, file: &Path, rights: Rights) {
-        self.allow_directory(parent(file), rights);
+        self.allow_directory(parent_dir(file), rights);
         if file.is_symlink()
             && let Ok(target) = file.canonicalize()
         {
-            self.rules.push((parent(&target).to_owned(), rights));
+            self.rules.push((parent_dir(&target).to_owned(), rights));
         }
     }
 
@@ -209,10 +207,6 @@ fn release_directory(link: &Path) -> Option<PathBuf> {
     let link_dir = link.parent().filter(|_| link.is_symlink())?.canonicalize().ok()?;
     let releases = link.canonicalize().ok()?.parent()?.to_owned();
     (link_dir.parent().is_some() && releases.starts_with(link_dir)).then_some(releases)
-}
-
-fn parent(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 const NO_LANDLOCK: &str = "Landlock is not available: file access is not confined";

@@ -36,7 +36,7 @@ fn confined<T: Send>(sandbox: Sandbox, change: impl FnOnce(), work: impl FnOnce(
 }
 
 fn write_atomically(file: &Path, text: &str) {
-    fs::create_dir_all(parent(file)).unwrap();
+    fs::create_dir_all(parent_dir(file)).unwrap();
     fs::write(file.with_extension("new"), text).unwrap();
     fs::rename(file.with_extension("new"), file).unwrap();
 }

@@ -24,23 +24,12 @@ unsafe impl Sync for SecretBytes {}
 
 impl SecretBytes {
     /// Copies `bytes` into protected pages. The caller is responsible for zeroing the original.
-    ///
-    /// # Errors
-    /// Fails if mmap(2) does.
     pub fn new(bytes: &[u8]) -> io::Result<Self> {
         // The kernel rounds this length up to whole pages in each call.
         let mapped_len = bytes.len().max(1);
+        let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
         // SAFETY: an anonymous private mapping at a kernel-chosen address does not affect existing memory.
-        let pages = unsafe {
-            libc::mmap(
-                std::ptr::null_mut(),
-                mapped_len,
-                libc::PROT_READ | libc::PROT_WRITE,
-                libc::MAP_PRIVATE | libc::MAP_ANONYMOUS,
-                -1,
-                0,
-            )
-        };
+        let pages = unsafe { libc::mmap(std::ptr::null_mut(), mapped_len, protection, flags, -1, 0) };
         if pages == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }

@@ -5,7 +5,10 @@ mod memory;
 mod socket;
 
 use std::io;
-use std::os::fd::{FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
 
 pub use self::memory::SecretBytes;
 pub(crate) use self::socket::recv_without_descriptors;
@@ -20,11 +23,8 @@ pub fn take_inherited_fd(fd: RawFd) -> io::Result<OwnedFd> {
     if fd <= 2 {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "an inherited descriptor must be 3 or more"));
     }
-    nix::fcntl::fcntl(
-        // SAFETY: the descriptor is borrowed only for this call, which fails with EBADF if it is not open.
-        unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) },
-        nix::fcntl::FcntlArg::F_GETFD,
-    )?;
+    // SAFETY: the descriptor is borrowed only for this call, which fails with EBADF if it is not open.
+    fcntl(unsafe { BorrowedFd::borrow_raw(fd) }, FcntlArg::F_GETFD)?;
     // SAFETY: the descriptor is open (checked above) and has no other owner in this process: it was inherited, and the
     // configuration lists each inherited descriptor once and is read at startup, before anything else is opened.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
@@ -40,30 +40,17 @@ pub fn is_resource_exhausted(error: &io::Error) -> bool {
 
 /// Limits the unread data that the kernel buffers for an `AF_VSOCK` socket. Accepted connections inherit the listener's
 /// limit.
-pub fn set_vsock_buffer_size(socket: &OwnedFd, bytes: u64) -> io::Result<()> {
-    use std::os::fd::AsRawFd;
-
-    use nix::libc;
+pub(crate) fn set_vsock_buffer_size(socket: &OwnedFd, bytes: u64) -> io::Result<()> {
     /// From `linux/vm_sockets.h`. The option level is `AF_VSOCK`.
     const SO_VM_SOCKETS_BUFFER_SIZE: libc::c_int = 0;
+    let (fd, value, length) = (socket.as_raw_fd(), &raw const bytes, size_of::<u64>() as libc::socklen_t);
     // SAFETY: the pointer refers to a `u64` that outlives the call, and the length is its size.
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::AF_VSOCK,
-            SO_VM_SOCKETS_BUFFER_SIZE,
-            (&raw const bytes).cast(),
-            size_of::<u64>() as libc::socklen_t,
-        )
-    };
+    let result = unsafe { libc::setsockopt(fd, libc::AF_VSOCK, SO_VM_SOCKETS_BUFFER_SIZE, value.cast(), length) };
     nix::errno::Errno::result(result).map(drop).map_err(io::Error::from)
 }
 
 /// Returns the number of bytes written to a TCP socket that the peer has not acknowledged (`TIOCOUTQ`).
-pub fn unacked_bytes(socket: std::os::fd::BorrowedFd<'_>) -> u32 {
-    use std::os::fd::AsRawFd;
-
-    use nix::libc;
+pub fn unacked_bytes(socket: BorrowedFd<'_>) -> u32 {
     let mut bytes: libc::c_int = 0;
     // SAFETY: the kernel writes one `c_int` to a local that outlives the call. On failure it stays zero.
     let _ = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
@@ -85,7 +72,6 @@ pub fn register(fd: OwnedFd) -> io::Result<tokio::io::unix::AsyncFd<OwnedFd>> {
 pub fn pin_trim_threshold() {
     #[cfg(target_env = "gnu")]
     {
-        use nix::libc;
         /// glibc's default. Setting it explicitly disables the dynamic adjustment.
         const TRIM_THRESHOLD: libc::c_int = 128 * 1024;
         // SAFETY: this only sets an allocator parameter, and no other thread exists yet to read it. A failure changes
@@ -100,6 +86,6 @@ pub fn trim_memory() {
     #[cfg(target_env = "gnu")]
     {
         // SAFETY: `malloc_trim` releases only unused pages and takes the allocator's own locks.
-        unsafe { nix::libc::malloc_trim(0) };
+        unsafe { libc::malloc_trim(0) };
     }
 }

@@ -62,7 +62,6 @@ pub struct GuestConfig {
     #[serde(default = "default_socket_dir")]
     pub socket_dir: PathBuf,
     /// Group shared by the relay and the app for the ingress sockets. Defaults to the app's group.
-    #[serde(default)]
     pub socket_gid: Option<u32>,
     /// Upstreams that get a dedicated local listener.
     #[serde(default)]
@@ -71,13 +70,11 @@ pub struct GuestConfig {
     #[serde(default = "default_max_connections")]
     pub max_connections: usize,
     /// Directory of the egress sockets. If unset, none are created.
-    #[serde(default)]
     pub egress_dir: Option<PathBuf>,
     /// Whether the app may send pings. Requires TUN support in the guest kernel.
     #[serde(default)]
     pub icmp: bool,
     /// Hosts file to overwrite, if any.
-    #[serde(default)]
     pub hosts_file: Option<PathBuf>,
     /// Kernel modules, loaded in this order.
     #[serde(default)]
@@ -86,22 +83,18 @@ pub struct GuestConfig {
     #[serde(default)]
     pub is_guest_init: bool,
     /// UID and GID of the relay. Unset in rootless process guests, which cannot switch users.
-    #[serde(default)]
     pub relay_uid: Option<u32>,
     /// UID and GID of the app.
-    #[serde(default)]
     pub app_uid: Option<u32>,
     /// The app's command line. If empty, `nova-init` runs in service mode and another program starts the containers.
     #[serde(default)]
     pub command: Vec<String>,
     /// Action when the relay exits in service mode. By default a VM powers off and a process guest exits.
-    #[serde(default)]
     pub on_exit: Option<ExitAction>,
     /// Extra environment variables for the app. These override the built-in ones.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
     /// Directory for the supervisor's TLS interception CA. If unset, the CA is not requested.
-    #[serde(default)]
     pub trust_dir: Option<PathBuf>,
     /// Path of the `nova-relay` binary.
     #[serde(default = "default_relay")]
@@ -131,7 +124,6 @@ pub enum GuestConfigError {
          {owner} and mode {mode:04o}: run chown {expected_uid} and chmod 0600 on it", path = .path.display()
     )]
     Exposed { path: PathBuf, expected_uid: u32, owner: u32, mode: u32 },
-    /// The file is not valid JSON or does not match the schema.
     #[error("{path} is not a guest configuration: {source}", path = .path.display())]
     Json { path: PathBuf, source: serde_json::Error },
     #[error(transparent)]
@@ -160,8 +152,11 @@ impl GuestConfig {
     /// # Errors
     /// Fails if the file is unreadable, invalid or accessible to other users.
     pub fn load(path: &Path) -> Result<Self, GuestConfigError> {
-        let text = if path == Path::new("-") { read_to_end(io::stdin().lock()) } else { read_private(path)? };
-        let text = text.map_err(|source| GuestConfigError::Io { path: path.to_owned(), source })?;
+        let io_error = |source| GuestConfigError::Io { path: path.to_owned(), source };
+        let source: Box<dyn Read> =
+            if path == Path::new("-") { Box::new(io::stdin()) } else { Box::new(open_private(path)?) };
+        let mut text = Vec::new();
+        source.take(MAX_CONFIG_SIZE).read_to_end(&mut text).map_err(io_error)?;
         Self::parse(&text, path)
     }
 
@@ -180,9 +175,12 @@ impl GuestConfig {
 
     /// Returns whether `nova-init` is in service mode and powers off the machine when the relay exits.
     pub fn powers_off(&self) -> bool {
-        let default_action =
-            if matches!(self.link, HostLink::Vsock { .. }) { ExitAction::PowerOff } else { ExitAction::Exit };
+        let default_action = if self.is_vm() { ExitAction::PowerOff } else { ExitAction::Exit };
         self.is_service() && self.on_exit.unwrap_or(default_action) == ExitAction::PowerOff
+    }
+
+    fn is_vm(&self) -> bool {
+        matches!(self.link, HostLink::Vsock { .. })
     }
 
     /// Returns whether the app listens on any Unix socket.
@@ -195,7 +193,6 @@ impl GuestConfig {
         self.socket_gid.or(self.app_uid).filter(|_| self.has_sockets())
     }
 
-    /// Returns the startup timeout for the relay and the forwarder.
     pub(crate) fn ready_timeout(&self) -> Duration {
         Duration::from_secs(self.ready_timeout_s.into())
     }
@@ -213,7 +210,6 @@ impl GuestConfig {
         std::iter::once(proxy).chain(dependencies).collect()
     }
 
-    /// Returns the path of the egress proxy socket.
     pub(crate) fn proxy_socket(&self) -> Option<PathBuf> {
         self.egress_dir.as_ref().map(|dir| dir.join(PROXY_SOCKET))
     }
@@ -238,8 +234,8 @@ impl GuestConfig {
     }
 }
 
-/// Reads a file that only its owner can access. Checks the open descriptor to avoid a TOCTOU race.
-fn read_private(path: &Path) -> Result<io::Result<Vec<u8>>, GuestConfigError> {
+/// Opens a file that only its owner can access. Checks the open descriptor to avoid a TOCTOU race.
+fn open_private(path: &Path) -> Result<File, GuestConfigError> {
     let io_error = |source| GuestConfigError::Io { path: path.to_owned(), source };
     let file = File::open(path).map_err(io_error)?;
     let metadata = file.metadata().map_err(io_error)?;
@@ -247,13 +243,7 @@ fn read_private(path: &Path) -> Result<io::Result<Vec<u8>>, GuestConfigError> {
     if owner != expected_uid || mode & 0o077 != 0 {
         return Err(GuestConfigError::Exposed { path: path.to_owned(), expected_uid, owner, mode });
     }
-    Ok(read_to_end(file))
-}
-
-fn read_to_end(source: impl Read) -> io::Result<Vec<u8>> {
-    let mut text = Vec::new();
-    source.take(MAX_CONFIG_SIZE).read_to_end(&mut text)?;
-    Ok(text)
+    Ok(file)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::path::{Component, Path};
 
 use super::{ExitAction, GuestConfig};
-use crate::config::{ConfigError, Diagnostics, EgressSocket, HostLink, is_host_name, is_socket_name};
+use crate::config::{ConfigError, Diagnostics, EgressSocket, is_host_name, is_socket_name};
 
 /// Upper bound for `ready_timeout_s`. Even nested emulation needs only about two minutes.
 const MAX_READY_TIMEOUT_S: u32 = 3600;
@@ -13,81 +13,79 @@ const MAX_SOCKET_PATH_LEN: usize = 107;
 impl GuestConfig {
     /// Validates every field and reports all errors together.
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
-        let mut diagnostics = Diagnostics::default();
+        let mut errors = Diagnostics::default();
         // This also applies when another program is PID 1. An app running as root in a VM could change kernel settings
         // and use them to kill the relay and the forwarder.
-        let is_vm = matches!(self.link, HostLink::Vsock { .. });
+        let is_vm = self.is_vm();
         let needs_users = self.is_guest_init || is_vm && (self.syscalls || self.is_service());
-        diagnostics
-            .require(is_host_name(&self.workload), || format!("workload {:?} is not a host name", self.workload));
-        self.check_service(&mut diagnostics);
+        errors.require(is_host_name(&self.workload), || format!("workload {:?} is not a host name", self.workload));
+        self.check_service(&mut errors);
         for (field, uid, is_used) in
             [("relay_uid", self.relay_uid, true), ("app_uid", self.app_uid, !self.is_service())]
         {
-            diagnostics.require(uid != Some(0), || format!("{field} is 0: use an unprivileged user"));
-            diagnostics.require(!(needs_users && is_used && uid.is_none()), || {
+            errors.require(uid != Some(0), || format!("{field} is 0: use an unprivileged user"));
+            errors.require(!(needs_users && is_used && uid.is_none()), || {
                 format!("{field} is missing and is required in a microVM: use an unprivileged user")
             });
         }
-        diagnostics.require(self.socket_gid != Some(0), || {
+        errors.require(self.socket_gid != Some(0), || {
             "socket_gid is 0, which puts the relay in the root group: use a dedicated group".into()
         });
-        diagnostics.require(self.relay_uid.is_none() || self.relay_uid != self.app_uid, || {
+        errors.require(self.relay_uid.is_none() || self.relay_uid != self.app_uid, || {
             "relay_uid and app_uid are equal, so the app could kill the relay: use different users".into()
         });
         for name in self.env.keys() {
-            diagnostics
+            errors
                 .require(!name.is_empty() && !name.contains(['=', '\0']), || format!("env name {name:?} is not valid"));
         }
-        self.check_egress_sockets(&mut diagnostics);
-        // The path is used in Java options, which are separated by spaces.
+        self.check_egress_sockets(&mut errors);
         if let Some(dir) = &self.trust_dir {
-            self.check_disjoint("trust_dir", dir, &mut diagnostics);
+            self.check_disjoint("trust_dir", dir, &mut errors);
         }
+        // The path is used in Java options, which are separated by spaces.
         let is_plain = |dir: &Path| dir.is_absolute() && !dir.to_string_lossy().contains(char::is_whitespace);
-        diagnostics.require(self.trust_dir.as_deref().is_none_or(is_plain), || {
+        errors.require(self.trust_dir.as_deref().is_none_or(is_plain), || {
             "trust_dir must be an absolute path without spaces, such as \"/run/nova/trust\"".into()
         });
         if let Err(ConfigError(relay_errors)) = self.for_relay().validate() {
-            relay_errors.into_iter().for_each(|diagnostic| diagnostics.require(false, || diagnostic));
+            relay_errors.into_iter().for_each(|error| errors.require(false, || error));
         }
-        diagnostics.finish()
+        errors.finish()
     }
 
-    fn check_service(&self, diagnostics: &mut Diagnostics) {
-        diagnostics.require(!(self.is_guest_init && self.is_service()), || {
+    fn check_service(&self, errors: &mut Diagnostics) {
+        errors.require(!(self.is_guest_init && self.is_service()), || {
             "command is empty: set it, or set is_guest_init to false to run nova-init in service mode".into()
         });
-        diagnostics.require(self.on_exit.is_none() || self.is_service(), || {
+        errors.require(self.on_exit.is_none() || self.is_service(), || {
             "on_exit only applies in service mode, but this guest has a command: remove one of them".into()
         });
-        let is_vm = matches!(self.link, HostLink::Vsock { .. });
-        diagnostics.require(is_vm || self.on_exit != Some(ExitAction::PowerOff), || {
+        errors.require(self.is_vm() || self.on_exit != Some(ExitAction::PowerOff), || {
             "on_exit is power_off, but a process guest cannot power off: use exit".into()
         });
-        diagnostics.require((1..=MAX_READY_TIMEOUT_S).contains(&self.ready_timeout_s), || {
+        errors.require((1..=MAX_READY_TIMEOUT_S).contains(&self.ready_timeout_s), || {
             format!("ready_timeout_s is {}: must be between 1 and {MAX_READY_TIMEOUT_S}", self.ready_timeout_s)
         });
     }
 
-    fn check_egress_sockets(&self, diagnostics: &mut Diagnostics) {
+    fn check_egress_sockets(&self, errors: &mut Diagnostics) {
         let Some(dir) = &self.egress_dir else { return };
-        diagnostics.require(dir.is_absolute(), || format!("egress_dir {} must start with /", dir.display()));
-        self.check_disjoint("egress_dir", dir, diagnostics);
+        errors.require(dir.is_absolute(), || format!("egress_dir {} must start with /", dir.display()));
+        self.check_disjoint("egress_dir", dir, errors);
         let sockets = self.egress_sockets();
         for (index, EgressSocket { name, .. }) in sockets.iter().enumerate() {
-            diagnostics.require(is_socket_name(name), || {
+            errors.require(is_socket_name(name), || {
                 format!("egress socket {name:?} must be a single file name in printable ASCII")
             });
             let length = dir.join(name).as_os_str().len();
-            diagnostics.require(length <= MAX_SOCKET_PATH_LEN, || {
+            errors.require(length <= MAX_SOCKET_PATH_LEN, || {
                 format!(
                     "path of egress socket {name} is {length} bytes, limit is {MAX_SOCKET_PATH_LEN}: set a \
                      shorter `socket` on the dependency"
                 )
             });
             let is_duplicate = sockets[..index].iter().any(|other| other.name == *name);
-            diagnostics.require(!is_duplicate, || {
+            errors.require(!is_duplicate, || {
                 format!("two egress sockets are named {name}: set a different `socket` on one of them")
             });
         }
@@ -95,14 +93,14 @@ impl GuestConfig {
 
     /// Checks that `dir` and `socket_dir` are not nested. The app owns `socket_dir`, so it could replace entries of
     /// `dir` in either case.
-    fn check_disjoint(&self, field: &str, dir: &Path, diagnostics: &mut Diagnostics) {
+    fn check_disjoint(&self, field: &str, dir: &Path, errors: &mut Diagnostics) {
         let sockets = &self.socket_dir;
         for (name, dir) in [(field, dir), ("socket_dir", sockets)] {
-            diagnostics.require(!dir.components().any(|part| part == Component::ParentDir), || {
+            errors.require(!dir.components().any(|part| part == Component::ParentDir), || {
                 format!("{name} {} contains `..`: use a normalized path", dir.display())
             });
         }
-        diagnostics.require(!are_nested(dir, sockets), || {
+        errors.require(!are_nested(dir, sockets), || {
             let (dir, sockets) = (dir.display(), sockets.display());
             format!(
                 "{field} {dir} and socket_dir {sockets} are nested, and the app owns socket_dir: use \

@@ -11,9 +11,9 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
 use super::{read_certificates, store};
-use crate::init::dirs::create_world_readable;
+use crate::files::{create_world_readable, remove_if_exists};
+use crate::init::mounts::RESTRICTED;
 
-const RESTRICTED: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
 const TMPFS: Option<&str> = Some("tmpfs");
 const SYSTEM_BUNDLE: &str = "system.pem";
 
@@ -105,13 +105,6 @@ impl TrustDir {
     }
 }
 
-fn remove_if_exists(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -148,20 +141,7 @@ mod tests {
     #[test]
     #[ignore = "userns: needs user namespaces"]
     fn remounts_read_only_after_update() {
-        const INSIDE: &str = "INSIDE_A_MOUNT_NAMESPACE";
-        if std::env::var_os(INSIDE).is_none() {
-            let test = "init::trust::dir::tests::remounts_read_only_after_update";
-            let mut command = std::process::Command::new("unshare");
-            command
-                .arg("-Urm")
-                .arg(std::env::current_exe().unwrap())
-                .args(["--exact", test, "--include-ignored"])
-                .env(INSIDE, "1");
-            let output = command.output().unwrap();
-            assert!(
-                output.status.success() && String::from_utf8_lossy(&output.stdout).contains("1 passed"),
-                "{output:?}"
-            );
+        if !nova_testkit::namespaces::enter_mountns(&remounts_read_only_after_update) {
             return;
         }
         let dir = tempfile::tempdir().unwrap();

@@ -126,10 +126,11 @@ pub struct TrustRefresher {
 impl TrustRefresher {
     /// Installs each update from the supervisors. Never returns.
     pub async fn run(mut self) -> Infallible {
-        while let Some(mut update) = self.subscription.next().await {
-            let previous = self.latest.insert(update.port(), update.take_pem());
-            let is_new = previous.as_ref() != self.latest.get(&update.port());
-            let installed = self.trust_dir.is_some() && self.install().inspect_err(log_update_error).is_ok();
+        while let Some(update) = self.subscription.next().await {
+            let previous = self.latest.insert(update.port, update.pem.clone());
+            let is_new = previous.as_ref() != self.latest.get(&update.port);
+            let result = self.trust_dir.as_ref().map(|trust_dir| trust_dir.install(&self.combined_pem()));
+            let installed = result.is_some_and(|result| result.inspect_err(log_update_error).is_ok());
             if self.trust_dir.is_none() && is_new && !self.combined_pem().is_empty() {
                 eprintln!(
                     "nova-init: a rule now uses `tls: intercept`, but the app was started without an \
@@ -147,9 +148,9 @@ impl TrustRefresher {
         let mut initial = Vec::new();
         let mut deadline = Instant::now() + FIRST_UPDATE_TIMEOUT;
         while initial.len() < instances {
-            let Ok(Some(mut update)) = timeout_at(deadline, self.subscription.next()).await else { break };
+            let Ok(Some(update)) = timeout_at(deadline, self.subscription.next()).await else { break };
             deadline = deadline.min(Instant::now() + OTHER_INSTANCES_TIMEOUT);
-            self.latest.insert(update.port(), update.take_pem());
+            self.latest.insert(update.port, update.pem.clone());
             initial.push(update);
         }
         initial
@@ -159,10 +160,6 @@ impl TrustRefresher {
     fn combined_pem(&self) -> String {
         let pems: BTreeSet<&str> = self.latest.values().map(String::as_str).collect();
         pems.into_iter().collect()
-    }
-
-    fn install(&self) -> io::Result<()> {
-        self.trust_dir.as_ref().map_or(Ok(()), |trust_dir| trust_dir.install(&self.combined_pem()))
     }
 }
 

@@ -26,15 +26,16 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from
 #[derive(Debug)]
 pub(super) struct CaSubscription {
     updates: mpsc::Receiver<CaUpdate>,
-    #[allow(dead_code, reason = "dropping the set aborts the tasks")]
-    tasks: JoinSet<()>,
+    /// Dropping the set aborts the tasks.
+    _tasks: JoinSet<()>,
 }
 
 /// A CA update from one instance, which sends no further update until this one is acknowledged.
 #[derive(Debug)]
 pub(super) struct CaUpdate {
-    port: u32,
-    pem: String,
+    pub(super) port: u32,
+    /// The certificates, which are empty if nothing is intercepted.
+    pub(super) pem: String,
     ack: oneshot::Sender<bool>,
 }
 
@@ -46,7 +47,7 @@ impl CaSubscription {
             let slots = SupervisorSlots::new(config.link.clone(), config.boot_token, config.framed, &[*port]);
             tasks.spawn(subscribe(slots, *port, updates_tx.clone()));
         }
-        Self { updates, tasks }
+        Self { updates, _tasks: tasks }
     }
 
     pub(super) async fn next(&mut self) -> Option<CaUpdate> {
@@ -55,15 +56,6 @@ impl CaSubscription {
 }
 
 impl CaUpdate {
-    pub(super) fn port(&self) -> u32 {
-        self.port
-    }
-
-    /// Takes the PEM certificates, which are empty if nothing is intercepted.
-    pub(super) fn take_pem(&mut self) -> String {
-        std::mem::take(&mut self.pem)
-    }
-
     /// Tells the instance whether the certificates were installed.
     pub(super) fn ack(self, installed: bool) {
         // If the connection has closed, the update is sent again after reconnecting.
@@ -144,11 +136,8 @@ mod tests {
     async fn absent_instance_delays_start_only_briefly() {
         let (updates_tx, updates) = mpsc::channel(1);
         updates_tx.send(CaUpdate { port: 15002, pem: String::new(), ack: oneshot::channel().0 }).await.unwrap();
-        let mut refresher = TrustRefresher {
-            subscription: CaSubscription { updates, tasks: JoinSet::new() },
-            latest: [].into(),
-            trust_dir: None,
-        };
+        let subscription = CaSubscription { updates, _tasks: JoinSet::new() };
+        let mut refresher = TrustRefresher { subscription, latest: [].into(), trust_dir: None };
         let start = Instant::now();
         assert_eq!(refresher.initial_updates(2).await.len(), 1);
         assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use nova_proto::framed::Channel;
 use nova_proto::hello::HelloKind;
 use nova_proto::icmp::{Echo, MESSAGE_LEN, Message};
+use strum::VariantArray;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
@@ -37,15 +38,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Relays pings until the device fails, which only happens if it is taken down. Never returns.
 pub async fn serve(tun: AsyncFd<OwnedFd>, workload_ip: Ipv4Addr, slots: Arc<SupervisorSlots>) {
-    let mut relay = PingRelay {
-        tun,
-        workload_ip,
-        slots,
-        link: None,
-        last_attempt: None,
-        pending: PendingPings::default(),
-        drops: DropCounters::default(),
-    };
+    let (pending, drops) = (PendingPings::default(), DropCounters::default());
+    let mut relay = PingRelay { tun, workload_ip, slots, link: None, last_attempt: None, pending, drops };
     let error = relay.run().await;
     tracing::error!(%error, device = DEVICE, "TUN device failed, ping is no longer available");
     // Returning would stop the whole relay.
@@ -58,7 +52,6 @@ struct PingRelay {
     slots: Arc<SupervisorSlots>,
     /// Connection to the supervisor, opened on the first ping.
     link: Option<IcmpChannel>,
-    /// Time of the last connection attempt.
     last_attempt: Option<Instant>,
     pending: PendingPings,
     drops: DropCounters,
@@ -133,9 +126,8 @@ impl PingRelay {
 async fn read_packet(tun: &AsyncFd<OwnedFd>, buffer: &mut [u8]) -> io::Result<usize> {
     loop {
         let mut ready = tun.readable().await?;
-        match ready.try_io(|tun| Ok(rustix::io::read(tun.get_ref(), &mut *buffer)?)) {
-            Ok(read) => return read,
-            Err(_would_block) => {}
+        if let Ok(read) = ready.try_io(|tun| Ok(rustix::io::read(tun.get_ref(), &mut *buffer)?)) {
+            return read;
         }
     }
 }
@@ -180,7 +172,7 @@ async fn next_message(link: &mut Option<IcmpChannel>) -> io::Result<Message> {
 /// Counters of dropped packets, with rate-limited logging.
 #[derive(Debug, Default)]
 struct DropCounters {
-    counts: [u64; DropReason::ALL.len()],
+    counts: [u64; DropReason::VARIANTS.len()],
     /// Replies without a matching pending request.
     late: u64,
     /// Whether any counter has left zero since the last log message.
@@ -222,8 +214,8 @@ impl DropCounters {
 
 impl std::fmt::Display for DropCounters {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        for (reason, count) in DropReason::ALL.into_iter().zip(self.counts).filter(|(_, count)| *count > 0) {
-            write!(f, "{}={count} ", reason.as_str())?;
+        for (reason, count) in DropReason::VARIANTS.iter().zip(self.counts).filter(|(_, count)| *count > 0) {
+            write!(f, "{reason}={count} ")?;
         }
         write!(f, "late_replies={}", self.late)
     }
@@ -236,8 +228,8 @@ mod tests {
     #[test]
     fn rate_limits_drop_reports() {
         let mut drops = DropCounters::default();
-        for reason in DropReason::ALL {
-            assert_eq!(DropReason::ALL[reason as usize], reason, "ALL must be in discriminant order");
+        for (index, reason) in DropReason::VARIANTS.iter().enumerate() {
+            assert_eq!(*reason as usize, index, "VARIANTS must be in discriminant order");
         }
         drops.report();
         assert!(drops.reported.is_none(), "nothing to report yet");

@@ -17,8 +17,9 @@ const ECHO_REQUEST: u8 = 8;
 /// The usual initial TTL.
 const TIME_TO_LIVE: u8 = 64;
 
-/// The reason a packet was dropped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The reason a packet was dropped. Displayed as the label used in logs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum DropReason {
     NotIpv4,
     /// The packet is truncated, oversized or does not match its length field.
@@ -35,34 +36,6 @@ pub enum DropReason {
     Protocol,
     /// The ICMP message is not an echo request.
     Type,
-}
-
-impl DropReason {
-    /// All reasons, in discriminant order.
-    pub(crate) const ALL: [Self; 8] = [
-        Self::NotIpv4,
-        Self::Length,
-        Self::Malformed,
-        Self::Fragment,
-        Self::Options,
-        Self::Source,
-        Self::Protocol,
-        Self::Type,
-    ];
-
-    /// Returns the label used in logs.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::NotIpv4 => "not_ipv4",
-            Self::Length => "length",
-            Self::Malformed => "malformed",
-            Self::Fragment => "fragment",
-            Self::Options => "options",
-            Self::Source => "source",
-            Self::Protocol => "protocol",
-            Self::Type => "type",
-        }
-    }
 }
 
 /// Parses an echo request from `source_ip`, returning its identifying fields and its payload.
@@ -148,12 +121,12 @@ pub(super) mod tests {
 
     use super::*;
 
-    pub(in crate::relay::ping) const WORKLOAD: Ipv4Addr = Ipv4Addr::new(10, 64, 3, 11);
+    const WORKLOAD: Ipv4Addr = Ipv4Addr::new(10, 64, 3, 11);
     pub(in crate::relay::ping) const ECHO: Echo =
         Echo { destination: Ipv4Addr::new(10, 64, 3, 1), id: 0x1234, sequence: 7 };
 
     /// Builds an echo request as the guest kernel would send it.
-    pub(in crate::relay::ping) fn request(echo: Echo, payload: &[u8]) -> Vec<u8> {
+    fn request(echo: Echo, payload: &[u8]) -> Vec<u8> {
         let mut packet = reply(Echo { destination: WORKLOAD, ..echo }, echo.destination, payload);
         packet[6] = 0x40;
         packet[20] = ECHO_REQUEST;
@@ -188,89 +161,33 @@ pub(super) mod tests {
 
     #[test]
     fn drops_invalid_packets_with_reason() {
+        fn set_byte(packet: &mut [u8], offset: usize, value: u8) {
+            packet[offset] = value;
+            fix_checksums(packet);
+        }
+        fn truncate(packet: &mut Vec<u8>, length: u8) {
+            packet.truncate(length.into());
+            set_byte(packet, 3, length);
+        }
         type Change = fn(&mut Vec<u8>);
         let rows: [(&str, Change, DropReason); 17] = [
             ("empty packet", Vec::clear, DropReason::Length),
             ("IPv6", |packet| packet[0] = 0x60, DropReason::NotIpv4),
             ("a truncated IP header", |packet| packet.truncate(19), DropReason::Length),
-            (
-                "a truncated echo header",
-                |packet| {
-                    packet.truncate(27);
-                    packet[3] = 27;
-                    fix_checksums(packet);
-                },
-                DropReason::Length,
-            ),
+            ("a truncated echo header", |packet| truncate(packet, 27), DropReason::Length),
             ("shorter than the length field", |packet| packet.truncate(29), DropReason::Length),
             ("longer than the length field", |packet| packet.push(0), DropReason::Length),
             ("IP options", |packet| packet[0] = 0x46, DropReason::Options),
             ("bad IP checksum", |packet| packet[10] ^= 1, DropReason::Malformed),
             ("bad ICMP checksum", |packet| packet[22] ^= 1, DropReason::Malformed),
-            (
-                "a first fragment",
-                |packet| {
-                    packet[6] = 0x20;
-                    fix_checksums(packet);
-                },
-                DropReason::Fragment,
-            ),
-            (
-                "a last fragment",
-                |packet| {
-                    packet[7] = 1;
-                    fix_checksums(packet);
-                },
-                DropReason::Fragment,
-            ),
-            (
-                "the reserved bit",
-                |packet| {
-                    packet[6] = 0x80;
-                    fix_checksums(packet);
-                },
-                DropReason::Fragment,
-            ),
-            (
-                "wrong source address",
-                |packet| {
-                    packet[15] = 12;
-                    fix_checksums(packet);
-                },
-                DropReason::Source,
-            ),
-            (
-                "TCP",
-                |packet| {
-                    packet[9] = 6;
-                    fix_checksums(packet);
-                },
-                DropReason::Protocol,
-            ),
-            (
-                "a timestamp request",
-                |packet| {
-                    packet[20] = 13;
-                    fix_checksums(packet);
-                },
-                DropReason::Type,
-            ),
-            (
-                "an echo reply",
-                |packet| {
-                    packet[20] = 0;
-                    fix_checksums(packet);
-                },
-                DropReason::Type,
-            ),
-            (
-                "non-zero code",
-                |packet| {
-                    packet[21] = 1;
-                    fix_checksums(packet);
-                },
-                DropReason::Type,
-            ),
+            ("a first fragment", |packet| set_byte(packet, 6, 0x20), DropReason::Fragment),
+            ("a last fragment", |packet| set_byte(packet, 7, 1), DropReason::Fragment),
+            ("the reserved bit", |packet| set_byte(packet, 6, 0x80), DropReason::Fragment),
+            ("wrong source address", |packet| set_byte(packet, 15, 12), DropReason::Source),
+            ("TCP", |packet| set_byte(packet, 9, 6), DropReason::Protocol),
+            ("a timestamp request", |packet| set_byte(packet, 20, 13), DropReason::Type),
+            ("an echo reply", |packet| set_byte(packet, 20, 0), DropReason::Type),
+            ("non-zero code", |packet| set_byte(packet, 21, 1), DropReason::Type),
         ];
         for (case, change, reason) in rows {
             let mut packet = request(ECHO, b"payload");

@@ -72,9 +72,8 @@ mod tests {
             pending.add(echo_with(sequence), b"x", now);
         }
         assert_eq!(pending.pings.len(), MAX_PENDING);
-        assert!(
-            pending.take_payload(echo_with(0), now).is_none() && pending.take_payload(echo_with(999), now).is_some()
-        );
+        assert!(pending.take_payload(echo_with(0), now).is_none());
+        assert!(pending.take_payload(echo_with(999), now).is_some());
         pending.add(echo_with(1000), b"x", now + REPLY_TIMEOUT * 2);
         assert_eq!(pending.pings.len(), 1, "expired pings are evicted");
     }
