@@ -150,7 +150,7 @@ impl AdminState {
 
     fn endpoint_profile(&self, guest: &GuestHandler) -> EndpointProfile {
         let app = guest.endpoint.app.clone();
-        let profile = self.decider.profile(&app).map(|approved| ActiveProfile {
+        let profile = self.decider.profiles.get(&app).map(|approved| ActiveProfile {
             sha256: approved.sha256.to_string(),
             serial: approved.profile.serial,
             approvals: approved.approvals.clone(),
@@ -165,14 +165,13 @@ impl AdminState {
         let mut newest: BTreeMap<String, &AppIdentity> = BTreeMap::new();
         for ((workload, .., reason), total) in &totals {
             // Denials caused by an outage of this daemon do not belong in a profile.
-            if OUTAGE_REASONS.contains(&reason.as_str()) {
-                continue;
+            if !OUTAGE_REASONS.contains(&reason.as_str()) {
+                newest.entry(workload.clone()).or_insert(&total.app);
             }
-            newest.entry(workload.clone()).or_insert(&total.app);
         }
         let propose = newest.into_values().filter_map(|app| self.propose_command(app)).collect();
-        let denial = |((workload, call, program, reason), DenialTotal { last_seen: last, id, count, .. })| {
-            let last = format_time(last);
+        let denial = |((workload, call, program, reason), DenialTotal { last_seen, id, count, .. })| {
+            let last = format_time(last_seen);
             Denial { last, workload, call, program, reason, count, id }
         };
         Denials { propose, denials: totals.into_iter().map(denial).collect() }
@@ -182,7 +181,7 @@ impl AdminState {
     ///
     /// Returns `None` for an image that was never recorded, since the log has too few of its syscalls.
     fn propose_command(&self, app: &AppIdentity) -> Option<String> {
-        let (from, serial) = self.decider.newest_profile(app);
+        let (from, serial) = self.decider.profiles.newest(app);
         if from.is_none() && !self.decider.is_recording() {
             return None;
         }
@@ -224,12 +223,8 @@ impl AdminState {
 }
 
 impl From<SyscallOutcome> for ReplayOutcome {
-    fn from(outcome: SyscallOutcome) -> Self {
-        Self {
-            verdict: outcome.verdict.as_str().to_owned(),
-            reason: outcome.reason.to_owned(),
-            profile: outcome.profile.to_string(),
-        }
+    fn from(SyscallOutcome { verdict, reason, profile, .. }: SyscallOutcome) -> Self {
+        Self { verdict: verdict.as_str().to_owned(), reason: reason.to_owned(), profile: profile.to_string() }
     }
 }
 

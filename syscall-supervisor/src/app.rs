@@ -1,14 +1,14 @@
 //! Daemon startup. Privileges are dropped before any thread starts or any untrusted input is read.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use nova_daemon::admin;
-use nova_daemon::admin::AdminSocket;
+use nova_daemon::admin::{self, AdminSocket};
 use nova_daemon::audit::{self, AuditLog, LogDescription, RecordBuffer};
 use nova_daemon::component::{Component, ComponentRegistry};
+use nova_daemon::files::parent_dir;
 use nova_daemon::guest::VsockListener;
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::metrics_server::MetricsServer;
@@ -84,25 +84,16 @@ pub(crate) fn check_files(config: &Config) -> Vec<String> {
         Ok(file) => diagnostics.extend(file.errors.iter().map(ToString::to_string)),
         Err(error) => diagnostics.push(error.to_string()),
     }
-    for (key, path) in
-        [("[guests] root", config.guests.root.as_path()), ("[audit] file", parent_dir(&config.audit.file))]
-    {
+    let audit_file = &config.audit.file;
+    for (key, path) in [("[guests] root", config.guests.root.as_path()), ("[audit] file", parent_dir(audit_file))] {
         if !path.is_dir() {
             diagnostics.push(format!("{} is not a directory, but {key} requires one; create it", path.display()));
         }
     }
-    let file_type_check =
-        std::fs::metadata(&config.audit.file).map_or(Ok(()), |metadata| audit::check_file_type(metadata.file_type()));
-    diagnostics.extend(
-        file_type_check
-            .err()
-            .map(|error| format!("{}: {error}; configure a different file", config.audit.file.display())),
-    );
+    if let Ok(Err(error)) = std::fs::metadata(audit_file).map(|metadata| audit::check_file_type(metadata.file_type())) {
+        diagnostics.push(format!("{}: {error}; configure a different file", audit_file.display()));
+    }
     diagnostics
-}
-
-fn parent_dir(file: &Path) -> &Path {
-    file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
 
 async fn serve(config: &Config, confinement: Confinement) -> Result<(), AppError> {
@@ -116,11 +107,8 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), AppError
     let log = AuditLog::open_chained(&config.audit.file, description)
         .map_err(|error| AppError::Audit { path: config.audit.file.clone(), error })?;
     // Write a record now to find out whether the log is writable before the first syscall arrives.
-    log.record(&StartedRecord {
-        time: humantime::format_rfc3339_micros(SystemTime::now()).to_string(),
-        node: &config.node,
-        kind: "started",
-    });
+    let time = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
+    log.record(&StartedRecord { time, node: &config.node, kind: "started" });
     let _ = log.flush(&mut RecordBuffer::default());
     let profiles = Arc::new(ProfileStore::new(&config.profiles, &config.node));
     let required_log = config.audit.required.then(|| log.clone());

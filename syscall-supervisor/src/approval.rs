@@ -13,7 +13,7 @@ use crate::event::AuditEvent;
 /// The syscalls currently awaiting approval.
 pub(crate) struct ApprovalQueue {
     /// How long a syscall is held. `None` disables holding.
-    hold_timeout: Option<Duration>,
+    pub(crate) hold_timeout: Option<Duration>,
     state: Mutex<State>,
 }
 
@@ -55,18 +55,11 @@ impl ApprovalQueue {
         Self { hold_timeout, state: Mutex::new(State { last_id, calls: BTreeMap::new() }) }
     }
 
-    /// Returns how long a syscall is held, or `None` if holding is disabled.
-    pub(crate) fn hold_timeout(&self) -> Option<Duration> {
-        self.hold_timeout
-    }
-
     /// Waits for an operator's verdict. A timeout counts as a denial.
     pub(crate) async fn wait_for_approval(&self, workload: &str, event: AuditEvent) -> bool {
         let (tx, rx) = oneshot::channel();
-        let guard = QueueGuard { queue: self, id: self.enqueue(workload, event, tx) };
-        let verdict = timeout(self.hold_timeout.unwrap_or_default(), rx).await;
-        drop(guard);
-        matches!(verdict, Ok(Ok(true)))
+        let _guard = QueueGuard { queue: self, id: self.enqueue(workload, event, tx) };
+        matches!(timeout(self.hold_timeout.unwrap_or_default(), rx).await, Ok(Ok(true)))
     }
 
     /// Returns the held syscalls, oldest first.

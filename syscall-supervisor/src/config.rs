@@ -83,16 +83,8 @@ impl Config {
 
     fn parse(text: &str, path: &Path) -> Result<Self, Report> {
         let document = Document::new(text, path);
-        document.deny_unknown_sections(&[
-            "node",
-            "endpoints",
-            "profiles",
-            "guests",
-            "audit",
-            "admin",
-            "metrics",
-            "sandbox",
-        ]);
+        let sections = ["node", "endpoints", "profiles", "guests", "audit", "admin", "metrics", "sandbox"];
+        document.deny_unknown_sections(&sections);
         let (node, sandbox) = parse_node(&document);
         let mut section = document.section("endpoints");
         let endpoints = section.file("file", "set it to the path of the endpoints file, such as \"endpoints.yaml\"");
@@ -105,20 +97,8 @@ impl Config {
         document.finish()?;
         let assemble = || {
             let (node, record, hold, run_as) = node?;
-            let (endpoints, profiles, guests) = (endpoints?, profiles?, guests?);
-            Some(Self {
-                node,
-                record,
-                hold,
-                run_as,
-                endpoints,
-                profiles,
-                guests,
-                audit: audit?,
-                socket: socket?,
-                metrics,
-                sandbox,
-            })
+            let (endpoints, profiles, guests, audit, socket) = (endpoints?, profiles?, guests?, audit?, socket?);
+            Some(Self { node, record, hold, run_as, endpoints, profiles, guests, audit, socket, metrics, sandbox })
         };
         assemble().ok_or_else(Report::default)
     }
@@ -140,11 +120,8 @@ fn parse_node(document: &Document<'_>) -> (Option<NodeSection>, SandboxConfig) {
     }
     let hold = section.optional("hold", value::duration);
     if hold.is_some() && is_production {
-        section.reject(
-            "hold",
-            "holds syscalls for manual approval, which is not permitted in production",
-            "remove hold",
-        );
+        let message = "holds syscalls for manual approval, which is not permitted in production";
+        section.reject("hold", message, "remove hold");
     }
     let run_as = config::run_as(&mut section);
     section.finish();
@@ -158,11 +135,8 @@ fn parse_profiles(document: &Document<'_>) -> Option<ProfileConfig> {
     let bundle = section.optional_file("bundle");
     let serials = section.optional_file("serials");
     if dir.is_some() && serials.as_deref().and_then(Path::parent) == dir.as_deref() {
-        section.reject(
-            "serials",
-            "is inside the profile directory and would be read as a profile",
-            "move it outside that directory",
-        );
+        let message = "is inside the profile directory and would be read as a profile";
+        section.reject("serials", message, "move it outside that directory");
     }
     section.finish();
     Some(ProfileConfig { dir: dir?, keys: keys?, bundle, serials })

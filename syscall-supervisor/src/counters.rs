@@ -49,12 +49,8 @@ impl SyscallCounters {
         for (workload, counts) in self.rejected_connections.sum(|workload| workloads.contains(workload)) {
             for (reason, count) in counts {
                 let labels: [(&str, &dyn Display); 2] = [("workload", &workload), ("reason", &reason)];
-                metrics.counter(
-                    "nova_syscall_rejected_connections_total",
-                    "Rejected guest connections.",
-                    &labels,
-                    count,
-                );
+                let help = "Rejected guest connections.";
+                metrics.counter("nova_syscall_rejected_connections_total", help, &labels, count);
             }
         }
         for (workload, counts) in self.syscalls.sum(|workload| workloads.contains(workload)) {
@@ -66,12 +62,8 @@ impl SyscallCounters {
             for ((call, verdict, reason), count) in by_name {
                 let labels: [(&str, &dyn Display); 4] =
                     [("workload", &workload), ("call", &call), ("verdict", &verdict), ("reason", &reason)];
-                metrics.counter(
-                    "nova_syscalls_total",
-                    "Syscalls that guests forwarded for a decision or denied themselves.",
-                    &labels,
-                    count,
-                );
+                let help = "Syscalls that guests forwarded for a decision or denied themselves.";
+                metrics.counter("nova_syscalls_total", help, &labels, count);
             }
         }
     }

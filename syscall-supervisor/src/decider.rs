@@ -1,6 +1,5 @@
 //! Decides an app's syscalls according to its profile, failing closed with a reason.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use nova_proto::syscalls::{LaunchPlan, PendingCall};
 use crate::approval::ApprovalQueue;
 use crate::endpoints::AppIdentity;
 use crate::event::{AuditEvent, SyscallOutcome, Verdict};
-use crate::profiles::{ApprovedProfile, ProfileStore};
+use crate::profiles::ProfileStore;
 
 /// The errno for denials that do not come from a profile.
 const EPERM: u16 = 1;
@@ -44,7 +43,7 @@ pub(crate) mod reason {
 
 /// Makes syscall decisions for all apps on the node.
 pub(crate) struct SyscallDecider {
-    profiles: Arc<ProfileStore>,
+    pub(crate) profiles: Arc<ProfileStore>,
     /// Whether unapproved syscalls are recorded and allowed.
     record_mode: bool,
     pub(crate) approvals: ApprovalQueue,
@@ -70,19 +69,8 @@ impl SyscallDecider {
         Self { profiles: Arc::clone(profiles), record_mode, approvals: ApprovalQueue::new(hold), required_log }
     }
 
-    /// Returns whether the node is in record mode.
     pub(crate) fn is_recording(&self) -> bool {
         self.record_mode
-    }
-
-    /// Returns the active profile for `app`.
-    pub(crate) fn profile(&self, app: &AppIdentity) -> Option<Arc<ApprovedProfile>> {
-        self.profiles.get(app)
-    }
-
-    /// Returns the path of the app's newest profile, active or not, and the serial that its successor must use.
-    pub(crate) fn newest_profile(&self, app: &AppIdentity) -> (Option<PathBuf>, u64) {
-        self.profiles.newest(app)
     }
 
     /// Returns the launch plan, including the seccomp filter, for a program of `app`.
@@ -98,10 +86,9 @@ impl SyscallDecider {
         if self.record_mode {
             return Ok(nova_profile::plan_for_recording(arch));
         }
-        let approved = self
-            .profile(app)
-            .ok_or_else(|| LaunchError { reason: reason::NO_PROFILE, message: missing_profile_message(app) })?;
-        let hold = self.approvals.hold_timeout().unwrap_or_default().as_millis();
+        let no_profile = || LaunchError { reason: reason::NO_PROFILE, message: missing_profile_message(app) };
+        let approved = self.profiles.get(app).ok_or_else(no_profile)?;
+        let hold = self.approvals.hold_timeout.unwrap_or_default().as_millis();
         Ok(LaunchPlan { hold_ms: u32::try_from(hold).unwrap_or(u32::MAX), ..approved.profile.plan(arch) })
     }
 
@@ -115,7 +102,7 @@ impl SyscallDecider {
         if self.record_mode {
             return to_outcome(&nova_profile::decide_while_recording(call), Verdict::Recorded, "".into());
         }
-        match self.profile(app) {
+        match self.profiles.get(app) {
             Some(approved) => to_outcome(&approved.profile.decide(call), Verdict::Allow, Arc::clone(&approved.sha256)),
             None => denial(reason::NO_PROFILE),
         }
@@ -123,10 +110,9 @@ impl SyscallDecider {
 
     /// Returns whether a denied syscall should be held for approval: the profile does not list it, but could.
     pub(crate) fn should_hold(&self, call: &PendingCall, outcome: &SyscallOutcome) -> bool {
-        let is_unlisted = [SyscallReason::CallNotListed, SyscallReason::ProgramNotListed]
-            .map(SyscallReason::as_str)
-            .contains(&outcome.reason);
-        self.approvals.hold_timeout().is_some() && is_unlisted && nova_profile::could_allow(call)
+        let unlisted = [SyscallReason::CallNotListed, SyscallReason::ProgramNotListed];
+        let is_unlisted = unlisted.map(SyscallReason::as_str).contains(&outcome.reason);
+        self.approvals.hold_timeout.is_some() && is_unlisted && nova_profile::could_allow(call)
     }
 
     /// Holds a denied syscall until an operator responds or the hold times out.

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use crate::endpoints::AppIdentity;
 use crate::event::{AuditEvent, Verdict};
-use crate::journal::Journal;
+use crate::journal::{EventStats, Journal};
 
 /// Maximum groups per workload. When full, the least recently updated is evicted.
 const MAX_GROUPS_PER_WORKLOAD: usize = 256;
@@ -38,15 +38,11 @@ impl DenialTotals {
     pub(crate) fn add(&mut self, app: &AppIdentity, journal: &Journal) {
         let workload = app.workload.as_str();
         let denied = journal.filter_map_events(|stats| {
-            let AuditEvent { kind, call, verdict, reason, .. } = &stats.event;
+            let EventStats { event, id, count, last_seen, .. } = stats;
+            let AuditEvent { kind, call, verdict, reason, .. } = event;
             let call = if call.is_empty() { kind } else { call };
-            let key = || (workload.to_owned(), call.clone(), stats.event.program().to_owned(), reason.clone());
-            let total = || DenialTotal {
-                app: app.clone(),
-                last_seen: stats.last_seen,
-                id: stats.id.clone(),
-                count: stats.count,
-            };
+            let key = || (workload.to_owned(), call.clone(), event.program().to_owned(), reason.clone());
+            let total = || DenialTotal { app: app.clone(), last_seen: *last_seen, id: id.clone(), count: *count };
             (verdict == Verdict::Deny.as_str()).then(|| (key(), total()))
         });
         for (key, added) in denied {
@@ -82,8 +78,7 @@ impl DenialTotals {
 
     fn evict_oldest(&mut self, workload: &str) {
         let groups = self.totals.iter().filter(|((owner, ..), _)| owner == workload);
-        let mut groups: Vec<(SystemTime, DenialKey)> =
-            groups.map(|(key, total)| (total.last_seen, key.clone())).collect();
+        let mut groups: Vec<_> = groups.map(|(key, total)| (total.last_seen, key.clone())).collect();
         groups.sort();
         let excess = groups.len().saturating_sub(MAX_GROUPS_PER_WORKLOAD);
         for (_, key) in groups.into_iter().take(excess) {

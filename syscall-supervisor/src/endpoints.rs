@@ -55,10 +55,7 @@ pub(crate) struct EndpointsFile {
     pub(crate) addresses: HashSet<IpAddr>,
 }
 
-/// Reads the endpoints of `node`.
-///
-/// # Errors
-/// Fails if the file as a whole cannot be read or parsed.
+/// Reads the endpoints of `node`. Fails only if the file as a whole cannot be read or parsed.
 pub(crate) fn read(path: &Path, node: &str) -> Result<EndpointsFile, EndpointsError> {
     let bytes = file_watch::read(path, MAX_FILE_BYTES)?;
     let name = path.display().to_string();
@@ -68,9 +65,8 @@ pub(crate) fn read(path: &Path, node: &str) -> Result<EndpointsFile, EndpointsEr
     let (mut endpoints, mut errors) = (Vec::new(), Vec::new());
     // An app without a guest has no shim to forward its syscalls.
     let has_guest = |placement: &Placement| !matches!(placement.backend, Some(Backend::Uds { .. }));
-    for placement in placements
-        .filter(|placement| placement.node.as_deref().is_none_or(|other| other == node) && has_guest(placement))
-    {
+    let is_local = |placement: &Placement| placement.node.as_deref().is_none_or(|other| other == node);
+    for placement in placements.filter(is_local).filter(has_guest) {
         match to_endpoint(&name, placement) {
             Ok(endpoint) => endpoints.push(endpoint),
             Err(error) => errors.push(error),

@@ -80,7 +80,6 @@ pub(crate) struct AuditEvent {
 }
 
 impl AuditEvent {
-    /// Creates an event of the given kind from an outcome.
     pub(crate) fn new(kind: &str, outcome: &SyscallOutcome) -> Self {
         Self {
             kind: kind.to_owned(),
@@ -124,14 +123,8 @@ impl AuditEvent {
             arguments: self.arguments.iter().map(|argument| unescape(argument)).collect(),
             loader: unescape(&self.loader),
         };
-        Some(PendingCall {
-            id: 0,
-            thread: 0,
-            arch,
-            number: self.number?,
-            registers: self.registers.unwrap_or_default(),
-            exec: self.advisory.then(exec),
-        })
+        let (number, registers) = (self.number?, self.registers.unwrap_or_default());
+        Some(PendingCall { id: 0, thread: 0, arch, number, registers, exec: self.advisory.then(exec) })
     }
 }
 

@@ -180,12 +180,10 @@ impl Journal {
             self.write(buffer, entry, quotas);
         }
         for (verdict, quota) in [(Verdict::Allow, &mut quotas.allowed), (Verdict::Deny, &mut quotas.denied)] {
-            if quota.dropped > 0 && (is_final || quota.summarized_at.is_none_or(|at| at.elapsed() >= SUMMARY_INTERVAL))
-            {
-                let mut summary = EventStats::new(AuditEvent::new(
-                    "dropped",
-                    &SyscallOutcome { verdict, ..denial(reason::LOG_BUDGET) },
-                ));
+            let is_summary_due = is_final || quota.summarized_at.is_none_or(|at| at.elapsed() >= SUMMARY_INTERVAL);
+            if quota.dropped > 0 && is_summary_due {
+                let outcome = SyscallOutcome { verdict, ..denial(reason::LOG_BUDGET) };
+                let mut summary = EventStats::new(AuditEvent::new("dropped", &outcome));
                 summary.unwritten = std::mem::take(&mut quota.dropped);
                 quota.summarized_at = Some(Instant::now());
                 self.append(buffer, &mut summary);
@@ -361,11 +359,7 @@ mod tests {
         });
         let sum: u64 = records.iter().map(|(_, count)| count).sum();
         assert_eq!(sum, 20_000);
-        assert_eq!(
-            records.last().map(|(kind, _)| kind.as_str()),
-            Some("dropped"),
-            "the final summary should be written despite the quota"
-        );
+        assert_eq!(records.last().unwrap().0, "dropped", "the final summary should be written despite the quota");
         assert!((bytes as u64) < 3 * quota, "{bytes}");
     }
 }

@@ -28,16 +28,8 @@ pub(crate) fn profiles(response: &Value) -> FormatResult {
             Some(active) => [active.serial.to_string(), active.since, active.approvals.join(", "), active.sha256],
             None => ["none".to_owned(), String::new(), String::new(), String::new()],
         };
-        [
-            app.workload.to_string(),
-            pod_uid,
-            yes_no(connected),
-            serial,
-            since,
-            approvals,
-            short_hash(&image),
-            short_hash(&sha256),
-        ]
+        let (workload, connected) = (app.workload.to_string(), yes_no(connected));
+        [workload, pod_uid, connected, serial, since, approvals, short_hash(&image), short_hash(&sha256)]
     };
     let header = ["workload", "pod", "connected", "serial", "since", "approved by", "image", "profile"];
     let rows = Vec::<EndpointProfile>::deserialize(response)?.into_iter().map(row).collect();

@@ -152,10 +152,7 @@ impl Backend {
         !matches!(self, Self::Uds { .. })
     }
 
-    /// Returns the vsock backend for `cid`.
-    ///
-    /// # Errors
-    /// Fails if `cid` is reserved.
+    /// Returns the vsock backend for `cid`, which must not be reserved.
     pub fn vsock(cid: u32) -> Result<Self, ValueError> {
         if RESERVED_CIDS.contains(&cid) { Err(ValueError::ReservedCid(cid)) } else { Ok(Self::Vsock { cid }) }
     }
@@ -171,10 +168,7 @@ impl Dependency {
     }
 }
 
-/// Parses an address that a single pod can own.
-///
-/// # Errors
-/// Fails if the address is malformed, unspecified, link-local, multicast, broadcast or IPv4-mapped.
+/// Parses an address that a single pod can own: not unspecified, link-local, multicast, broadcast or IPv4-mapped.
 pub fn parse_pod_ip(text: &str) -> Result<IpAddr, ValueError> {
     let ip: IpAddr = text.parse().map_err(|_| ValueError::NotAnIp(text.to_owned()))?;
     let is_usable = match ip {
@@ -190,40 +184,28 @@ pub fn parse_pod_ip(text: &str) -> Result<IpAddr, ValueError> {
     if is_usable { Ok(ip) } else { Err(ValueError::UnusableIp(ip)) }
 }
 
-/// Parses the second address of a dual-stack pod.
-///
-/// # Errors
-/// Fails if a pod cannot own the address, or if it is in the same family as `first`.
+/// Like [`parse_pod_ip`], for the second address of a dual-stack pod. It must not be in the same family as `first`.
 pub fn parse_other_pod_ip(first: Option<IpAddr>, text: &str) -> Result<IpAddr, ValueError> {
     let ip = parse_pod_ip(text)?;
     let is_same_family = first.is_some_and(|first| first.is_ipv4() == ip.is_ipv4());
     if is_same_family { Err(ValueError::SameFamily(ip)) } else { Ok(ip) }
 }
 
-/// Parses the guest-side address of a dependency.
-///
-/// # Errors
-/// Fails unless it is an address in 127.0.1.0/24.
+/// Parses the guest-side address of a dependency, which must be in 127.0.1.0/24.
 pub fn parse_dependency_ip(text: &str) -> Result<IpAddr, ValueError> {
     let ip: IpAddr = text.parse().map_err(|_| ValueError::NotAnIp(text.to_owned()))?;
     let range = IpNet::new_assert([127, 0, 1, 0].into(), 24);
     if range.contains(&ip) { Ok(ip) } else { Err(ValueError::DependencyIp(ip)) }
 }
 
-/// Validates a credential name.
-///
-/// # Errors
-/// Fails unless the name is 1 to 63 of `a-z`, `0-9` and `-`.
+/// Validates a credential name: 1 to 63 of `a-z`, `0-9` and `-`.
 pub fn parse_credential_name(text: &str) -> Result<String, ValueError> {
     is_plain_name(text)
         .then(|| text.to_owned())
         .ok_or_else(|| ValueError::CredentialName(text.chars().take(64).collect()))
 }
 
-/// Validates a boot token.
-///
-/// # Errors
-/// Fails unless the token is 16 bytes long. An all-zero token is rejected as guessable.
+/// Validates a 16-byte boot token. An all-zero token is rejected as guessable.
 pub fn parse_boot_token(bytes: &[u8]) -> Result<BootToken, ValueError> {
     let token = <[u8; 16]>::try_from(bytes).map_err(|_| ValueError::TokenLength(bytes.len()))?;
     if token == [0; 16] { Err(ValueError::ZeroToken) } else { Ok(BootToken(token)) }

@@ -25,14 +25,15 @@ pub mod protocol;
 mod proxies;
 mod read;
 mod settings;
-mod socket;
 pub mod spec;
 mod workload;
 pub mod yaml;
 
 use std::collections::BTreeMap;
 
+use nova_daemon::report::Report;
 use nova_proto::ids::BootToken;
+use nova_proto::uds::Volume;
 
 pub use self::endpoint::{
     Backend, DEFAULT_DRAIN_TIMEOUT, DRAIN_TIMEOUT_RANGE_MS, Dependency, Endpoint, Guest, MAX_CREDENTIALS,
@@ -46,10 +47,8 @@ pub use self::limits::Limits;
 pub use self::port::{MAX_PORTS, Port, PortTarget, PortTls, parse_certificate_name, parse_socket_file};
 pub use self::proxies::{MAX_TRUSTED_PROXIES, ProxyPeer, TrustedProxy, TrustedProxyError};
 pub use self::read::read_labels;
-pub use self::socket::SocketSelection;
 pub use self::workload::{Workload, parse_trust_domain, parse_workload_id, spiffe_id, tenant_of};
 pub use crate::protocol::{Mode, Protocol};
-use nova_daemon::report::Report;
 
 use crate::spec::PodSpec;
 use crate::yaml::{Position, Reader};
@@ -106,18 +105,23 @@ pub struct Launch {
     pub is_container: bool,
 }
 
-/// Parses an endpoints or placements file.
-///
-/// # Errors
-/// Returns every diagnostic for the file, each with its position and remedy.
+/// The inputs that determine which socket a pod's app serves on. `nova_proto::uds` resolves them to a path.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SocketSelection {
+    /// The socket that the pod itself requests, as `<volume>/<file>`.
+    pub requested: Option<String>,
+    /// The pod's volumes. Empty if unknown.
+    pub volumes: Vec<Volume>,
+    /// The name and the requested socket of the policy that applies to the workload.
+    pub policy: Option<(String, String)>,
+}
+
+/// Parses an endpoints or placements file. On failure, returns every diagnostic with its position and remedy.
 pub fn parse(file: &str, text: &str) -> Result<Table, Report> {
     parse_with_trust_domain(file, text, DEV_TRUST_DOMAIN)
 }
 
 /// Like [`parse`], but uses `trust_domain` if the file names none.
-///
-/// # Errors
-/// Returns every diagnostic for the file, each with its position and remedy.
 pub fn parse_with_trust_domain(file: &str, text: &str, trust_domain: &str) -> Result<Table, Report> {
     let (table, report) = parse_all(file, text, trust_domain);
     report.into_result().map(|()| table)

@@ -84,27 +84,19 @@ impl Port {
         let port = others.iter().any(|other| other.port == self.port);
         let name = name.then(|| ("name", format!("duplicate port name {:?}", self.name.as_str()), "rename one"));
         let port = port.then(|| ("port", format!("duplicate port {}", self.port), "change one of the numbers"));
-        name.into_iter()
-            .chain(port)
-            .map(|(key, message, remedy)| InvalidFieldError::new(key, message, remedy))
-            .collect()
+        let conflicts = name.into_iter().chain(port);
+        conflicts.map(|(key, message, remedy)| InvalidFieldError::new(key, message, remedy)).collect()
     }
 }
 
-/// Validates the name of a certificate in the supervisor's configuration.
-///
-/// # Errors
-/// Fails unless the name is 1 to 63 of `a-z`, `0-9`, `-` and `.`.
+/// Validates the name of a certificate in the supervisor's configuration: 1 to 63 of `a-z`, `0-9`, `-` and `.`.
 pub fn parse_certificate_name(text: &str) -> Result<String, ValueError> {
     let is_valid = (1..=63).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.'));
     is_valid.then(|| text.to_owned()).ok_or(ValueError::Syntax("1 to 63 of a-z, 0-9, '-' and '.'"))
 }
 
-/// Validates a socket file name.
-///
-/// # Errors
-/// Fails unless the name is a single path segment that cannot escape its directory.
+/// Validates a socket file name, which must be a single path segment that cannot escape its directory.
 pub fn parse_socket_file(text: &str) -> Result<String, ValueError> {
     let is_valid = (1..=64).contains(&text.len())
         && !matches!(text, "." | "..")

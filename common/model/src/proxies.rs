@@ -76,10 +76,9 @@ impl TrustedProxy {
             names = DEFAULT_HEADERS.map(str::to_owned).into();
         }
         if names.len() > MAX_HEADERS {
-            Err(TrustedProxyError::TooManyHeaders)
-        } else {
-            Ok(Self { from, headers: names })
+            return Err(TrustedProxyError::TooManyHeaders);
         }
+        Ok(Self { from, headers: names })
     }
 }
 

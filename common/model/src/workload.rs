@@ -53,10 +53,7 @@ pub fn parse_workload_id(text: &str) -> Result<WorkloadId, ValueError> {
     }
 }
 
-/// Validates the name of a SPIFFE trust domain.
-///
-/// # Errors
-/// Fails unless `text` can be the authority of a SPIFFE ID.
+/// Validates the name of a trust domain, which must be usable as the authority of a SPIFFE ID.
 pub fn parse_trust_domain(text: &str) -> Result<String, ValueError> {
     let id = SpiffeId::new(format!("spiffe://{text}/x")).ok().filter(|id| id.trust_domain() == text);
     id.map(|_| text.to_owned()).ok_or(ValueError::Syntax("a lower-case domain name"))

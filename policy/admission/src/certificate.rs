@@ -6,8 +6,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwapOption;
 use nova_daemon::component::Component;
 use nova_daemon::error_chain::BoxError;
-use nova_daemon::file_watch;
-use nova_daemon::file_watch::{FileVersions, ReadError};
+use nova_daemon::file_watch::{self, FileVersions, ReadError};
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -21,7 +20,6 @@ const MAX_FILE_SIZE: u64 = 1 << 20;
 /// An error loading the certificate or key.
 #[derive(Debug, Error)]
 pub enum CertificateError {
-    /// A file cannot be read.
     #[error(transparent)]
     File(#[from] ReadError),
     /// A file is not valid PEM. The parser's error is omitted because it may quote part of the key.
@@ -29,12 +27,7 @@ pub enum CertificateError {
     NotPem(PathBuf, &'static str),
     /// The key does not match the certificate or has an unsupported type.
     #[error("{path} does not match the private key: {problem}; update both files together", path = path.display())]
-    Mismatch {
-        /// Path of the certificate file.
-        path: PathBuf,
-        /// The error reported by rustls.
-        problem: rustls::Error,
-    },
+    Mismatch { path: PathBuf, problem: rustls::Error },
 }
 
 #[derive(Debug, Error)]
@@ -63,9 +56,7 @@ impl CertificateResolver {
     fn load(&self) -> Result<CertifiedKey, CertificateError> {
         let not_pem = |path: &PathBuf, section| CertificateError::NotPem(path.clone(), section);
         let pem = file_watch::read(&self.chain, MAX_FILE_SIZE)?;
-        let chain: Vec<_> = CertificateDer::pem_slice_iter(&pem)
-            .collect::<Result<_, _>>()
-            .map_err(|_| not_pem(&self.chain, "certificate"))?;
+        let chain = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>().unwrap_or_default();
         if chain.is_empty() {
             return Err(not_pem(&self.chain, "certificate"));
         }

@@ -12,9 +12,7 @@ pub struct Metadata {
     pub name: String,
     /// Namespace, or empty if not set.
     pub namespace: String,
-    /// Labels by key.
     pub labels: BTreeMap<String, String>,
-    /// Annotations by key.
     pub annotations: BTreeMap<String, String>,
     /// Opaque version of the object or list.
     pub resource_version: String,

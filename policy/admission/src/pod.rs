@@ -79,9 +79,6 @@ struct Mount {
 
 impl Pod {
     /// Checks that a node could deliver to the pod's requested socket. Pods outside the mesh always pass.
-    ///
-    /// # Errors
-    /// Returns the first violation.
     pub fn validate(&self, cluster: &ClusterConfig) -> Result<(), ValidationError> {
         if self.metadata.labels.get(MANAGED_LABEL).is_none_or(|value| value != "true") {
             return Ok(());

@@ -54,9 +54,6 @@ pub struct Delivery<'a> {
 
 impl EndpointPolicy {
     /// Validates the policy and returns its contents. Does not check that the service's pods have the volume.
-    ///
-    /// # Errors
-    /// Returns the first violation.
     pub fn validate(&self) -> Result<Delivery<'_>, ValidationError> {
         let bad_target = |message: &str| ValidationError::new(RejectReason::BadTarget, message);
         let Some(Spec { target_ref, uds_socket }) = &self.spec else {

@@ -1,12 +1,12 @@
 //! Admission rejections: a reason code for metrics and a message shown by `kubectl apply`.
 
-use nova_proto::uds::{self, MAX_FILE_NAME_LEN};
+use nova_proto::uds::{MAX_FILE_NAME_LEN, UdsRejectReason};
 
 /// The reason an object is rejected. This is a closed set because it is a metric label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RejectReason {
     /// No node would accept the socket request.
-    Socket(uds::UdsRejectReason),
+    Socket(UdsRejectReason),
     /// The pod has no `fsGroup`, so the app could not use the volume.
     NoFsGroup,
     /// The volume has options that the driver does not support.
@@ -21,7 +21,7 @@ impl RejectReason {
     /// Returns every reason, so that counters can start at zero.
     pub fn all() -> impl Iterator<Item = Self> {
         let local = [Self::NoFsGroup, Self::VolumeOptions, Self::SubPath, Self::BadTarget];
-        uds::UdsRejectReason::ALL.into_iter().map(Self::Socket).chain(local)
+        UdsRejectReason::ALL.into_iter().map(Self::Socket).chain(local)
     }
 
     /// Returns the metric label value.
@@ -53,22 +53,22 @@ impl ValidationError {
     }
 
     /// Describes an invalid socket `request` found in `key`. `driver` is the CSI driver name to suggest.
-    pub(crate) fn for_request(key: &str, request: &str, reason: uds::UdsRejectReason, driver: &str) -> Self {
+    pub(crate) fn for_request(key: &str, request: &str, reason: UdsRejectReason, driver: &str) -> Self {
         let (volume, file) = request.split_once('/').unwrap_or((request, ""));
         let remedy = format!("declare it as csi: {{driver: {driver}}}, and set spec.securityContext.fsGroup");
         let problem = match reason {
-            uds::UdsRejectReason::BadRequest => "expected <volume>/<file>, such as uds/app.sock".to_owned(),
-            uds::UdsRejectReason::BadFile => {
+            UdsRejectReason::BadRequest => "expected <volume>/<file>, such as uds/app.sock".to_owned(),
+            UdsRejectReason::BadFile => {
                 format!("{file:?} is not a valid socket name; use a name such as app.sock, without the mesh. prefix")
             }
-            uds::UdsRejectReason::PathTooLong => {
+            UdsRejectReason::PathTooLong => {
                 format!(
                     "the file name has {} bytes, but the limit is {MAX_FILE_NAME_LEN}; choose a shorter one",
                     file.len()
                 )
             }
-            uds::UdsRejectReason::VolumeNotDeclared => format!("the pod has no volume {volume:?}; {remedy}"),
-            uds::UdsRejectReason::NotCsi => {
+            UdsRejectReason::VolumeNotDeclared => format!("the pod has no volume {volume:?}; {remedy}"),
+            UdsRejectReason::NotCsi => {
                 format!(
                     "volume {volume:?} is of another type, such as emptyDir, in which a symlink could point \
                      anywhere; {remedy}"

@@ -9,8 +9,7 @@ use crate::pod::{ClusterConfig, Pod};
 use crate::policy::{self, EndpointPolicy};
 use crate::rejection::ValidationError;
 
-/// The supported `AdmissionReview` version.
-pub(crate) const API_VERSION: &str = "admission.k8s.io/v1";
+const API_VERSION: &str = "admission.k8s.io/v1";
 
 /// Maximum number of JSON values in a review. Three bytes such as `{},` can parse into a hundred, so the size of the
 /// body does not bound memory. A pod with a thousand environment variables has about ten thousand values.
@@ -23,9 +22,7 @@ const MAX_TEXT_LEN: usize = 1024;
 /// The kinds of object that the webhook validates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ObjectKind {
-    /// A core `Pod`.
     Pod,
-    /// An `EndpointPolicy`.
     Policy,
 }
 
@@ -45,18 +42,15 @@ impl ObjectKind {
 /// An error that prevents a verdict. The API server then applies `failurePolicy`.
 #[derive(Debug, Error)]
 pub(crate) enum ReviewError {
-    /// The body is not a valid `AdmissionReview`.
     #[error("invalid AdmissionReview: {0}")]
     Malformed(#[from] serde_json::Error),
     /// Parsing it would take too much memory.
     #[error("the review has over {MAX_VALUES} values or a string over {MAX_STRING_LEN} bytes; make the object smaller")]
     TooLarge,
-    /// The review has an unsupported API version.
     #[error(
         "unsupported AdmissionReview version {0:?}; set admissionReviewVersions: [v1] in the webhook configuration"
     )]
     UnsupportedVersion(String),
-    /// The object is of an unsupported kind.
     #[error("{0} is not supported; list only pods and endpointpolicies in the webhook's rules")]
     UnsupportedKind(String),
 }
@@ -64,7 +58,6 @@ pub(crate) enum ReviewError {
 /// The result of a review.
 #[derive(Debug)]
 pub(crate) struct Verdict {
-    /// Kind of the reviewed object.
     pub kind: ObjectKind,
     /// `<namespace>/<name>` of the object. The name is empty if it has not been generated yet.
     pub object: String,
@@ -100,9 +93,6 @@ struct GroupKind {
 }
 
 /// Validates the object in an `AdmissionReview` request body.
-///
-/// # Errors
-/// Fails if the body is malformed or too large, or has an unsupported version or kind.
 pub(crate) fn evaluate(cluster: &ClusterConfig, body: &[u8]) -> Result<Verdict, ReviewError> {
     check_size(body)?;
     // The kind may appear after the object, so the body is parsed twice.

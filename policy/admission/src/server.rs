@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::future::Future;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::pin::pin;
@@ -153,11 +152,8 @@ impl Webhook {
     pub fn new(cluster: ClusterConfig) -> Self {
         let outcomes = || RejectReason::all().map(RejectReason::as_str).chain([ALLOWED]);
         let zeros = ObjectKind::ALL.into_iter().flat_map(|kind| outcomes().map(move |outcome| ((kind, outcome), 0)));
-        Self {
-            cluster,
-            decisions: Mutex::new(zeros.collect()),
-            large_review_permits: Semaphore::new(MAX_LARGE_REVIEWS),
-        }
+        let large_review_permits = Semaphore::new(MAX_LARGE_REVIEWS);
+        Self { cluster, decisions: Mutex::new(zeros.collect()), large_review_permits }
     }
 
     async fn handle(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
@@ -206,12 +202,8 @@ impl Webhook {
         let mut snapshot = MetricsSnapshot::default();
         for ((kind, outcome), count) in &*self.decisions.lock().unwrap_or_else(PoisonError::into_inner) {
             let labels: [(&str, &dyn std::fmt::Display); 2] = [("kind", &kind.as_str()), ("outcome", outcome)];
-            snapshot.counter(
-                "nova_admission_decisions_total",
-                "Admission decisions by kind and outcome.",
-                &labels,
-                *count,
-            );
+            let help = "Admission decisions by kind and outcome.";
+            snapshot.counter("nova_admission_decisions_total", help, &labels, *count);
         }
         snapshot
     }

@@ -333,31 +333,12 @@ mod tests {
     #[test]
     fn rejects_non_strict_json() {
         let deep = "[".repeat(100_000);
-        for bad in [
-            "",
-            " ",
-            "{",
-            "[1,]",
-            "{\"a\":1,}",
-            "{\"a\":1} {\"b\":2}",
-            "{\"a\":1,\"a\":2}",
-            "{\"a\":1,\"\\u0061\":2}",
-            "01",
-            "1.",
-            ".5",
-            "+1",
-            "-",
-            "1e",
-            "NaN",
-            "'a'",
-            "\"\t\"",
-            "\"\\x\"",
-            "\"\\u12\"",
-            "\"",
-            "nul",
-            "a: 1",
-            deep.as_str(),
-        ] {
+        let truncated = ["", " ", "{", "\"", "nul"];
+        let trailing = ["[1,]", "{\"a\":1,}", "{\"a\":1} {\"b\":2}"];
+        let duplicates = ["{\"a\":1,\"a\":2}", "{\"a\":1,\"\\u0061\":2}"];
+        let numbers = ["01", "1.", ".5", "+1", "-", "1e", "NaN"];
+        let strings = ["'a'", "\"\t\"", "\"\\x\"", "\"\\u12\""];
+        for bad in [&truncated[..], &trailing, &duplicates, &numbers, &strings, &["a: 1", &deep]].concat() {
             assert!(Json::parse(bad.as_bytes()).is_err(), "{}", &bad[..bad.len().min(40)]);
         }
         assert!(Json::parse(b"\"\xff\"").is_err());

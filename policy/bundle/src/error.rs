@@ -1,5 +1,7 @@
 //! Bundle verification errors.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use thiserror::Error;
 
 /// An error that causes a bundle to be rejected. The codes from [`BundleError::reason`] are stable; the messages are
@@ -53,11 +55,11 @@ pub enum BundleError {
         /// The scope in the token.
         actual: String,
     },
-    /// The bundle has expired.
-    #[error("expired at {0} (Unix seconds)")]
+    /// The bundle expired at this time, in Unix seconds.
+    #[error("expired at {}", rfc3339(*.0))]
     Expired(u64),
-    /// The bundle's validity period has not started.
-    #[error("not valid before {0} (Unix seconds): check the clocks")]
+    /// The bundle's validity period starts at this later time, in Unix seconds.
+    #[error("not valid before {}: check the clocks", rfc3339(*.0))]
     NotYetValid(u64),
     /// The bundle contains a file that the signature does not list.
     #[error("file {0:?} is not covered by the signature")]
@@ -135,5 +137,23 @@ impl BundleError {
             Self::UnsupportedFile(_) => "unsupported_file",
             Self::OlderSerial { .. } => "older_serial",
         }
+    }
+}
+
+fn rfc3339(unix_seconds: u64) -> humantime::Rfc3339Timestamp {
+    // `humantime` cannot format times after the year 9999, and a bundle's times are external input.
+    const MAX_SECONDS: u64 = 253_402_300_799;
+    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(unix_seconds.min(MAX_SECONDS)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn formats_times_as_rfc3339() {
+        assert_eq!(BundleError::Expired(1_000_000_000).to_string(), "expired at 2001-09-09T01:46:40Z");
+        let far_future = BundleError::NotYetValid(u64::MAX);
+        assert_eq!(far_future.to_string(), "not valid before 9999-12-31T23:59:59Z: check the clocks");
     }
 }

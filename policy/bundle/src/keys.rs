@@ -26,10 +26,7 @@ const MAX_KEY_FILE_SIZE: u64 = 64 * 1024;
 pub struct VerifyKeys(BTreeMap<String, (String, String)>);
 
 impl VerifyKeys {
-    /// Parses the JSON form `{kid: [algorithm, PEM]}`.
-    ///
-    /// # Errors
-    /// Fails if `text` has a different shape. The keys themselves are not parsed until they are used.
+    /// Parses the JSON form `{kid: [algorithm, PEM]}`. The keys themselves are not parsed until they are used.
     pub fn from_json(text: &str) -> Result<Self, KeyError> {
         serde_json::from_str(text).map(Self).map_err(|error| KeyError::Malformed(error.to_string()))
     }
@@ -95,7 +92,7 @@ pub enum KeyError {
     /// The keys file is not of the form `{kid: [algorithm, PEM]}`.
     #[error("not of the form {{\"kid\": [\"ES256\", \"-----BEGIN PUBLIC KEY-----...\"]}}: {0}")]
     Malformed(String),
-    /// Key generation failed.
+    /// The system random number generator is unavailable.
     #[error("failed to generate a key")]
     Generate,
 }
@@ -117,10 +114,7 @@ impl SigningKey {
         Self::from_pem(&files::read_bounded(file, MAX_KEY_FILE_SIZE).map_err(|error| read_error(error.into()))?)
     }
 
-    /// Parses a PKCS#8 PEM private key.
-    ///
-    /// # Errors
-    /// Returns [`KeyError::Unsupported`] unless it is an ES256, EdDSA or RS256 key.
+    /// Parses a PKCS#8 PEM private key for ES256, EdDSA or RS256.
     pub fn from_pem(pem: &[u8]) -> Result<Self, KeyError> {
         let candidates = [
             (Algorithm::ES256, EncodingKey::from_ec_pem(pem)),
@@ -185,37 +179,25 @@ pub struct KeyPair {
 
 impl KeyPair {
     /// Generates a P-256 key pair for ES256.
-    ///
-    /// # Errors
-    /// Fails if the system random number generator is unavailable.
     pub fn es256() -> Result<Self, KeyError> {
-        let generate_error = |_| KeyError::Generate;
-        let private = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &SystemRandom::new())
-            .map_err(generate_error)?;
-        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, private.as_ref())
-            .map_err(|_| KeyError::Generate)?;
-        let public = pair.public_key().as_der().map_err(generate_error)?;
-        Ok(Self {
-            algorithm: "ES256",
-            private_pem: pem("PRIVATE KEY", private.as_ref()),
-            public_pem: pem("PUBLIC KEY", public.as_ref()),
-        })
+        let algorithm = &ECDSA_P256_SHA256_FIXED_SIGNING;
+        let private = EcdsaKeyPair::generate_pkcs8(algorithm, &SystemRandom::new()).map_err(|_| KeyError::Generate)?;
+        let pair = EcdsaKeyPair::from_pkcs8(algorithm, private.as_ref()).map_err(|_| KeyError::Generate)?;
+        let public = pair.public_key().as_der().map_err(|_| KeyError::Generate)?;
+        Ok(Self::from_der("ES256", private.as_ref(), public.as_ref()))
     }
 
     /// Generates an Ed25519 key pair for EdDSA.
-    ///
-    /// # Errors
-    /// Fails if the system random number generator is unavailable.
     pub fn eddsa() -> Result<Self, KeyError> {
-        let generate_error = |_| KeyError::Generate;
-        let pair = Ed25519KeyPair::generate().map_err(generate_error)?;
-        let private = pair.to_pkcs8v1().map_err(generate_error)?;
-        let public = pair.public_key().as_der().map_err(generate_error)?;
-        Ok(Self {
-            algorithm: "EdDSA",
-            private_pem: pem("PRIVATE KEY", private.as_ref()),
-            public_pem: pem("PUBLIC KEY", public.as_ref()),
-        })
+        let pair = Ed25519KeyPair::generate().map_err(|_| KeyError::Generate)?;
+        let private = pair.to_pkcs8v1().map_err(|_| KeyError::Generate)?;
+        let public = pair.public_key().as_der().map_err(|_| KeyError::Generate)?;
+        Ok(Self::from_der("EdDSA", private.as_ref(), public.as_ref()))
+    }
+
+    /// Encodes a PKCS#8 private key and its SubjectPublicKeyInfo as PEM.
+    pub fn from_der(algorithm: &'static str, private: &[u8], public: &[u8]) -> Self {
+        Self { algorithm, private_pem: pem("PRIVATE KEY", private), public_pem: pem("PUBLIC KEY", public) }
     }
 }
 

@@ -7,7 +7,7 @@ use jsonwebtoken::Header;
 use serde::Serialize;
 use thiserror::Error;
 
-use super::canonical::Json;
+use super::canonical::{Json, JsonError};
 use super::layout::{SIGNATURES, SignedFile, is_structured};
 use super::{MAX_COMPRESSED, MAX_ENTRIES, MAX_UNPACKED, SigningKey, archive};
 
@@ -32,7 +32,7 @@ pub struct Claims<'a> {
 pub enum SignError {
     /// A structured file is not strict JSON.
     #[error("{0} is not strict JSON: {1}")]
-    Json(String, #[source] super::canonical::JsonError),
+    Json(String, #[source] JsonError),
     /// The bundle exceeds a limit that every verifier enforces.
     #[error(
         "the bundle is larger than {0}, which no node accepts: narrow selectors, or place fewer workloads on the node"
@@ -69,15 +69,10 @@ pub fn build(files: &BTreeMap<String, Vec<u8>>, key: &SigningKey, claims: &Claim
         let hash = hex::encode(digest::digest(&digest::SHA256, &bytes));
         listed.push(SignedFile { name: name.clone(), hash, algorithm: "SHA-256".to_owned() });
     }
-    let payload = Payload {
-        files: listed,
-        iat: claims.issued_at,
-        exp: claims.expires,
-        scope: claims.scope,
-        keyid: claims.key_id,
-    };
+    let Claims { key_id, scope, issued_at, expires } = *claims;
+    let payload = Payload { files: listed, iat: issued_at, exp: expires, scope, keyid: key_id };
     let mut header = Header::new(key.algorithm);
-    header.kid = Some(claims.key_id.to_owned());
+    header.kid = Some(key_id.to_owned());
     let token = jsonwebtoken::encode(&header, &payload, &key.key).map_err(SignError::Sign)?;
     let mut entries = files.clone();
     entries.insert(SIGNATURES.to_owned(), serde_json::json!({ "signatures": [token] }).to_string().into_bytes());
@@ -102,7 +97,7 @@ fn check_size(files: &BTreeMap<String, Vec<u8>>) -> Result<(), SignError> {
 }
 
 /// Returns the bytes to hash: the canonical form of a structured file, or the raw contents of any other.
-pub(super) fn hashed_bytes(name: &str, content: &[u8]) -> Result<Vec<u8>, super::canonical::JsonError> {
+fn hashed_bytes(name: &str, content: &[u8]) -> Result<Vec<u8>, JsonError> {
     if is_structured(name) {
         Json::parse(content).map(|json| json.to_canonical().into_bytes())
     } else {

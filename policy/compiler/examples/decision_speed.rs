@@ -34,12 +34,21 @@ const NOW: u64 = 1_800_000_000;
 fn main() -> anyhow::Result<()> {
     let data = data()?;
     let inputs = inputs()?;
+    let pair = KeyPair::eddsa()?;
+    let key = SigningKey::from_pem(pair.private_pem.as_bytes())?;
+    let publish = PublishOptions { key: &key, key_id: "k", serial: 1, now: NOW, expires_in: 60 };
+    let sign = |engine| build_bundle_with_engine(&data, engine, &publish);
+    let mut keys = VerifyKeys::default();
+    keys.insert("k", pair.algorithm, &pair.public_pem);
+    let options =
+        VerifyOptions { keys: &keys, key_id: None, scope: &data.node, now: NOW, stale_grace: 0, newer_than: None };
+    let load = |bundle: &[u8]| anyhow::Ok(Policy::load(verify(bundle, &options)?)?);
     println!("| engine | p50 | p99 | mean | load | per-thread instance |\n|---|---:|---:|---:|---:|---:|");
     for engine in [EngineKind::Rego, EngineKind::Wasm] {
-        let bundle = sign(&data, engine)?;
+        let bundle = sign(engine)?;
         let before = resident_mb()?;
         let start = Instant::now();
-        let policy = load(&bundle, &data.node)?;
+        let policy = load(&bundle)?;
         let loaded = start.elapsed();
         let between = resident_mb()?;
         let start = Instant::now();
@@ -50,7 +59,7 @@ fn main() -> anyhow::Result<()> {
         print_row(policy.engine_name(), &times, loaded, warmed, (between - before, after - between));
     }
     if let Some(program) = std::env::args().nth(1) {
-        let policy = load(&sign(&data, EngineKind::Rego)?, &data.node)?;
+        let policy = load(&sign(EngineKind::Rego)?)?;
         let dir = std::env::temp_dir().join(format!("nova-decision-speed-{}", std::process::id()));
         std::fs::create_dir_all(&dir)?;
         let result = with_server(&program, &dir, &data, &policy, &inputs);
@@ -123,28 +132,6 @@ fn measure_server(socket: &Path, data: &NodeData, policy: &Policy, inputs: &[Inp
     };
     client.put_data("nova", data)?;
     Ok(measure(&policy.with_engine(RemoteEngine::new(socket)), inputs, INPUTS / 10))
-}
-
-fn load(bundle: &[u8], node: &str) -> anyhow::Result<Policy> {
-    let mut keys = VerifyKeys::default();
-    let pair = key_pair()?;
-    keys.insert("k", pair.algorithm, &pair.public_pem);
-    let options = VerifyOptions { keys: &keys, key_id: None, scope: node, now: NOW, stale_grace: 0, newer_than: None };
-    Ok(Policy::load(verify(bundle, &options)?)?)
-}
-
-fn sign(data: &NodeData, engine: EngineKind) -> anyhow::Result<Vec<u8>> {
-    let key = SigningKey::from_pem(key_pair()?.private_pem.as_bytes())?;
-    Ok(build_bundle_with_engine(
-        data,
-        engine,
-        &PublishOptions { key: &key, key_id: "k", serial: 1, now: NOW, expires_in: 60 },
-    )?)
-}
-
-fn key_pair() -> anyhow::Result<&'static KeyPair> {
-    static PAIR: std::sync::OnceLock<Option<KeyPair>> = std::sync::OnceLock::new();
-    PAIR.get_or_init(|| KeyPair::eddsa().ok()).as_ref().context("failed to generate a key pair")
 }
 
 /// Returns the resident set size in MB.

@@ -145,11 +145,8 @@ mod tests {
         let long = "a".repeat(60);
         let map = format!(r#"{{"b-to-c": ["a"], "c": ["a-to-b", "{long}"]}}"#);
         let rules = generate_rules(&AllowedCallers::from_json(&map).unwrap(), "t", "https").unwrap();
-        assert!(
-            rules.contains("id: a-to-b-to-c,")
-                && rules.contains("id: imported-1,")
-                && rules.contains("id: imported-2,"),
-            "{rules}"
-        );
+        for id in ["a-to-b-to-c", "imported-1", "imported-2"] {
+            assert!(rules.contains(&format!("id: {id},")), "{rules}");
+        }
     }
 }

@@ -1,13 +1,8 @@
-//! Authorization policy: the rule language, its compiler, signed bundles, and decisions with explanations.
+//! The rule language, its compiler, and the publishing and review of signed bundles. `nova_engine` evaluates them.
 //!
 //! ```text
-//!   rules.yaml + endpoints.yaml --compile--> NodeData --publish--> signed bundle
-//!                                                                      |
-//!   Input --Evaluator::decide--> Decision <--Policy::load-- VerifiedBundle <--verify
+//!   rules.yaml + endpoints.yaml --compile--> NodeData --publish--> signed bundle --review--> risks
 //! ```
-//!
-//! The decision core (`path`, `host`, `input`, `engine`, `explain`) does not use Tokio, a clock or logging. Callers
-//! pass in the current time.
 
 #![warn(missing_docs)]
 

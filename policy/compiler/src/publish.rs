@@ -15,13 +15,12 @@ use crate::rules::PemLoader;
 /// Path of [`REGO`] within a bundle.
 const REGO_FILE: &str = "nova/authz.rego";
 
-/// The engine that nodes use for a bundle.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+/// The engine that nodes use for a bundle. The documentation of the variants is also the help text of `--engine`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum EngineKind {
-    /// Rego on regorus. All threads share the data.
-    #[default]
+    /// Interpret the Rego with regorus; all threads share the data
     Rego,
-    /// OPA-compiled Wasm. Faster and more predictable, but each thread holds a copy of the data.
+    /// Run OPA-compiled Wasm; faster, but each thread copies the data
     Wasm,
 }
 
@@ -61,9 +60,6 @@ pub enum PublishError {
 }
 
 /// Compiles rules and workloads into a signed bundle.
-///
-/// # Errors
-/// Returns [`PublishError::Diagnostics`] for invalid files, or [`PublishError::Sign`] if signing fails.
 pub fn publish(
     rules: SourceText<'_>,
     workloads: SourceText<'_>,
@@ -76,17 +72,11 @@ pub fn publish(
 }
 
 /// Builds a signed bundle from compiled data, scoped to the data's node.
-///
-/// # Errors
-/// Returns [`PublishError::Sign`] if building or signing fails.
 pub fn build_bundle(data: &NodeData, options: &PublishOptions<'_>) -> Result<Vec<u8>, PublishError> {
-    build_bundle_with_engine(data, EngineKind::default(), options)
+    build_bundle_with_engine(data, EngineKind::Rego, options)
 }
 
 /// Builds a signed bundle from compiled data for the given engine.
-///
-/// # Errors
-/// Returns [`PublishError::Sign`] if building or signing fails.
 pub fn build_bundle_with_engine(
     data: &NodeData,
     engine: EngineKind,

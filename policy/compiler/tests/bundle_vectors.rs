@@ -2,7 +2,6 @@
 //! either match or be rejected.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use aws_lc_rs::digest;
 use base64::Engine;
@@ -12,11 +11,13 @@ use nova_bundle::{VerifyKeys, VerifyOptions};
 use nova_engine::verify;
 use serde::Deserialize;
 
+use crate::cli_support::data_path;
+
 #[derive(Deserialize)]
 struct Case {
     name: String,
     bundle: String,
-    keys: BTreeMap<String, (String, String)>,
+    keys: serde_json::Value,
     keyid: String,
     scope: String,
     recommended_accept: bool,
@@ -31,12 +32,8 @@ struct HashVector {
     note: String,
 }
 
-fn vectors_dir() -> std::path::PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/opa-bundle-vectors")
-}
-
 fn read_json<T: serde::de::DeserializeOwned>(name: &str) -> T {
-    let text = std::fs::read_to_string(vectors_dir().join(name)).expect(name);
+    let text = std::fs::read_to_string(data_path("opa-bundle-vectors").join(name)).expect(name);
     serde_json::from_str(&text).expect(name)
 }
 
@@ -70,19 +67,11 @@ fn matches_recommended_verdicts() {
     let cases: Vec<Case> = read_json("cases.json");
     assert_eq!(cases.len(), 30);
     for case in cases {
-        let bytes = std::fs::read(vectors_dir().join(&case.bundle)).expect(&case.bundle);
-        let mut keys = VerifyKeys::default();
-        for (id, (algorithm, key)) in case.keys {
-            keys.insert(id, algorithm, key);
-        }
-        let options = VerifyOptions {
-            keys: &keys,
-            key_id: Some(case.keyid.as_str()).filter(|id| !id.is_empty()),
-            scope: &case.scope,
-            now: 1_800_000_000,
-            stale_grace: 0,
-            newer_than: None,
-        };
+        let bytes = std::fs::read(data_path("opa-bundle-vectors").join(&case.bundle)).expect(&case.bundle);
+        let keys = VerifyKeys::from_json(&case.keys.to_string()).unwrap();
+        let key_id = Some(case.keyid.as_str()).filter(|id| !id.is_empty());
+        let (scope, now) = (&case.scope, 1_800_000_000);
+        let options = VerifyOptions { keys: &keys, key_id, scope, now, stale_grace: 0, newer_than: None };
         let result = verify(&bytes, &options);
         assert_eq!(result.is_ok(), case.recommended_accept, "{}: {:?}", case.name, result.err());
         let reason = result.map_err(|error| error.reason()).err();
@@ -95,18 +84,11 @@ fn matches_recommended_verdicts() {
 #[test]
 fn loads_bundle_built_by_opa() {
     // Built by OPA 1.22.3 with `opa build -b . --signing-key key.pem --signing-alg ES256 --claims-file claims.json`.
-    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data");
-    let keys = std::fs::read_to_string(data.join("opa-built-keys.json")).unwrap();
+    let keys = std::fs::read_to_string(data_path("opa-built-keys.json")).unwrap();
     let keys = VerifyKeys::from_json(&keys).unwrap();
-    let bytes = std::fs::read(data.join("opa-built.tar.gz")).unwrap();
-    let options = VerifyOptions {
-        keys: &keys,
-        key_id: Some("k1"),
-        scope: "node-1",
-        now: 1_796_005_100,
-        stale_grace: 0,
-        newer_than: None,
-    };
+    let bytes = std::fs::read(data_path("opa-built.tar.gz")).unwrap();
+    let (key_id, now) = (Some("k1"), 1_796_005_100);
+    let options = VerifyOptions { keys: &keys, key_id, scope: "node-1", now, stale_grace: 0, newer_than: None };
     let policy = nova_engine::engine::Policy::load(verify(&bytes, &options).unwrap()).unwrap();
     assert!(policy.has_workload("service-a"));
     let other_node = VerifyOptions { scope: "node-2", ..options };

@@ -1,11 +1,15 @@
 //! Black-box tests of the `nova-policy` CLI: output formats and exit codes.
 
+use std::io::Write;
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 
-use crate::cli_support::{build, data_path, exit_code, fixture, json, run, run_line, verify};
+use crate::cli_support::{
+    assert_error, assert_field, assert_rejected, assert_success, build, data_path, exit_code, fixture, json, run,
+    run_line, verify,
+};
 
 #[test]
 fn rules_guide_example_runs() {
@@ -34,7 +38,7 @@ fn verify_reports_rejection_reason() {
     let dir = fixture();
     let dir = dir.path();
     let good = verify(dir, "b.tar.gz", "--scope node-1 --self-test");
-    assert_eq!((exit_code(&good), &json(&good)["accepted"]), (Some(0), &Value::Bool(true)), "{good:?}");
+    assert_field(&good, 0, "/accepted", true);
     let serial = json(&good)["serial"].as_u64().unwrap();
     let bundle = std::fs::read(dir.join("b.tar.gz")).unwrap();
     std::fs::write(dir.join("cut.tar.gz"), &bundle[..bundle.len() / 2]).unwrap();
@@ -45,12 +49,14 @@ fn verify_reports_rejection_reason() {
         ("b.tar.gz", &format!("--scope node-1 --newer-than {serial}"), "older_serial"),
         ("cut.tar.gz", "--scope node-1", "bad_archive"),
     ] {
-        let output = verify(dir, file, extra_args);
-        assert_eq!((exit_code(&output), json(&output)["reason"].as_str()), (Some(2), Some(expected)), "{output:?}");
+        assert_rejected(&verify(dir, file, extra_args), expected);
     }
+    let unscoped = verify(dir, "b.tar.gz", "");
+    assert_rejected(&unscoped, "scope_mismatch");
+    assert!(json(&unscoped)["message"].as_str().unwrap().contains("pass --scope"), "{unscoped:?}");
     // Usage errors and unreadable files exit with 1, unlike a rejected bundle.
     for args in ["bundle verify", "bundle verify nothing.tar.gz --keys keys.json", "nonsense"] {
-        let output = run(dir, &args.split(' ').collect::<Vec<_>>());
+        let output = run_line(dir, args);
         assert_eq!(exit_code(&output), Some(1), "{output:?}");
     }
 }
@@ -61,19 +67,15 @@ fn decide_and_explain_print_text_and_json() {
     let dir = dir.path();
     let input = r#"{"direction":"egress","phase":"request","source":"x","dest_host":"service-a.t.nova","dest_port":443,"method":"DELETE","path":"/v1/orders/42"}"#;
     let decided = run(dir, &["decide", "--bundle", "b.tar.gz", "--input", input]);
-    assert_eq!((exit_code(&decided), json(&decided)["reason"].as_str()), (Some(2), Some("l7_mismatch")), "{decided:?}");
+    assert_rejected(&decided, "l7_mismatch");
     let allowed = run(dir, &["eval", "--bundle", "b.tar.gz", "--input", &input.replace("DELETE", "GET")]);
-    assert_eq!((exit_code(&allowed), json(&allowed)["rule_id"].as_str()), (Some(0), Some("x-to-a")), "{allowed:?}");
+    assert_field(&allowed, 0, "/rule_id", "x-to-a");
     let newline = run(dir, &["keygen", "-o", "o.pem", "--public", "o.json", "--key-id", "a\nb"]);
     assert!(exit_code(&newline) == Some(1) && !dir.join("o.pem").exists(), "{newline:?}");
     for command in ["decide", "explain"] {
         let pair = ["--pair", "x -> service-a:443 GET /v1/orders/42"];
         let both = run(dir, &[&[command, "--json", "--bundle", "b.tar.gz"][..], &pair].concat());
-        assert_eq!(
-            json(&both).as_array().map(Vec::len),
-            Some(2),
-            "expected one JSON document covering both directions: {both:?}"
-        );
+        assert_eq!(json(&both).as_array().map(Vec::len), Some(2), "one document must cover both ends: {both:?}");
     }
     let explained = run(dir, &["explain", "--bundle", "b.tar.gz", "--input", input]);
     let text = String::from_utf8_lossy(&explained.stdout).into_owned();
@@ -82,7 +84,7 @@ fn decide_and_explain_print_text_and_json() {
         "DENY  reason=l7_mismatch",
         "rule x-to-a (candidate)",
         "FAIL method",
-        "wanted GET, POST  got DELETE",
+        "expected GET, POST  actual DELETE",
         "ok   path",
     ] {
         assert!(text.contains(expected), "expected {expected:?} in\n{text}");
@@ -92,7 +94,7 @@ fn decide_and_explain_print_text_and_json() {
     let explanation = json(&explained);
     assert_eq!(explanation["decision"]["reason"], "no_grant");
     assert_eq!(explanation["rules"][0]["tests"][0]["test"], "destination");
-    assert_eq!(explanation["rules"][0]["tests"][0]["got"], "b.t.nova:443");
+    assert_eq!(explanation["rules"][0]["tests"][0]["actual"], "b.t.nova:443");
 }
 
 #[test]
@@ -101,7 +103,7 @@ fn accepts_any_trust_domain_when_unset() {
     let dir = dir.path();
     let workloads = std::fs::read_to_string(dir.join("endpoints.yaml")).unwrap();
     std::fs::write(dir.join("endpoints.yaml"), workloads.replace("trust_domain: n\n", "")).unwrap();
-    assert_eq!(exit_code(&build(dir, "any.tar.gz")), Some(0));
+    assert_success(&build(dir, "any.tar.gz"));
     let input = r#"{"direction":"ingress","phase":"request","target":"service-a","port":"https","peer":"spiffe://prod.example/t/t/w/x","peer_ca":"spiffe","src_ip":"10.64.3.20","method":"GET","path":"/v1/orders/42"}"#;
     for (bundle, expected) in [("any.tar.gz", Some(0)), ("b.tar.gz", Some(2))] {
         for command in ["decide", "explain"] {
@@ -144,9 +146,9 @@ fn build_rejects_too_expensive_bundle() {
     let rules: Vec<String> = (0..8).map(rule).collect();
     std::fs::write(dir.join("rules.yaml"), rules.concat()).unwrap();
     let rejected = build(dir, "large.tar.gz");
-    let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
-    assert!(exit_code(&rejected) == Some(1) && stderr.contains("bundle failed its self-test"), "{stderr}");
-    assert!(stderr.contains("thousands of rules") && !dir.join("large.tar.gz").exists(), "{stderr}");
+    assert_error(&rejected, "bundle failed its self-test");
+    assert_error(&rejected, "thousands of rules");
+    assert!(!dir.join("large.tar.gz").exists());
 }
 
 #[test]
@@ -155,40 +157,32 @@ fn increments_serial_and_protects_keys() {
     let dir = dir.path();
     let serial = |dir: &Path| json(&verify(dir, "b.tar.gz", "--scope node-1"))["serial"].as_u64().unwrap();
     let first = serial(dir);
-    assert_eq!(exit_code(&build(dir, "b.tar.gz")), Some(0));
+    assert_success(&build(dir, "b.tar.gz"));
     assert!(serial(dir) > first);
     let overwrite = run(dir, &["keygen", "-o", "key.pem", "--public", "keys.json", "--key-id", "k2"]);
     assert_eq!(exit_code(&overwrite), Some(1), "an existing key is not overwritten");
-    let second =
-        run(dir, &["keygen", "-o", "k2.pem", "--public", "keys.json", "--key-id", "k2", "--algorithm", "eddsa"]);
-    assert_eq!(exit_code(&second), Some(0), "{second:?}");
+    let second = run_line(dir, "keygen -o k2.pem --public keys.json --key-id k2 --algorithm eddsa");
+    assert_success(&second);
     assert_eq!(exit_code(&verify(dir, "b.tar.gz", "--scope node-1")), Some(0), "both keys are valid");
     let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(dir.join("key.pem")).unwrap());
     assert_eq!(mode & 0o777, 0o600);
     std::process::Command::new("chmod").args(["644", "key.pem"]).current_dir(dir).status().unwrap();
-    let rejected = build(dir, "b.tar.gz");
-    assert_eq!(exit_code(&rejected), Some(1));
-    assert!(String::from_utf8_lossy(&rejected.stderr).contains("chmod 600"), "{rejected:?}");
+    assert_error(&build(dir, "b.tar.gz"), "chmod 600");
 }
 
 #[test]
-fn signs_directory_and_canonicalizes_path() {
+fn signs_directory() {
     let dir = fixture();
     let dir = dir.path();
     std::fs::create_dir_all(dir.join("in/nova")).unwrap();
     std::fs::write(dir.join("in/.manifest"), r#"{"revision":"r","roots":["nova"]}"#).unwrap();
     std::fs::write(dir.join("in/data.json"), r#"{"nova":{"a":1.0}}"#).unwrap();
     std::fs::write(dir.join("in/nova/a.rego"), "package nova.a\n").unwrap();
-    let signed =
-        run(dir, &["bundle", "sign", "in", "--scope", "n", "--key", "key.pem", "--key-id", "k1", "-o", "s.tar.gz"]);
-    assert_eq!(exit_code(&signed), Some(0), "{signed:?}");
-    assert_eq!(exit_code(&verify(dir, "s.tar.gz", "--scope n")), Some(0));
+    let signed = run_line(dir, "bundle sign in --scope n --key key.pem --key-id k1 -o s.tar.gz");
+    assert_success(&signed);
+    assert_success(&verify(dir, "s.tar.gz", "--scope n"));
     let inspected = run(dir, &["bundle", "inspect", "s.tar.gz"]);
     assert_eq!(json(&inspected)["scope"], "n", "{inspected:?}");
-    let bad = run(dir, &["path", "/v1/orders/%2e%2e/admin"]);
-    assert_eq!((exit_code(&bad), json(&bad)["reason"].as_str()), (Some(2), Some("dot_segment")));
-    let good = run(dir, &["path", "/v1/%6frders?x=1"]);
-    assert_eq!((exit_code(&good), String::from_utf8_lossy(&good.stdout).trim()), (Some(0), "/v1/orders?x=1"));
 }
 
 #[test]
@@ -205,10 +199,7 @@ fn rejects_empty_or_invalid_in_use_file() {
         std::fs::write(dir.join("in-use"), text).unwrap();
         let output =
             run_line(dir, "review --live live.tar.gz --next calm.tar.gz --keys bundle-keys.json --in-use in-use");
-        assert!(
-            exit_code(&output) == Some(1) && String::from_utf8_lossy(&output.stderr).contains(expected),
-            "{text:?}: {output:?}"
-        );
+        assert_error(&output, expected);
     }
 }
 
@@ -225,16 +216,11 @@ fn keygen_requires_force_to_replace_key() {
         ("keygen -o other.pem --public more.json --key-id=", "--key-id k1"),
         ("keygen -o other.pem --public more.json --key-id=k1\u{e9}", "--key-id k1"),
     ] {
-        let output = run_line(dir, args);
-        assert!(
-            exit_code(&output) == Some(1) && String::from_utf8_lossy(&output.stderr).contains(expected),
-            "{args}: {output:?}"
-        );
+        assert_error(&run_line(dir, args), expected);
         assert!(!dir.join("other.pem").exists() && !dir.join("both.pem").exists(), "{args}");
     }
     assert_eq!(std::fs::read_to_string(dir.join("keys.json")).unwrap(), before);
-    let forced = run_line(dir, "keygen -o other.pem --public keys.json --key-id k1 --force");
-    assert_eq!(exit_code(&forced), Some(0), "{forced:?}");
+    assert_success(&run_line(dir, "keygen -o other.pem --public keys.json --key-id k1 --force"));
 }
 
 #[test]
@@ -252,11 +238,7 @@ fn build_validates_node_and_serial() {
         ("Node_1", "", "the supervisor's node.id"),
         ("node-1", " --serial 18446744073709551615", "exceeds the maximum"),
     ] {
-        let output = build(node, extra_args);
-        assert!(
-            exit_code(&output) == Some(1) && String::from_utf8_lossy(&output.stderr).contains(expected),
-            "{node}: {output:?}"
-        );
+        assert_error(&build(node, extra_args), expected);
         assert!(!dir.join("n.tar.gz").exists());
     }
     let misspelt = build("nod-1", "");
@@ -273,8 +255,7 @@ fn publish(dir: &Path, name: &str, key: &str, serial: u64, (from, to): (&str, &s
     let args = format!(
         "bundle build --rules next.yaml --workloads endpoints.yaml --node node-1 --key {key}.pem --key-id {key} --serial {serial} -o {name}"
     );
-    let built = run_line(dir, &args);
-    assert_eq!(exit_code(&built), Some(0), "{built:?}");
+    assert_success(&run_line(dir, &args));
 }
 
 const NO_CHANGE: (&str, &str) = ("x-to-a", "x-to-a");
@@ -287,8 +268,7 @@ fn review_fixture() -> tempfile::TempDir {
     let dir = fixture();
     let path = dir.path();
     for (key, public) in [("author", "bundle-keys.json"), ("boss", "approvers.json"), ("guest", "guests.json")] {
-        let output = run_line(path, &format!("keygen -o {key}.pem --public {public} --key-id {key}"));
-        assert_eq!(exit_code(&output), Some(0), "{output:?}");
+        assert_success(&run_line(path, &format!("keygen -o {key}.pem --public {public} --key-id {key}")));
     }
     publish(path, "live.tar.gz", "author", 5, NO_CHANGE);
     publish(path, "calm.tar.gz", "author", 6, ADD_PATH);
@@ -313,10 +293,10 @@ fn review_exits_3_on_risky_change() {
     let dir = review_fixture();
     let dir = dir.path();
     let held = review(dir, "live", "held", KEY_ARGS);
-    assert_eq!((exit_code(&held), json(&held)["verdict"].as_str()), (Some(3), Some("held")), "{held:?}");
+    assert_field(&held, 3, "/verdict", "held");
     assert_eq!(json(&held)["risks"][0]["kind"], "new_write_method");
     let low_risk = review(dir, "live", "calm", KEY_ARGS);
-    assert_eq!((exit_code(&low_risk), json(&low_risk)["verdict"].as_str()), (Some(0), Some("publish")), "{low_risk:?}");
+    assert_field(&low_risk, 0, "/verdict", "publish");
     assert_eq!((&json(&low_risk)["approved_by"], &json(&low_risk)["verified"]), (&"auto".into(), &true.into()));
     let text = run_line(dir, "review --live live.tar.gz --next held.tar.gz --keys bundle-keys.json");
     let text = String::from_utf8_lossy(&text.stdout).into_owned();
@@ -327,8 +307,7 @@ fn review_exits_3_on_risky_change() {
         ("live", "held", "--keys guests.json", "unknown_key"),
         ("live", "held", "--keys bundle-keys.json --key-id guest", "unknown_key"),
     ] {
-        let output = review(dir, live, next, extra_args);
-        assert_eq!((exit_code(&output), json(&output)["reason"].as_str()), (Some(2), Some(expected)), "{output:?}");
+        assert_rejected(&review(dir, live, next, extra_args), expected);
     }
 }
 
@@ -336,24 +315,17 @@ fn review_exits_3_on_risky_change() {
 fn approval_requires_verified_bundles() {
     let dir = review_fixture();
     let dir = dir.path();
-    let rejected = approve(dir, "live", "held", "--key boss.pem --key-id boss");
-    let text = String::from_utf8_lossy(&rejected.stderr).into_owned();
-    assert_eq!(exit_code(&rejected), Some(1), "{text}");
-    assert!(text.contains("add --keys FILE") && !dir.join("approval.json").exists(), "{text}");
-    assert_eq!(exit_code(&approve(dir, "live", "held", APPROVER_ARGS)), Some(0));
+    assert_error(&approve(dir, "live", "held", "--key boss.pem --key-id boss"), "add --keys FILE");
+    assert!(!dir.join("approval.json").exists());
+    assert_success(&approve(dir, "live", "held", APPROVER_ARGS));
     let rejected = review(dir, "live", "held", "--approval approval.json --approvers approvers.json");
-    assert_eq!(exit_code(&rejected), Some(1), "{rejected:?}");
-    assert!(String::from_utf8_lossy(&rejected.stderr).contains("add --keys FILE"), "{rejected:?}");
+    assert_error(&rejected, "add --keys FILE");
     // Both commands also fail if the key set lacks the author's key.
     for output in [
         approve(dir, "live", "held", "--keys guests.json --key boss.pem --key-id boss"),
         review(dir, "live", "held", "--keys guests.json --approval approval.json --approvers approvers.json"),
     ] {
-        assert_eq!(
-            (exit_code(&output), json(&output)["reason"].as_str()),
-            (Some(2), Some("unknown_key")),
-            "{output:?}"
-        );
+        assert_rejected(&output, "unknown_key");
     }
 }
 
@@ -363,15 +335,13 @@ fn binds_approval_to_approver_and_change() {
     let dir = dir.path();
     // The author cannot approve their own change, even under another key id.
     for id in ["author", "boss"] {
-        let output = approve(dir, "live", "held", &format!("{KEY_ARGS} --key author.pem --key-id {id}"));
-        assert_eq!((exit_code(&output), json(&output)["reason"].as_str()), (Some(2), Some("author")), "{output:?}");
+        assert_rejected(&approve(dir, "live", "held", &format!("{KEY_ARGS} --key author.pem --key-id {id}")), "author");
     }
-    let output = approve(dir, "live", "calm", APPROVER_ARGS);
-    assert_eq!((exit_code(&output), json(&output)["reason"].as_str()), (Some(2), Some("nothing_held")), "{output:?}");
+    assert_rejected(&approve(dir, "live", "calm", APPROVER_ARGS), "nothing_held");
     assert!(!dir.join("approval.json").exists());
-    assert_eq!(exit_code(&approve(dir, "live", "held", APPROVER_ARGS)), Some(0));
+    assert_success(&approve(dir, "live", "held", APPROVER_ARGS));
     let good = review(dir, "live", "held", APPROVAL_ARGS);
-    assert_eq!((exit_code(&good), json(&good)["approved_by"].as_str()), (Some(0), Some("boss")), "{good:?}");
+    assert_field(&good, 0, "/approved_by", "boss");
     // The approval is void once either the live or the next bundle changes.
     publish(dir, "moved.tar.gz", "author", 6, NO_CHANGE);
     publish(dir, "other.tar.gz", "author", 8, ADD_DELETE_METHOD);
@@ -383,19 +353,11 @@ fn binds_approval_to_approver_and_change() {
     ] {
         let extra_args = format!("{KEY_ARGS} --approval approval.json --approvers {approvers}.json");
         let output = review(dir, live, next, &extra_args);
-        assert_eq!(
-            (exit_code(&output), json(&output)["approval_refused"]["reason"].as_str()),
-            (Some(3), Some(expected)),
-            "{output:?}"
-        );
+        assert_field(&output, 3, "/approval_refused/reason", expected);
     }
     std::fs::write(dir.join("approval.json"), "{}").unwrap();
     let output = review(dir, "live", "held", APPROVAL_ARGS);
-    assert_eq!(
-        (exit_code(&output), json(&output)["approval_refused"]["reason"].as_str()),
-        (Some(3), Some("bad_form")),
-        "{output:?}"
-    );
+    assert_field(&output, 3, "/approval_refused/reason", "bad_form");
 }
 
 #[test]
@@ -412,35 +374,16 @@ fn verify_matches_test_vectors() {
         let keys = ["--keys", "keys.json", "--key-id", field("keyid")];
         let claims = ["--scope", field("scope"), "--now", "1800000000"];
         let output = run(dir.path(), &[&["bundle", "verify", &file][..], &keys, &claims].concat());
-        let report = json(&output);
-        if case["recommended_accept"] == true {
-            assert_eq!(
-                (exit_code(&output), &report["accepted"]),
-                (Some(0), &true.into()),
-                "{}: {output:?}",
-                field("name")
-            );
-        } else {
-            assert_eq!(
-                (exit_code(&output), &report["accepted"]),
-                (Some(2), &false.into()),
-                "{}: {output:?}",
-                field("name")
-            );
-            assert!(
-                report["reason"].as_str().is_some_and(|reason| !reason.is_empty()),
-                "{}: {output:?}",
-                field("name")
-            );
-        }
+        let (report, accept) = (json(&output), case["recommended_accept"] == true);
+        let expected = (Some(if accept { 0 } else { 2 }), &accept.into());
+        assert_eq!((exit_code(&output), &report["accepted"]), expected, "{file}: {output:?}");
+        let has_reason = report["reason"].as_str().is_some_and(|reason| !reason.is_empty());
+        assert!(accept || has_reason, "{file}: {output:?}");
     }
 }
 
 #[test]
 fn eval_reads_argument_file_or_stdin() {
-    use std::io::Write;
-    use std::process::Stdio;
-
     let dir = fixture();
     let dir = dir.path();
     let input =
@@ -448,7 +391,7 @@ fn eval_reads_argument_file_or_stdin() {
     std::fs::write(dir.join("input.json"), input).unwrap();
     for input_arg in [input, "input.json"] {
         let output = run(dir, &["eval", "--bundle", "b.tar.gz", "--input", input_arg]);
-        assert_eq!((exit_code(&output), json(&output)["rule_id"].as_str()), (Some(0), Some("a-to-db")), "{output:?}");
+        assert_field(&output, 0, "/rule_id", "a-to-db");
     }
     let mut child = Command::new(env!("CARGO_BIN_EXE_nova-policy"))
         .current_dir(dir)
@@ -459,8 +402,7 @@ fn eval_reads_argument_file_or_stdin() {
         .unwrap();
     let denied_input = input.replace("db.t.nova", "elsewhere.t.nova");
     child.stdin.take().unwrap().write_all(denied_input.as_bytes()).unwrap();
-    let output = child.wait_with_output().unwrap();
-    assert_eq!((exit_code(&output), json(&output)["reason"].as_str()), (Some(2), Some("no_grant")), "{output:?}");
+    assert_rejected(&child.wait_with_output().unwrap(), "no_grant");
     for bad in ["{}", "nothing.json", r#"{"direction":"sideways"}"#] {
         let output = run(dir, &["eval", "--bundle", "b.tar.gz", "--input", bad]);
         assert_eq!(exit_code(&output), Some(1), "{bad}: {output:?}");
@@ -491,13 +433,7 @@ fn path_prints_canonical_form_or_reason() {
         let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
         match expected {
             Ok(path) => assert_eq!((exit_code(&output), text.as_str()), (Some(0), path), "{target}"),
-            Err(reason) => {
-                assert_eq!(
-                    (exit_code(&output), json(&output)["reason"].as_str()),
-                    (Some(2), Some(reason)),
-                    "{target}: {output:?}"
-                );
-            }
+            Err(reason) => assert_rejected(&output, reason),
         }
     }
 }

@@ -1,12 +1,14 @@
 //! CLI file handling: only regular files are read or replaced, and no command blocks on a FIFO.
 
+use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 
-use crate::cli_support::{build, exit_code, fixture, run, run_line, verify};
+use crate::cli_support::{assert_error, assert_success, build, exit_code, fixture, run_line, verify};
 
 fn create_fifo(dir: &Path, name: &str) -> PathBuf {
     let path = dir.join(name);
@@ -41,19 +43,13 @@ fn never_replaces_fifo_or_symlink() {
     let root = dir.path();
     let path = create_fifo(root, "out");
     for command in WRITE_COMMANDS {
-        let output = run_line(root, &format!("{command} out"));
-        let message = String::from_utf8_lossy(&output.stderr).into_owned();
         // `keygen` first reads the existing public key file, which must be a regular file.
         let expected = if command.starts_with("keygen") { "not a regular file" } else { "has no reader" };
-        assert!(exit_code(&output) == Some(1) && message.contains(expected), "{command}: {output:?}");
+        assert_error(&run_line(root, &format!("{command} out")), expected);
         assert!(is_fifo(&path), "{command}");
     }
     for command in &WRITE_COMMANDS[..4] {
-        let mut reader = std::fs::OpenOptions::new()
-            .read(true)
-            .custom_flags(nix::fcntl::OFlag::O_NONBLOCK.bits())
-            .open(&path)
-            .unwrap();
+        let mut reader = File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(&path).unwrap();
         assert_eq!(exit_code(&run_line(root, &format!("{command} out"))), Some(0), "{command}");
         let mut content = Vec::new();
         reader.read_to_end(&mut content).unwrap();
@@ -85,7 +81,7 @@ fn writes_only_payload_to_stdout() {
     }
     let bundle = run_line(root, &format!("{} -", WRITE_COMMANDS[1]));
     std::fs::write(root.join("s.tar.gz"), &bundle.stdout).unwrap();
-    assert_eq!(exit_code(&verify(root, "s.tar.gz", "--scope node-1")), Some(0), "{bundle:?}");
+    assert_success(&verify(root, "s.tar.gz", "--scope node-1"));
     let rejected = run_line(root, "keygen -o - --public keys.json --key-id k2");
     assert!(exit_code(&rejected) == Some(1) && rejected.stdout.is_empty(), "{rejected:?}");
     assert!(!root.join("-").exists());
@@ -110,9 +106,7 @@ fn rejects_non_regular_input_files() {
             format!("review --live {bad} --next b.tar.gz"),
             format!("review --live b.tar.gz --next b.tar.gz --in-use {bad}"),
         ] {
-            let output = run_line(root, &command);
-            let message = String::from_utf8_lossy(&output.stderr).into_owned();
-            assert!(exit_code(&output) == Some(1) && message.contains("not a regular file"), "{command}: {output:?}");
+            assert_error(&run_line(root, &command), "not a regular file");
         }
         let rules = std::fs::read_to_string(root.join("rules.yaml")).unwrap();
         std::fs::write(root.join("bad.yaml"), rules.replace("partner-ca.pem", bad)).unwrap();
@@ -126,33 +120,18 @@ fn rejects_non_regular_input_files() {
 fn sign_rejects_non_bundle_files() {
     let dir = write_fixture();
     let root = dir.path();
-    let sign = |dir: &str| run(root, &["bundle", "sign", dir, "--key", "key.pem", "--key-id", "k1", "-o", "s"]);
-    std::fs::create_dir(root.join("rules")).unwrap();
-    std::fs::copy(root.join("rules.yaml"), root.join("rules/data.json")).unwrap();
-    for (file, expected) in
-        [("key.pem", "key.pem is not a bundle file"), ("notes.txt", "notes.txt is not a bundle file")]
-    {
-        std::fs::write(root.join("in").join(file), "x").unwrap();
-        let output = sign("in");
-        let message = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(exit_code(&output) == Some(1) && message.contains(expected), "{output:?}");
-        std::fs::remove_file(root.join("in").join(file)).unwrap();
-    }
-    for (file, content, expected) in [("data.json", r#"{"other":1}"#, "in: "), ("a.rego", "package other\n", "in: ")] {
+    let sign = || run_line(root, "bundle sign in --key key.pem --key-id k1 -o s");
+    for (file, content, expected) in [
+        ("key.pem", "x", "key.pem is not a bundle file"),
+        ("notes.txt", "x", "notes.txt is not a bundle file"),
+        ("data.json", r#"{"other":1}"#, "in: "),
+        ("a.rego", "package other\n", "in: "),
+    ] {
         std::fs::write(root.join("in").join(file), content).unwrap();
-        let output = sign("in");
-        let message = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(
-            exit_code(&output) == Some(1) && message.contains(expected),
-            "invalid bundle content should be rejected: {output:?}"
-        );
+        assert_error(&sign(), expected);
         std::fs::remove_file(root.join("in").join(file)).unwrap();
     }
     std::fs::remove_file(root.join("in/.manifest")).unwrap();
-    let output = sign("in");
-    assert!(
-        exit_code(&output) == Some(1) && String::from_utf8_lossy(&output.stderr).contains("no .manifest"),
-        "{output:?}"
-    );
+    assert_error(&sign(), "no .manifest");
     assert!(!root.join("s").exists());
 }

@@ -5,7 +5,7 @@ use std::process::Output;
 
 use serde_json::json;
 
-use crate::cli_support::{exit_code, json, run, run_line};
+use crate::cli_support::{assert_field, assert_rejected, assert_success, exit_code, json, run_line};
 
 const SIGN_ARGS: &str = "--key release.pem --key-id release --owners owners.json --security security.json";
 
@@ -13,8 +13,7 @@ const SIGN_ARGS: &str = "--key release.pem --key-id release --owners owners.json
 fn profile_fixture() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     for (id, public) in [("release", "keys.json"), ("olga", "owners.json"), ("sven", "security.json")] {
-        let output = run_line(dir.path(), &format!("keygen -o {id}.pem --public {public} --key-id {id}"));
-        assert_eq!(exit_code(&output), Some(0), "{output:?}");
+        assert_success(&run_line(dir.path(), &format!("keygen -o {id}.pem --public {public} --key-id {id}")));
     }
     let record = |number: u32, reason: &str| {
         json!({
@@ -32,46 +31,39 @@ fn sign(dir: &Path, extra_args: &str) -> Output {
     run_line(dir, &format!("profile sign web.json {SIGN_ARGS} -o signed.json {extra_args}"))
 }
 
-fn reason(output: &Output) -> String {
-    json(output)["reason"].as_str().unwrap_or_default().to_owned()
-}
-
 #[test]
 fn signing_requires_both_approvals() {
     let dir = profile_fixture();
     let dir = dir.path();
     let proposed = run_line(dir, "profile propose --log log --workload web -o web.json");
-    assert_eq!(exit_code(&proposed), Some(0), "{proposed:?}");
+    assert_success(&proposed);
     assert!(String::from_utf8_lossy(&proposed.stderr).contains("skipped: mount"), "{proposed:?}");
 
     let diff = run_line(dir, "profile diff web.json");
     let text = String::from_utf8_lossy(&diff.stdout).into_owned();
     assert!(exit_code(&diff) == Some(3) && text.contains("security must approve") && text.contains("chroot"), "{text}");
-    assert_eq!(json(&run_line(dir, "profile diff web.json --json"))["verdict"], "held");
+    let diff = json(&run_line(dir, "profile diff web.json --json"));
+    assert!(diff["verdict"] == "held" && diff["changes"][0]["description"].is_string(), "{diff}");
 
-    let unapproved = sign(dir, "");
-    assert_eq!((exit_code(&unapproved), reason(&unapproved).as_str()), (Some(2), "not_approved"), "{unapproved:?}");
+    assert_rejected(&sign(dir, ""), "not_approved");
     for (id, role) in [("olga", "owner"), ("sven", "security")] {
         let approve = format!("profile approve web.json --role {role} --key {id}.pem --key-id {id} -o by-{role}.json");
         assert_eq!(exit_code(&run_line(dir, &approve)), Some(0), "{role}");
     }
-    assert_eq!(reason(&sign(dir, "--approval by-owner.json")), "not_approved");
-    let signed = sign(dir, "--approval by-owner.json --approval by-security.json");
-    assert_eq!(exit_code(&signed), Some(0), "{signed:?}");
+    assert_rejected(&sign(dir, "--approval by-owner.json"), "not_approved");
+    assert_success(&sign(dir, "--approval by-owner.json --approval by-security.json"));
 
     let verified = run_line(dir, "profile verify signed.json --keys keys.json");
-    assert_eq!((exit_code(&verified), &json(&verified)["workload"]), (Some(0), &json!("web")), "{verified:?}");
+    assert_field(&verified, 0, "/workload", "web");
     let rejected = run_line(dir, "profile verify signed.json --keys owners.json");
-    assert_eq!((exit_code(&rejected), reason(&rejected).as_str()), (Some(2), "unknown_key"), "{rejected:?}");
+    assert_rejected(&rejected, "unknown_key");
     let proposed = run_line(dir, "profile propose --log log --workload web --serial 2 -o next.json");
-    assert_eq!(exit_code(&proposed), Some(0), "{proposed:?}");
+    assert_success(&proposed);
     let sha256 = json(&verified)["sha256"].as_str().unwrap().to_owned();
     let resign = "profile sign next.json --from signed.json --keys keys.json --key release.pem --key-id release -o next-signed.json";
     assert_eq!(exit_code(&run_line(dir, resign)), Some(0), "a profile without additions needs no approval");
-    let revoked = run_line(dir, &format!("{resign} --revoked {sha256}"));
-    assert_eq!((exit_code(&revoked), reason(&revoked).as_str()), (Some(2), "mismatch"), "{revoked:?}");
-    let unchanged = run_line(dir, "profile diff web.json --from signed.json");
-    assert_eq!(exit_code(&unchanged), Some(0), "{unchanged:?}");
+    assert_rejected(&run_line(dir, &format!("{resign} --revoked {sha256}")), "mismatch");
+    assert_success(&run_line(dir, "profile diff web.json --from signed.json"));
 }
 
 #[test]
@@ -84,9 +76,8 @@ fn round_trips_container_runtime_formats() {
         let warned = String::from_utf8_lossy(&exported.stderr).contains("no-new-privileges");
         assert!(exit_code(&exported) == Some(0) && warned, "{exported:?}");
         let image = format!("sha256:{}", "ab".repeat(32));
-        let import =
-            ["profile", "import", "out.json", "--tenant", "t", "--workload", "web", "--image", &image, "-o", "in.json"];
-        assert_eq!(exit_code(&run(dir, &import)), Some(0), "{format}");
+        let import = format!("profile import out.json --tenant t --workload web --image {image} -o in.json");
+        assert_success(&run_line(dir, &import));
         let read = |name: &str| std::fs::read(dir.join(name)).expect(name);
         let seccomp_section =
             |name: &str| serde_json::from_slice::<serde_json::Value>(&read(name)).expect(name)["seccomp"].clone();
@@ -97,6 +88,6 @@ fn round_trips_container_runtime_formats() {
 #[test]
 fn propose_reports_wrong_tenant_on_stderr() {
     let rejected = run_line(profile_fixture().path(), "profile propose --log log --tenant other --workload web");
-    assert_eq!((exit_code(&rejected), reason(&rejected).as_str()), (Some(2), "mismatch"), "{rejected:?}");
+    assert_rejected(&rejected, "mismatch");
     assert!(String::from_utf8_lossy(&rejected.stderr).contains("--tenant"), "{rejected:?}");
 }

@@ -25,6 +25,30 @@ pub(crate) fn exit_code(output: &Output) -> Option<i32> {
     output.status.code()
 }
 
+#[track_caller]
+pub(crate) fn assert_success(output: &Output) {
+    assert_eq!(exit_code(output), Some(0), "{output:?}");
+}
+
+/// Asserts that the command exited with 1 and printed `message` to stderr.
+#[track_caller]
+pub(crate) fn assert_error(output: &Output, message: &str) {
+    let has_message = String::from_utf8_lossy(&output.stderr).contains(message);
+    assert!(exit_code(output) == Some(1) && has_message, "expected an error with {message:?}: {output:?}");
+}
+
+/// Asserts the exit code and one field of the JSON output, given as a JSON pointer.
+#[track_caller]
+pub(crate) fn assert_field(output: &Output, code: i32, pointer: &str, expected: impl Into<Value>) {
+    assert_eq!((exit_code(output), json(output).pointer(pointer)), (Some(code), Some(&expected.into())), "{output:?}");
+}
+
+/// Asserts that the command exited with 2 and reported `reason`.
+#[track_caller]
+pub(crate) fn assert_rejected(output: &Output, reason: &str) {
+    assert_field(output, 2, "/reason", reason);
+}
+
 /// Creates a directory with rules, workloads, a signing key and a bundle for node-1.
 pub(crate) fn fixture() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
@@ -35,10 +59,8 @@ pub(crate) fn fixture() -> tempfile::TempDir {
     ] {
         std::fs::copy(data_path(from), dir.path().join(to)).expect(from);
     }
-    let keygen = run(dir.path(), &["keygen", "-o", "key.pem", "--public", "keys.json", "--key-id", "k1"]);
-    assert_eq!(exit_code(&keygen), Some(0), "{keygen:?}");
-    let built = build(dir.path(), "b.tar.gz");
-    assert_eq!(exit_code(&built), Some(0), "{built:?}");
+    assert_success(&run_line(dir.path(), "keygen -o key.pem --public keys.json --key-id k1"));
+    assert_success(&build(dir.path(), "b.tar.gz"));
     dir
 }
 
@@ -50,8 +72,7 @@ pub(crate) fn build(dir: &Path, output: &str) -> Output {
 
 /// Verifies a bundle against the keys in `dir`.
 pub(crate) fn verify(dir: &Path, file: &str, extra_args: &str) -> Output {
-    let args = format!("bundle verify {file} --keys keys.json --key-id k1 {extra_args}");
-    run(dir, &args.split_whitespace().collect::<Vec<_>>())
+    run_line(dir, &format!("bundle verify {file} --keys keys.json --key-id k1 {extra_args}"))
 }
 
 /// Runs `nova-policy` with whitespace-separated arguments.

@@ -34,9 +34,6 @@ pub const REGO: &str = include_str!("../../rego/authz.rego");
 pub const WASM: &[u8] = include_bytes!("../../rego/policy.wasm");
 
 /// Verifies a bundle's signature, scope, validity period and contents, and parses its Rego modules.
-///
-/// # Errors
-/// Returns the first check that failed.
 pub fn verify(bundle: &[u8], options: &VerifyOptions<'_>) -> Result<VerifiedBundle, BundleError> {
     nova_bundle::verify_with(bundle, options, modules::check)
 }

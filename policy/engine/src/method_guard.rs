@@ -8,7 +8,7 @@ use thiserror::Error;
 /// Methods that are never proxied. CONNECT requests a tunnel; TRACE and TRACK echo the request, including credentials.
 ///
 /// Compared case-insensitively, because some servers accept lower case.
-const FORBIDDEN_METHODS: [&str; 3] = ["CONNECT", "TRACE", "TRACK"];
+pub(crate) const FORBIDDEN_METHODS: [&str; 3] = ["CONNECT", "TRACE", "TRACK"];
 
 /// Methods that an override may name. A closed list keeps arbitrary header and query values out of the audit log.
 const OVERRIDABLE: [&str; 8] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "MERGE"];
@@ -34,10 +34,7 @@ impl MethodError {
     }
 }
 
-/// Validates a request's method and any method override in its query string.
-///
-/// # Errors
-/// Returns [`MethodError`] if the method is forbidden or the override is invalid.
+/// Rejects a forbidden method, or an invalid method override in the query string.
 pub fn check(method: &str, query: Option<&str>) -> Result<(), MethodError> {
     if FORBIDDEN_METHODS.iter().any(|forbidden| method.eq_ignore_ascii_case(forbidden)) {
         return Err(MethodError::Forbidden);
@@ -67,10 +64,8 @@ pub fn method_override<'a>(
     let mut overrides = values.filter(|value| !value.eq_ignore_ascii_case(method));
     let Some(first) = overrides.next() else { return Ok(None) };
     let known = OVERRIDABLE.into_iter().find(|known| first.eq_ignore_ascii_case(known));
-    known
-        .filter(|known| overrides.all(|value| value.eq_ignore_ascii_case(known)))
-        .map(Some)
-        .ok_or(MethodError::Override)
+    let unanimous = known.filter(|known| overrides.all(|value| value.eq_ignore_ascii_case(known)));
+    unanimous.map(Some).ok_or(MethodError::Override)
 }
 
 /// A lowercase name with every non-alphanumeric character replaced by `-`.
@@ -82,11 +77,7 @@ impl<'a> NormalizedName<'a> {
     /// Normalizes `name`, which must already be lowercase.
     pub fn new(name: &'a str) -> Self {
         let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '-';
-        Self(if name.contains(is_separator) {
-            Cow::Owned(name.replace(is_separator, "-"))
-        } else {
-            Cow::Borrowed(name)
-        })
+        Self(if name.contains(is_separator) { name.replace(is_separator, "-").into() } else { name.into() })
     }
 }
 
@@ -156,11 +147,8 @@ mod tests {
             ("GET", "_method"),
             ("PUT", "_method=+PUT"),
         ] {
-            assert_eq!(
-                method_override("GET", [header.as_bytes()], query),
-                Err(MethodError::Override),
-                "{header} {query}"
-            );
+            let result = method_override("GET", [header.as_bytes()], query);
+            assert_eq!(result, Err(MethodError::Override), "{header} {query}");
         }
     }
 }

@@ -297,12 +297,11 @@ impl Query {
         known.extend(numbered.iter().map(|(name, _)| name.clone()));
         known.sort();
         known.dedup();
+        let name_of = |number| numbered.iter().find(|(_, port)| Some(*port) == number).map(|(name, _)| name.clone());
         match self.port.as_deref() {
             Some(text) => {
                 let by_number = parse_port(text).ok();
-                let named =
-                    numbered.iter().find(|(_, number)| Some(*number) == by_number).map(|(name, _)| name.clone());
-                match (named, by_number, known.as_slice()) {
+                match (name_of(by_number), by_number, known.as_slice()) {
                     (Some(name), ..) => Ok(name),
                     // The bundle lacks the port number because no local workload calls it, but there is only one port.
                     (None, Some(_), [only]) => Ok(only.clone()),
@@ -311,11 +310,7 @@ impl Query {
                 }
             }
             None if known.len() == 1 => Ok(known.remove(0)),
-            None if number.is_some() => match numbered.iter().find(|(_, port)| Some(*port) == number) {
-                Some((name, _)) => Ok(name.clone()),
-                None => Err(QueryError::Port { to: target.to_owned(), known }),
-            },
-            None => Err(QueryError::Port { to: target.to_owned(), known }),
+            None => name_of(number).ok_or_else(|| QueryError::Port { to: target.to_owned(), known }),
         }
     }
 

@@ -1,107 +1,86 @@
 //! The risks that a review can report.
 
 use std::collections::BTreeSet;
-use std::fmt;
 
 use aws_lc_rs::digest;
 use serde::Serialize;
+use strum::{Display, IntoStaticStr, VariantArray};
 
 /// Maximum length in bytes of a risk's description. Path lists can be long.
 const MAX_TEXT_LEN: usize = 300;
 
-/// Defines the risk kinds and their names from a single list, so that no table can miss one.
-macro_rules! risk_kinds {
-    ($($(#[$doc:meta])* $kind:ident = $name:literal,)*) => {
-        /// The closed set of risk kinds.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub enum RiskKind {
-            $($(#[$doc])* $kind,)*
-        }
-
-        impl RiskKind {
-            /// All variants, in declaration order.
-            pub const ALL: &[Self] = &[$(Self::$kind),*];
-
-            /// Returns the name used in JSON.
-            pub fn as_str(self) -> &'static str {
-                match self {
-                    $(Self::$kind => $name,)*
-                }
-            }
-        }
-    };
-}
-
-risk_kinds! {
+/// The closed set of risk kinds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Display, IntoStaticStr, VariantArray)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum RiskKind {
     /// A new external destination receives a credential.
-    NewExternalCredential = "new_external_credential",
+    NewExternalCredential,
     /// A new destination has a wildcard host.
-    WildcardHost = "wildcard_host",
+    WildcardHost,
     /// A new path has a wildcard, or a new rule has no `http` block.
-    WildcardPath = "wildcard_path",
+    WildcardPath,
     /// A pair gains a write method that it did not have.
-    NewWriteMethod = "new_write_method",
+    NewWriteMethod,
     /// A new peer can reach a port whose traffic is not inspected.
-    NewTcpPeer = "new_tcp_peer",
+    NewTcpPeer,
     /// Requests may upgrade to an uninspected stream.
-    UpgradeAdded = "upgrade_added",
+    UpgradeAdded,
     /// Paths may contain encoded slashes, which some servers treat as separators.
-    EncodedSlashAdded = "encoded_slash_added",
+    EncodedSlashAdded,
     /// Paths may be double-encoded, which some servers decode twice.
-    EncodedPercentAdded = "encoded_percent_added",
+    EncodedPercentAdded,
     /// Paths may contain empty segments, which some servers merge.
-    EmptySegmentsAdded = "empty_segments_added",
+    EmptySegmentsAdded,
     /// Paths may contain dot segments, which servers other than object stores resolve.
-    LiteralPathsAdded = "literal_paths_added",
+    LiteralPathsAdded,
     /// A rule that is in use was removed.
-    RuleRemoved = "rule_removed",
+    RuleRemoved,
     /// An existing pair starts allowing would-be denials.
-    AuditOn = "audit_on",
+    AuditOn,
     /// An existing pair starts enforcing denials.
-    AuditOff = "audit_off",
+    AuditOff,
     /// A new pair is in audit mode, which allows requests that match no rule.
-    NewAuditPair = "new_audit_pair",
+    NewAuditPair,
     /// A workload's labels changed, which affects selectors in other bundles.
-    LabelsChanged = "labels_changed",
+    LabelsChanged,
     /// A port's number, mode or protocol changed.
-    PortChanged = "port_changed",
+    PortChanged,
     /// A CA's certificates or a destination's CA changed.
-    CaChanged = "ca_changed",
+    CaChanged,
     /// The TLS mode for a destination changed.
-    TlsChanged = "tls_changed",
+    TlsChanged,
     /// The parent proxy for a destination changed.
-    RouteChanged = "route_changed",
+    RouteChanged,
     /// A pair that was authorized per request may now exchange arbitrary bytes.
-    HttpBlockDropped = "http_block_dropped",
+    HttpBlockDropped,
     /// A source, destination or resolvable address range grew.
-    WiderRange = "wider_range",
+    WiderRange,
     /// The set of callers under one CA or issuer grew.
-    WiderPeer = "wider_peer",
+    WiderPeer,
     /// A pair's credential was added or changed.
-    CredentialChanged = "credential_changed",
+    CredentialChanged,
     /// A credential's definition changed.
-    CredentialDefinition = "credential_definition",
+    CredentialDefinition,
     /// A workload's identity changed or has an unusual form.
-    IdentityChanged = "identity_changed",
+    IdentityChanged,
     /// A different existing rule now wins, and its settings differ.
-    RuleOrder = "rule_order",
+    RuleOrder,
     /// The Rego, Wasm or manifest changed.
-    PolicyCode = "policy_code",
+    PolicyCode,
     /// The data schema version changed.
-    SchemaChanged = "schema_changed",
+    SchemaChanged,
     /// A difference that this build cannot classify.
-    UnknownDifference = "unknown_difference",
+    UnknownDifference,
 }
 
-impl Serialize for RiskKind {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(self.as_str())
-    }
-}
+impl RiskKind {
+    /// All variants, in declaration order.
+    pub const ALL: &[Self] = Self::VARIANTS;
 
-impl fmt::Display for RiskKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.as_str())
+    /// Returns the name used in JSON.
+    pub fn as_str(self) -> &'static str {
+        self.into()
     }
 }
 
@@ -138,18 +117,11 @@ impl RiskSet {
         self.0.insert(Risk { kind, pair: pair.into(), rule: rule.to_owned(), before, after });
     }
 
-    /// Adds a risk if `before` and `after` differ.
-    pub fn add_if_changed(
-        &mut self,
-        kind: RiskKind,
-        pair: &str,
-        rule: &str,
-        before: Option<String>,
-        after: Option<String>,
-    ) {
+    /// Records a risk that concerns no particular rule, if `before` and `after` differ.
+    pub fn add_if_changed(&mut self, kind: RiskKind, pair: &str, before: Option<String>, after: Option<String>) {
         if before != after {
             let text = |side: Option<String>| side.unwrap_or_else(|| "(none)".to_owned());
-            self.add(kind, pair, rule, text(before), text(after));
+            self.add(kind, pair, "", text(before), text(after));
         }
     }
 
@@ -169,7 +141,7 @@ fn truncate(text: String) -> String {
     if text.len() <= MAX_TEXT_LEN {
         return text;
     }
-    let end = (0..=MAX_TEXT_LEN).rev().find(|index| text.is_char_boundary(*index)).unwrap_or(0);
+    let end = text.floor_char_boundary(MAX_TEXT_LEN);
     format!("{}... ({} bytes, {})", &text[..end], text.len(), hash(text.as_bytes()))
 }
 

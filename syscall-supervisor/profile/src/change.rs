@@ -10,8 +10,9 @@ use super::tables::{RISKY_SYSCALLS, SHELLS, WRITABLE_DIRS, is_always_denied};
 use super::{Profile, Program};
 
 /// A role that can approve profile changes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum Role {
     /// The owner of the app.
     Owner,
@@ -22,10 +23,7 @@ pub enum Role {
 impl Role {
     /// Returns the lowercase role name.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Owner => "owner",
-            Self::Security => "security",
-        }
+        self.into()
     }
 }
 
@@ -57,7 +55,7 @@ pub struct Change {
     /// The affected part of the profile.
     pub kind: ChangeKind,
     /// Human-readable description of the permission.
-    pub what: String,
+    pub description: String,
     /// The reason that security approval is needed. If empty, the app's owner may approve.
     pub risk: String,
 }
@@ -126,7 +124,7 @@ impl Grant<'_> {
             Self::Execute(path) => (ChangeKind::Execute, (*path).to_owned()),
             Self::ExecuteAnywhere => (ChangeKind::Execute, "anywhere".to_owned()),
         };
-        Change { added, kind, what: description, risk: self.risk().unwrap_or_default().to_owned() }
+        Change { added, kind, description, risk: self.risk().unwrap_or_default().to_owned() }
     }
 
     fn risk(&self) -> Option<&'static str> {

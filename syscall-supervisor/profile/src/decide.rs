@@ -101,13 +101,10 @@ impl Profile {
     }
 
     fn check_exec_file(&self, file: &ExecFile) -> SyscallReason {
-        let Some(sha256) = file.sha256 else {
-            return if file.path.is_empty() { SyscallReason::NoBackingFile } else { SyscallReason::Unreadable };
-        };
         if file.path.is_empty() {
             return SyscallReason::NoBackingFile;
         }
-        let sha256 = hex::encode(sha256);
+        let Some(sha256) = file.sha256.map(hex::encode) else { return SyscallReason::Unreadable };
         let matches_file = |path: &str, hash: &str| path.as_bytes() == file.path && hash == sha256;
         let is_listed = self.nova.programs.iter().any(|program| matches_file(&program.path, &program.sha256));
         if is_listed { SyscallReason::Listed } else { SyscallReason::ProgramNotListed }

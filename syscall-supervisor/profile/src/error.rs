@@ -43,6 +43,10 @@ pub enum ProfileError {
 }
 
 impl ProfileError {
+    pub(super) fn invalid_field(key: &'static str, message: String, remedy: &'static str) -> Self {
+        Self::Diagnostics(vec![InvalidFieldError::new(key, message, remedy)])
+    }
+
     /// Returns the machine-readable error code.
     pub fn reason(&self) -> &'static str {
         match self {

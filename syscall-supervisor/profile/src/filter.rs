@@ -60,12 +60,8 @@ struct Instruction {
 impl Profile {
     /// Returns the seccomp filter and executable paths for running the app on `arch`.
     pub fn plan(&self, arch: Arch) -> LaunchPlan {
-        let execute = self.nova.execute.iter().map(|path| path.clone().into_bytes()).collect();
-        LaunchPlan {
-            filters: vec![build_filter(arch, &self.seccomp.allowed(arch))],
-            executable_paths: execute,
-            hold_ms: 0,
-        }
+        let executable_paths = self.nova.execute.iter().map(|path| path.clone().into_bytes()).collect();
+        LaunchPlan { filters: vec![build_filter(arch, &self.seccomp.allowed(arch))], executable_paths, hold_ms: 0 }
     }
 }
 
@@ -106,15 +102,12 @@ fn build_filter(arch: Arch, allowed: &BTreeMap<u32, Alternatives<'_>>) -> Vec<u8
     for guard in &GUARDS {
         // A syscall that only has to appear unimplemented is not an attack, and every new thread tries it.
         let deny = ret(if guard.errno == EPERM { RET_USER_NOTIF } else { RET_ERRNO | u32::from(guard.errno) });
-        program.extend(
-            guard.call.number(arch.audit_arch()).into_iter().flat_map(|number| emit_guard(number, guard, deny)),
-        );
+        let number = guard.call.number(arch.audit_arch());
+        program.extend(number.into_iter().flat_map(|number| emit_guard(number, guard, deny)));
     }
+    let is_decided_in_guest = |name: &str| !EXEC_SYSCALLS.contains(&name) && !tables::is_always_denied(name);
     for (number, alternatives) in allowed {
-        if arch
-            .known_name(*number)
-            .is_some_and(|name| !EXEC_SYSCALLS.contains(&name) && !tables::is_always_denied(name))
-        {
+        if arch.known_name(*number).is_some_and(is_decided_in_guest) {
             program.extend(emit_syscall(*number, alternatives));
         }
     }

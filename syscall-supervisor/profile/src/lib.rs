@@ -23,7 +23,6 @@ mod filter;
 mod formats;
 mod printable;
 mod propose;
-mod schema;
 mod seccomp;
 mod signed;
 mod tables;
@@ -45,7 +44,6 @@ pub use filter::{filter_for_vmm, plan_for_recording};
 pub use formats::{ImportedSeccomp, export_oci, export_spo, import};
 pub use printable::is_printable_char;
 pub use propose::{OUTAGE_REASONS, Proposal, ProposalOptions, propose};
-pub use schema::schema;
 pub use seccomp::{Action, Condition, DefaultAction, Operator, Rule, Seccomp};
 pub use signed::{ApproverKeys, VerifiedProfile, sign, verify};
 pub use tables::{is_always_denied, significant_args};
@@ -119,6 +117,14 @@ impl Profile {
         let canonical = Json::parse(&text).map(|json| json.to_canonical()).unwrap_or_default();
         hex::encode(digest::digest(&digest::SHA256, canonical.as_bytes()))
     }
+}
+
+/// Returns the JSON Schema of a profile, for editor support.
+///
+/// # Errors
+/// Fails only if the embedded schema is not valid JSON, which tests rule out.
+pub fn schema() -> serde_json::Result<serde_json::Value> {
+    serde_json::from_str(include_str!("schema.json"))
 }
 
 /// Parses JSON strictly, rejecting duplicate and unknown fields.

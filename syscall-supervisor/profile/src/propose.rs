@@ -98,13 +98,11 @@ pub fn propose(log: &str, options: ProposalOptions) -> Result<Proposal, ProfileE
     };
     // In recording mode, an endpoint does not have to declare its image.
     records.retain(|record| record.image.is_empty() || record.image == image.as_str());
-    let (gaps, records): (Vec<SyscallRecord>, Vec<SyscallRecord>) =
-        records.into_iter().partition(|record| record.kind == DROPPED_KIND);
+    let (gaps, records): (Vec<_>, Vec<_>) = records.into_iter().partition(|record| record.kind == DROPPED_KIND);
     let Some(first) = records.first() else {
         let remedy = "record it first, or correct --tenant, --workload and --image";
-        return Err(ProfileError::Mismatch(format!(
-            "the log has no syscalls of {workload} with image {image}: {remedy}"
-        )));
+        let message = format!("the log has no syscalls of {workload} with image {image}: {remedy}");
+        return Err(ProfileError::Mismatch(message));
     };
     // An empty `execute` means unrestricted. That is preserved only for a profile that already lists programs.
     let is_unlimited = from.as_ref().is_some_and(|from| from.nova.execute.is_empty() && !from.nova.programs.is_empty());
@@ -124,12 +122,8 @@ pub fn propose(log: &str, options: ProposalOptions) -> Result<Proposal, ProfileE
             with_baseline(Profile { version: VERSION, tenant, workload, image, serial: 1, seccomp, nova })
         }
     };
-    let mut skipped: BTreeSet<String> = dropped_records_warning(&gaps).into_iter().collect();
-    for record in &records {
-        if let Err(error) = allow_record(&mut profile, record) {
-            skipped.insert(error);
-        }
-    }
+    let mut skipped = BTreeSet::from_iter(dropped_records_warning(&gaps));
+    skipped.extend(records.iter().filter_map(|record| allow_record(&mut profile, record).err()));
     if is_unlimited {
         profile.nova.execute.clear();
     }
@@ -308,15 +302,12 @@ fn collapse_into_dirs(nova: &mut NovaExtension) {
 
 /// Returns conditions that pin the syscall's significant arguments to their recorded values.
 fn significant_conditions(name: &str, registers: &[u64; SYSCALL_ARG_COUNT]) -> Vec<Condition> {
-    significant_args(name)
-        .iter()
-        .map(|(index, mask)| {
-            let register = registers.get(usize::from(*index)).copied().unwrap_or_default();
-            let index = *index;
-            match *mask {
-                u64::MAX => Condition { index, value: register, value_two: 0, op: Operator::Equal },
-                mask => Condition { index, value: mask, value_two: register & mask, op: Operator::MaskedEqual },
-            }
-        })
-        .collect()
+    let pin = |&(index, mask): &(u8, u64)| {
+        let register = registers.get(usize::from(index)).copied().unwrap_or_default();
+        match mask {
+            u64::MAX => Condition { index, value: register, value_two: 0, op: Operator::Equal },
+            mask => Condition { index, value: mask, value_two: register & mask, op: Operator::MaskedEqual },
+        }
+    };
+    significant_args(name).iter().map(pin).collect()
 }

@@ -89,8 +89,7 @@ pub fn sign(
     if let Some(role) = needed.iter().find(is_missing) {
         return Err(ProfileError::NotApproved(*role));
     }
-    let approvals: Vec<String> =
-        given.iter().map(|(role, approver_id)| format!("{}:{approver_id}", role.as_str())).collect();
+    let approvals: Vec<_> = given.iter().map(|(role, key_id)| format!("{}:{key_id}", role.as_str())).collect();
     let ancestors: Vec<String> =
         live.map(|live| live.ancestors.iter().chain([&live.sha256]).cloned().collect()).unwrap_or_default();
     let jws = detached::sign(JWS_TYPE, &payload(&profile.sha256(), &approvals, &ancestors), key, key_id);
@@ -118,14 +117,10 @@ pub fn verify(text: &[u8], keys: &VerifyKeys) -> Result<VerifiedProfile, Profile
 
 /// Rejects profiles that list an always-denied syscall, which would misleadingly appear allowed.
 fn check_no_denied_syscalls(profile: &Profile) -> Result<(), ProfileError> {
-    let names =
-        profile.seccomp.syscalls.iter().flat_map(|rule| &rule.names).filter(|name| tables::is_always_denied(name));
-    let diagnostics: Vec<InvalidFieldError> = names
-        .map(|name| {
-            let message = format!("{name} is always denied");
-            InvalidFieldError::new("seccomp.syscalls.names", message, "remove it; an app that needs it cannot run here")
-        })
-        .collect();
+    let names = profile.seccomp.syscalls.iter().flat_map(|rule| &rule.names);
+    let remedy = "remove it; an app that needs it cannot run here";
+    let diagnose = |name| InvalidFieldError::new("seccomp.syscalls.names", format!("{name} is always denied"), remedy);
+    let diagnostics: Vec<_> = names.filter(|name| tables::is_always_denied(name)).map(diagnose).collect();
     if diagnostics.is_empty() { Ok(()) } else { Err(ProfileError::Diagnostics(diagnostics)) }
 }
 

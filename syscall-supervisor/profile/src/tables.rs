@@ -146,18 +146,15 @@ pub(super) const RISKY_SYSCALLS: [(&str, &str); 23] = [
     ("vhangup", "revokes other processes' access to a terminal"),
 ];
 
-/// Syscalls whose effect depends on their arguments, with the index and mask of each significant one. Proposals allow
-/// only the recorded values.
-const SIGNIFICANT_ARGS: [(&str, &[(u8, u64)]); 2] = [
-    // Family; type without SOCK_CLOEXEC and SOCK_NONBLOCK; protocol.
-    ("socket", &[(0, u64::MAX), (1, 0xf), (2, u64::MAX)]),
-    ("personality", &[(0, u64::MAX)]),
-];
-
-/// Returns the index and mask of each significant argument of a syscall. If there are any, audit records should include
-/// the arguments.
+/// Returns the index and mask of each argument that changes a syscall's effect. If there are any, audit records should
+/// include the arguments, and proposals allow only the recorded values.
 pub fn significant_args(call: &str) -> &'static [(u8, u64)] {
-    SIGNIFICANT_ARGS.iter().find(|(name, _)| *name == call).map(|(_, registers)| *registers).unwrap_or_default()
+    match call {
+        // Family; type without SOCK_CLOEXEC and SOCK_NONBLOCK; protocol.
+        "socket" => &[(0, u64::MAX), (1, 0xf), (2, u64::MAX)],
+        "personality" => &[(0, u64::MAX)],
+        _ => &[],
+    }
 }
 
 /// Shells, interpreters and tools that can run arbitrary commands. Matched against the leading letters of the file

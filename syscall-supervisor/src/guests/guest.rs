@@ -55,18 +55,11 @@ impl GuestHandler {
     pub(super) fn new(
         endpoint: Endpoint,
         journal: Journal,
-        decider: &Arc<SyscallDecider>,
-        counters: &Arc<SyscallCounters>,
+        decider: Arc<SyscallDecider>,
+        counters: Arc<SyscallCounters>,
     ) -> Self {
-        let (decider, counters) = (Arc::clone(decider), Arc::clone(counters));
-        Self {
-            endpoint,
-            journal,
-            decider,
-            counters,
-            rate_limit: TokenBucket::default(),
-            connections: AtomicUsize::new(0),
-        }
+        let (rate_limit, connections) = Default::default();
+        Self { endpoint, journal, decider, counters, rate_limit, connections }
     }
 
     /// Returns whether the guest has an open connection.
@@ -101,8 +94,7 @@ impl GuestHandler {
     pub(super) fn audit_rejection(&self, reason: &'static str) {
         tracing::debug!(reason, "rejected guest connection");
         self.counters.count_rejected_connection(self.endpoint.app.workload.as_str(), reason);
-        let subject = EventKey::new("connection", denial(reason));
-        self.journal.record(subject, 1, |event| event);
+        self.journal.record(EventKey::new("connection", denial(reason)), 1, |event| event);
     }
 
     fn span(&self, connection_id: u64) -> Span {
@@ -175,7 +167,9 @@ impl GuestHandler {
                         held.spawn(Arc::clone(self).hold(call, outcome, responses.clone()).in_current_span());
                         None
                     } else {
-                        Some(self.respond(&call, outcome))
+                        let errno = outcome.errno;
+                        self.audit(&call, outcome);
+                        Some(SyscallResponse::Verdict { id: call.id, errno })
                     }
                 }
                 SyscallRequest::Denied { arch, number, timed_out, count } => {
@@ -204,15 +198,13 @@ impl GuestHandler {
     }
 
     fn handle_start(&self, id: u64, arch: u32) -> SyscallResponse {
-        let plan = self.decider.launch_plan(&self.endpoint.app, arch);
-        plan.map_or_else(|error| self.reject_start(id, error), |plan| SyscallResponse::Plan { id, plan })
-    }
-
-    /// Audits a decision and builds its response.
-    fn respond(&self, call: &PendingCall, outcome: SyscallOutcome) -> SyscallResponse {
-        let response = SyscallResponse::Verdict { id: call.id, errno: outcome.errno };
-        self.audit(call, outcome);
-        response
+        match self.decider.launch_plan(&self.endpoint.app, arch) {
+            Ok(plan) => SyscallResponse::Plan { id, plan },
+            Err(LaunchError { reason, message }) => {
+                self.journal.record(EventKey::new("start", denial(reason)), 1, |event| event);
+                SyscallResponse::NoPlan { id, reason: message }
+            }
+        }
     }
 
     fn audit_guest_denials(&self, call: (u32, u32), timed_out: bool, count: u64) {
@@ -220,14 +212,8 @@ impl GuestHandler {
         // The count is guest-controlled, so cap it to keep the totals from overflowing.
         let count = count.min(u32::MAX.into());
         self.counters.add(self.endpoint.app.workload.as_str(), call, &outcome, count);
-        let subject = EventKey { call, ..EventKey::new("syscall", outcome) };
-        self.journal.record(subject, count, |event| event.with_syscall(call.0, call.1));
-    }
-
-    fn reject_start(&self, id: u64, LaunchError { reason, message }: LaunchError) -> SyscallResponse {
-        let subject = EventKey::new("start", denial(reason));
-        self.journal.record(subject, 1, |event| event);
-        SyscallResponse::NoPlan { id, reason: message }
+        let key = EventKey { call, ..EventKey::new("syscall", outcome) };
+        self.journal.record(key, count, |event| event.with_syscall(call.0, call.1));
     }
 
     fn audit(&self, call: &PendingCall, outcome: SyscallOutcome) {

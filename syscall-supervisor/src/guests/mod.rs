@@ -4,7 +4,7 @@
 
 mod guest;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -14,8 +14,7 @@ use std::time::{Duration, SystemTime};
 use nova_daemon::audit::AuditLog;
 use nova_daemon::component::Component;
 use nova_daemon::error_chain::{BoxError, MultiError};
-use nova_daemon::file_watch;
-use nova_daemon::file_watch::FileVersions;
+use nova_daemon::file_watch::{self, FileVersions};
 use nova_daemon::guest::{AcceptOutcome, GuestSocket, HybridListener, UnknownGuests, VsockListener};
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::pressure::{AcceptBackoff, AcceptPressure};
@@ -27,8 +26,7 @@ use tokio::task::AbortHandle;
 pub(crate) use self::guest::GuestHandler;
 use crate::config::Config;
 use crate::counters::SyscallCounters;
-use crate::decider;
-use crate::decider::{SyscallDecider, reason};
+use crate::decider::{self, SyscallDecider, reason};
 use crate::denials::DenialTotals;
 use crate::endpoints::{self, Endpoint, EndpointsFile};
 use crate::journal::Journal;
@@ -100,18 +98,15 @@ impl GuestRegistry {
         log: &AuditLog,
         pressure: &AcceptPressure,
     ) -> Arc<Self> {
-        let (decider, counters) = (Arc::clone(decider), Arc::default());
-        let (config, log, pressure) = (config.clone(), log.clone(), pressure.clone());
-        let (listeners, past_denials, unknown_guests) = (Mutex::default(), Arc::default(), UnknownGuests::default());
         Arc::new(Self {
-            config,
-            decider,
-            log,
-            counters,
-            pressure,
-            listeners,
-            past_denials,
-            unknown_guests,
+            config: config.clone(),
+            decider: Arc::clone(decider),
+            log: log.clone(),
+            counters: Arc::default(),
+            pressure: pressure.clone(),
+            listeners: Mutex::default(),
+            past_denials: Arc::default(),
+            unknown_guests: UnknownGuests::default(),
             workload_addresses: watch::Sender::new(None),
         })
     }
@@ -193,7 +188,7 @@ impl GuestRegistry {
     fn open(&self, endpoint: Endpoint) -> Result<GuestListener, ListenError> {
         let listener = self.bind_listener(&endpoint)?;
         let journal = Journal::new(&self.log, &self.config.node, &endpoint, self.config.audit.bytes_per_hour);
-        let guest = Arc::new(GuestHandler::new(endpoint, journal, &self.decider, &self.counters));
+        let guest = Arc::new(GuestHandler::new(endpoint, journal, self.decider.clone(), self.counters.clone()));
         let (accept_tx, accept_rx) = mpsc::channel(ACCEPT_QUEUE_LEN);
         let mut tasks = vec![tokio::spawn(Arc::clone(&guest).run(accept_rx)).abort_handle()];
         let socket = listener.as_ref().map(|listener| listener.path().to_owned());
@@ -274,12 +269,10 @@ impl Component for GuestRegistry {
         }
         let missing_profile = |guest: &Arc<GuestHandler>| {
             let app = &guest.endpoint.app;
-            self.decider.profile(app).is_none().then(|| decider::missing_profile_message(app))
+            self.decider.profiles.get(app).is_none().then(|| decider::missing_profile_message(app))
         };
-        let warnings: HashSet<String> = self.list().iter().filter_map(missing_profile).collect();
-        let mut warnings: Vec<_> = warnings.into_iter().collect();
-        warnings.sort();
-        warnings
+        let warnings: BTreeSet<String> = self.list().iter().filter_map(missing_profile).collect();
+        warnings.into_iter().collect()
     }
 
     fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {

@@ -6,14 +6,13 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use nova_bundle::VerifyKeys;
-use nova_daemon::file_watch;
-use nova_daemon::file_watch::Fingerprint;
+use nova_daemon::file_watch::{self, Fingerprint};
 use nova_profile::VerifiedProfile;
 
 use super::error::ProfileStoreError;
 use super::revoked::RevocationList;
 use super::serials::SerialStore;
-use super::{ActiveProfiles, ApprovedProfile, subject};
+use super::{ActiveProfiles, ApprovedProfile};
 
 /// Maximum size of a profile, in bytes.
 const MAX_PROFILE_BYTES: u64 = 1024 * 1024;
@@ -85,8 +84,7 @@ impl ProfileDirectory {
         }
         let mut highest: HashMap<String, Arc<ApprovedProfile>> = HashMap::new();
         for LoadedFile { approved, .. } in self.files.values() {
-            let profile = &approved.profile;
-            let subject = subject(profile.tenant.as_str(), profile.workload.as_str(), profile.image.as_str());
+            let subject = approved.subject();
             let rank = |candidate: &ApprovedProfile| {
                 (candidate.profile.serial, self.serials.is_highest(&subject, &candidate.sha256))
             };
@@ -116,10 +114,7 @@ impl ProfileDirectory {
     /// Returns the path of a subject's newest profile, active or not, and the serial that its successor must use.
     pub(super) fn newest(&self, key: &str) -> (Option<PathBuf>, u64) {
         let profiles = self.files.values().map(|file| &file.approved);
-        let matching = profiles.filter(|approved| {
-            let profile = &approved.profile;
-            subject(profile.tenant.as_str(), profile.workload.as_str(), profile.image.as_str()) == key
-        });
+        let matching = profiles.filter(|approved| approved.subject() == key);
         let newest =
             matching.max_by_key(|approved| (approved.profile.serial, self.serials.is_highest(key, &approved.sha256)));
         (newest.map(|approved| approved.path.clone()), self.serials.next_serial(key))
@@ -138,10 +133,9 @@ fn revoked_warning(ApprovedProfile { path, profile, .. }: &ApprovedProfile) -> S
 }
 
 fn rollback_warning(ApprovedProfile { path, profile, .. }: &ApprovedProfile, highest_serial: u64) -> String {
-    let problem = format!(
-        "its serial is {}, but this node has seen another profile with serial {highest_serial}",
-        profile.serial
-    );
+    let serial = profile.serial;
+    let problem =
+        format!("its serial is {serial}, but this node has seen another profile with serial {highest_serial}");
     let remedy = format!("approve and sign one with serial {} (propose --serial)", highest_serial.saturating_add(1));
     format!("{} is inactive: {problem}; {remedy}", path.display())
 }
@@ -164,15 +158,8 @@ fn list_profiles(dir: &Path) -> Result<BTreeSet<PathBuf>, ProfileStoreError> {
 
 fn load_profile(path: &Path, keys: &VerifyKeys) -> Result<ApprovedProfile, ProfileStoreError> {
     let bytes = file_watch::read(path, MAX_PROFILE_BYTES)?;
-    let verified =
-        nova_profile::verify(&bytes, keys).map_err(|error| ProfileStoreError::Invalid(path.to_owned(), error))?;
-    let VerifiedProfile { profile, sha256, approvals, ancestors } = verified;
-    Ok(ApprovedProfile {
-        profile,
-        sha256: sha256.into(),
-        path: path.to_owned(),
-        approvals,
-        ancestors,
-        loaded_at: SystemTime::now(),
-    })
+    let path = path.to_owned();
+    let VerifiedProfile { profile, sha256, approvals, ancestors } =
+        nova_profile::verify(&bytes, keys).map_err(|error| ProfileStoreError::Invalid(path.clone(), error))?;
+    Ok(ApprovedProfile { profile, sha256: sha256.into(), path, approvals, ancestors, loaded_at: SystemTime::now() })
 }

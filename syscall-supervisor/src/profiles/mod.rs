@@ -20,8 +20,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use nova_bundle::VerifyKeys;
 use nova_daemon::component::Component;
 use nova_daemon::error_chain::{BoxError, MultiError};
-use nova_daemon::file_watch;
-use nova_daemon::file_watch::FileVersions;
+use nova_daemon::file_watch::{self, FileVersions};
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_profile::Profile;
 use nova_proto::ids::ImageDigest;
@@ -48,6 +47,12 @@ pub(crate) struct ApprovedProfile {
     pub(crate) ancestors: Vec<String>,
     /// When this process first loaded it.
     pub(crate) loaded_at: SystemTime,
+}
+
+impl ApprovedProfile {
+    fn subject(&self) -> String {
+        subject(self.profile.tenant.as_str(), self.profile.workload.as_str(), self.profile.image.as_str())
+    }
 }
 
 /// Active profiles, keyed by [`subject`].

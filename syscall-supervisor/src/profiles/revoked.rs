@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use nova_bundle::{MAX_COMPRESSED, VerifyKeys, VerifyOptions};
-use nova_daemon::file_watch;
-use nova_daemon::file_watch::Fingerprint;
+use nova_daemon::file_watch::{self, Fingerprint};
 use serde_json::Value;
 
 use super::ApprovedProfile;

@@ -119,9 +119,6 @@ mod tests {
         assert_eq!(SerialStore::load(Some(absent.clone())).problem, None);
         fs::write(&absent, "{}").unwrap();
         let inaccessible = absent.join("serials.json");
-        assert!(
-            SerialStore::load(Some(inaccessible)).problem.is_some(),
-            "a file that may exist must not be treated as missing"
-        );
+        assert!(SerialStore::load(Some(inaccessible)).problem.is_some(), "a file that may exist is not missing");
     }
 }

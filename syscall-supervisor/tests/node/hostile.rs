@@ -8,21 +8,16 @@ use nova_proto::hello::HelloKind;
 use nova_proto::syscalls::{ExecFile, ExecTarget, MAX_MESSAGE_LEN, SyscallRequest, SyscallResponse};
 use nova_testkit::wait_until;
 
-use crate::test_node::{GETPID, NodeOptions, POD_A, POD_B, SYSLOG, TOKEN, TestNode, X86_64};
+use crate::test_node::{EPERM, GETPID, NodeOptions, POD_A, POD_B, SYSLOG, TOKEN, TestNode, X86_64};
 
-const EPERM: u16 = 1;
 /// Upper bound on the duration of a flood. The test fails if the flood is incomplete by then.
 const FLOOD_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
 fn identifies_guest_by_socket() {
-    let node = TestNode::new(NodeOptions::default());
-    node.approve("a", 1, &["getpid"]);
-    assert_eq!(
-        (node.connect_guest(POD_A).syscall(GETPID), node.connect_guest(POD_B).syscall(GETPID)),
-        (0, EPERM),
-        "pods with the same token should be distinguished by socket"
-    );
+    let node = TestNode::allowing_getpid(NodeOptions::default());
+    // Both pods have the same token.
+    assert_eq!([POD_A, POD_B].map(|pod| node.connect_guest(pod).syscall(GETPID)), [0, EPERM]);
     assert!(node.connect_guest_with(POD_A, [8; 16], HelloKind::Syscalls).is_closed());
     assert_eq!(node.wait_for_record(&["wrong_token"])["pod_uid"], POD_A);
     assert!(node.connect_guest_with(POD_A, TOKEN, HelloKind::Presence).is_closed());
@@ -104,8 +99,7 @@ fn flood(node: &TestNode, stop: &AtomicBool, responses: &AtomicU64) {
 
 #[test]
 fn closes_connection_on_malformed_message() {
-    let node = TestNode::new(NodeOptions::default());
-    node.approve("a", 1, &["getpid"]);
+    let node = TestNode::allowing_getpid(NodeOptions::default());
     let too_long = u32::try_from(MAX_MESSAGE_LEN + 1).unwrap().to_be_bytes().to_vec();
     for garbage in [too_long, vec![0; 8], vec![0, 0, 0, 1, 99], vec![0xff; 70_000]] {
         let mut guest = node.connect_guest(POD_A);
@@ -141,8 +135,7 @@ fn authenticated_connection_evicts_previous() {
 
 #[test]
 fn logs_denials_after_allowed_flood() {
-    let node = TestNode::new(NodeOptions { audit: "bytes_per_hour = 65536", ..NodeOptions::default() });
-    node.approve("a", 1, &["getpid"]);
+    let node = TestNode::allowing_getpid(NodeOptions { audit: "bytes_per_hour = 65536", ..NodeOptions::default() });
     let mut guest = node.connect_guest(POD_A);
     let mut flood = |path: &str, errno| {
         for index in 0..200 {

@@ -8,19 +8,14 @@ mod test_node;
 use nova_proto::syscalls::{ExecFile, ExecTarget, SyscallResponse};
 use nova_testkit::programs::combined_output;
 use nova_testkit::wait_until;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use test_node::{EXECVE, GETPID, MOUNT, NodeOptions, POD_A, POD_B, SOCKET, SYSLOG, TestNode};
-
-const EPERM: u16 = 1;
+use test_node::{EPERM, EXECVE, GETPID, MOUNT, NodeOptions, POD_A, POD_B, SOCKET, SYSLOG, TestNode};
 
 fn exec_target(path: &str, byte: u8) -> ExecTarget {
     let file = ExecFile { path: path.as_bytes().to_vec(), sha256: Some([byte; 32]) };
-    ExecTarget {
-        files: vec![file],
-        arguments: vec![b"app".to_vec(), b"--now".to_vec()],
-        loader: b"/nix/ld.so".to_vec(),
-    }
+    let arguments = vec![b"app".to_vec(), b"--now".to_vec()];
+    ExecTarget { files: vec![file], arguments, loader: b"/nix/ld.so".to_vec() }
 }
 
 #[test]
@@ -35,10 +30,8 @@ fn enforces_and_reloads_profile() {
     assert_eq!((&denial["reason"], &denial["pod_uid"]), (&Value::from("call_not_listed"), &Value::from(POD_A)));
     assert_eq!(node.wait_for_record(&["\"call\":\"mount\""])["reason"], "never_allowed");
     let exec_denial = node.wait_for_record(&["program_not_listed"]);
-    assert_eq!(
-        (&exec_denial["program"], &exec_denial["arguments"][1]),
-        (&Value::from("/bin/app"), &Value::from("--now"))
-    );
+    assert_eq!(exec_denial["program"], "/bin/app");
+    assert_eq!(exec_denial["arguments"][1], "--now");
     assert_eq!(exec_denial["loader"], "/nix/ld.so");
     node.approve("a", 3, &["getpid", "syslog"]);
     assert_eq!(guest.syscall(SYSLOG), 0, "the new profile should apply to the existing connection");
@@ -53,18 +46,13 @@ fn rejects_tampered_or_rolled_back_profile() {
     node.approve("a", 2, &["getpid"]);
     for (name, bytes) in [("a.json", old.replace("syslog", "getppid")), ("a.json", old[..old.len() / 2].to_owned())] {
         node.publish(name, &bytes);
-        wait_until("the invalid profile to be reported", || {
-            combined_output(&node.admin("ready", &[])).contains("a.json")
-        });
+        node.wait_until_reported("a.json");
         assert_eq!(node.serial("a"), 2);
     }
     // A validly signed profile with a lower serial is rejected, even after a restart.
     node.publish("a.json", &old);
     wait_until("the profile to be deactivated", || node.serial("a").is_null());
-    assert!(
-        combined_output(&node.admin("ready", &[])).contains("approve and sign one with serial 3"),
-        "the warning should include a remedy"
-    );
+    assert!(node.admin_text("ready").contains("approve and sign one with serial 3"));
     node.restart();
     assert!(node.serial("a").is_null());
     assert_eq!(node.connect_guest(POD_A).syscall(SYSLOG), EPERM);
@@ -74,8 +62,7 @@ fn rejects_tampered_or_rolled_back_profile() {
 fn rejects_profile_revoked_by_bundle() {
     let node = TestNode::new(NodeOptions { profiles: "bundle = \"bundle.tar.gz\"", ..NodeOptions::default() });
     node.publish("a.json", &node.signed_profile("a", 1, &["getpid"]));
-    let warning = "the revoked profiles are unknown";
-    wait_until("the missing bundle to be reported", || combined_output(&node.admin("ready", &[])).contains(warning));
+    node.wait_until_reported("the revoked profiles are unknown");
     assert_eq!(node.connect_guest(POD_A).syscall(GETPID), EPERM);
     node.revoke(1, &"0".repeat(64));
     node.approve("a", 1, &["getpid"]);
@@ -85,9 +72,7 @@ fn rejects_profile_revoked_by_bundle() {
     wait_until("the syscall to be denied", || guest.syscall(GETPID) == EPERM);
     let first = node.signed_profile("a", 1, &["getpid"]);
     node.publish("a.json", &node.signed_profile_after(Some(&first), "a", 2, &["getpid"]));
-    wait_until("the derived profile to be revoked", || {
-        combined_output(&node.admin("ready", &[])).contains("sign a new one with serial 3")
-    });
+    node.wait_until_reported("sign a new one with serial 3");
     assert_eq!(guest.syscall(GETPID), EPERM);
     let command = node.admin_json("denials", &[])["propose"][0].to_string();
     assert!(command.contains("a.json --serial 3"), "the proposed command should produce a usable profile: {command}");
@@ -104,13 +89,11 @@ fn bundle_rollback_keeps_revocations() {
     node.revoke(2, &node.sha256("a"));
     wait_until("the profile to be revoked", || node.serial("a").is_null());
     node.revoke(1, &unrelated_hash);
-    let is_reported = |node: &TestNode| {
-        combined_output(&node.admin("ready", &[])).contains("its serial is 1, but this node has seen 2")
-    };
-    wait_until("the rollback to be reported", || is_reported(&node));
+    let rollback = "its serial is 1, but this node has seen 2";
+    node.wait_until_reported(rollback);
     node.restart();
     assert_eq!(node.connect_guest(POD_A).syscall(GETPID), EPERM);
-    wait_until("the rollback to be reported after the restart", || is_reported(&node));
+    node.wait_until_reported(rollback);
     node.revoke(3, &unrelated_hash);
     node.approve("a", 2, &["getpid"]);
     node.revoke(1, &node.sha256("a"));
@@ -143,13 +126,9 @@ fn denies_launch_without_profile() {
     assert!(reason.contains("nova-policy profile") && reason.contains(&test_node::image("b")), "{reason}");
     assert_eq!(guest.syscall(GETPID), EPERM);
     assert_eq!(node.wait_for_record(&["\"call\":\"getpid\""])["reason"], "no_profile");
-    let ready = combined_output(&node.admin("ready", &[]));
+    let ready = node.admin_text("ready");
     assert!(ready.contains("warning: no approved syscall profile"), "{ready}");
-    assert_eq!(
-        node.admin_json("denials", &[])["propose"],
-        Value::Array(vec![]),
-        "no proposal is expected before recording"
-    );
+    assert_eq!(node.admin_json("denials", &[])["propose"], json!([]), "no proposal is expected before recording");
 }
 
 #[test]
@@ -160,36 +139,27 @@ fn record_mode_allows_and_logs_syscalls() {
     assert_eq!((guest.syscall(SOCKET), guest.exec(exec_target("/bin/any", 1)), guest.syscall(MOUNT)), (0, 0, EPERM));
     for call in ["\"call\":\"socket\"", "\"program\":\"/bin/any\""] {
         let record = node.wait_for_record(&[call]);
-        assert_eq!(
-            (&record["verdict"], &record["image"]),
-            (&Value::from("recorded"), &Value::from(test_node::image("a")))
-        );
+        assert_eq!(record["verdict"], "recorded");
+        assert_eq!(record["image"], test_node::image("a"));
     }
     assert_eq!(node.wait_for_record(&["\"call\":\"mount\""])["verdict"], "deny");
-    assert!(combined_output(&node.admin("ready", &[])).contains("record mode is on"));
+    assert!(node.admin_text("ready").contains("record mode is on"));
 }
 
 #[test]
 fn holds_syscall_for_operator_verdict() {
-    let node = TestNode::new(NodeOptions { node: "hold = \"5m\"", ..NodeOptions::default() });
-    node.approve("a", 1, &["getpid"]);
+    let node = TestNode::allowing_getpid(NodeOptions { node: "hold = \"5m\"", ..NodeOptions::default() });
     let mut guest = node.connect_guest(POD_A);
     assert_eq!(guest.plan().unwrap().hold_ms, 300_000, "the guest should be sent the hold time");
     for (command, errno) in [("allow", 0), ("deny", EPERM)] {
         let request = guest.syscall_request(SYSLOG, None);
         std::io::Write::write_all(&mut guest.stream, &request.encode()).unwrap();
-        assert_eq!(
-            (guest.syscall(GETPID), guest.syscall(MOUNT)),
-            (0, EPERM),
-            "these syscalls should be decided without the operator"
-        );
+        assert_eq!((guest.syscall(GETPID), guest.syscall(MOUNT)), (0, EPERM), "these should not be held");
         wait_until("the syscall to be held", || node.admin_json("waiting", &[])[0]["call"] == "syslog");
         let id = node.admin_json("waiting", &[])[0]["id"].to_string();
         assert!(node.admin(command, &[&id]).status.success());
-        assert!(
-            matches!(guest.read_response(), Ok(SyscallResponse::Verdict { errno: actual, .. }) if actual == errno),
-            "{command}"
-        );
+        let response = guest.read_response();
+        assert!(matches!(response, Ok(SyscallResponse::Verdict { errno: actual, .. }) if actual == errno), "{command}");
         assert_eq!(node.admin(command, &[&id]).status.code(), Some(1), "the syscall should no longer be held");
     }
     assert_eq!(node.wait_for_record(&["allowed_by_operator"])["verdict"], "allow");
@@ -198,16 +168,14 @@ fn holds_syscall_for_operator_verdict() {
 
 #[test]
 fn denies_held_syscall_on_timeout() {
-    let node = TestNode::new(NodeOptions { node: "hold = \"100ms\"", ..NodeOptions::default() });
-    node.approve("a", 1, &["getpid"]);
+    let node = TestNode::allowing_getpid(NodeOptions { node: "hold = \"100ms\"", ..NodeOptions::default() });
     assert_eq!(node.connect_guest(POD_A).syscall(SYSLOG), EPERM);
-    assert_eq!(node.admin_json("waiting", &[]), Value::Array(vec![]));
+    assert_eq!(node.admin_json("waiting", &[]), json!([]));
 }
 
 #[test]
 fn does_not_hold_unhashed_exec() {
-    let node = TestNode::new(NodeOptions { node: "hold = \"5m\"", ..NodeOptions::default() });
-    node.approve("a", 1, &["getpid"]);
+    let node = TestNode::allowing_getpid(NodeOptions { node: "hold = \"5m\"", ..NodeOptions::default() });
     let mut script = exec_target("/bin/script", 1);
     script.files.push(ExecFile { path: b"/bin/interpreter".to_vec(), sha256: None });
     assert_eq!(node.connect_guest(POD_A).exec(script), EPERM, "the exec should be denied without being held");
@@ -215,21 +183,19 @@ fn does_not_hold_unhashed_exec() {
 
 #[test]
 fn logs_held_syscall_on_disconnect() {
-    let node = TestNode::new(NodeOptions { node: "hold = \"5m\"", ..NodeOptions::default() });
-    node.approve("a", 1, &["getpid"]);
+    let node = TestNode::allowing_getpid(NodeOptions { node: "hold = \"5m\"", ..NodeOptions::default() });
     let mut guest = node.connect_guest(POD_A);
     let request = guest.syscall_request(SYSLOG, None);
     std::io::Write::write_all(&mut guest.stream, &request.encode()).unwrap();
     wait_until("the syscall to be held", || node.admin_json("waiting", &[])[0]["call"] == "syslog");
     drop(guest);
     assert_eq!(node.wait_for_record(&["\"call\":\"syslog\""])["verdict"], "deny");
-    assert_eq!(node.admin_json("waiting", &[]), Value::Array(vec![]));
+    assert_eq!(node.admin_json("waiting", &[]), json!([]));
 }
 
 #[test]
 fn serves_guest_after_crash_restart() {
-    let mut node = TestNode::new(NodeOptions::default());
-    node.approve("a", 1, &["getpid"]);
+    let mut node = TestNode::allowing_getpid(NodeOptions::default());
     let mut guest = node.connect_guest(POD_A);
     assert_eq!(guest.syscall(GETPID), 0);
     node.restart();
@@ -245,35 +211,30 @@ fn closes_connection_on_endpoint_change() {
     assert_eq!(guest.syscall(GETPID), EPERM);
     node.write_endpoints("}}\n    generation: 2\n    labels: {x: {y: z");
     // An invalid endpoints file is reported and ignored.
-    wait_until("the invalid file to be reported", || {
-        combined_output(&node.admin("ready", &[])).contains("endpoints.yaml")
-    });
+    node.wait_until_reported("endpoints.yaml");
     assert_eq!(guest.syscall(GETPID), EPERM);
     node.write_endpoints(&format!(", vmm_uid: {}", nix::unistd::getuid().as_raw() + 1));
     assert!(guest.is_closed());
     // Denials outlive the endpoint.
     let denials = node.admin_json("denials", &[]);
-    assert_eq!(
-        (&denials["denials"][0]["call"], &denials["denials"][0]["count"]),
-        (&Value::from("getpid"), &Value::from(2))
-    );
-    assert!(combined_output(&node.admin("metrics", &[])).contains("workload=\"b\",call=\"getpid\""));
+    assert_eq!(denials["denials"][0]["call"], "getpid");
+    assert_eq!(denials["denials"][0]["count"], 2);
+    assert!(node.admin_text("metrics").contains("workload=\"b\",call=\"getpid\""));
 }
 
 #[test]
 fn lists_and_replays_denials() {
-    let node = TestNode::new(NodeOptions::default());
-    node.approve("a", 1, &["getpid"]);
+    let node = TestNode::allowing_getpid(NodeOptions::default());
     let mut guest = node.connect_guest(POD_A);
     assert_eq!([guest.syscall(SYSLOG), guest.syscall(SYSLOG), guest.exec(exec_target("/bin/sh", 1))], [EPERM; 3]);
-    let profiles = combined_output(&node.admin("profiles", &[]));
+    let profiles = node.admin_text("profiles");
     assert!(profiles.contains("owner:owner, security:security") && profiles.contains("none"), "{profiles}");
     let denials = node.admin_json("denials", &[]);
     let find_denial =
         |call: &str| denials["denials"].as_array().unwrap().iter().find(|denial| denial["call"] == call).cloned();
     let (syslog, execve) = (find_denial("syslog").unwrap(), find_denial("execve").unwrap());
     assert_eq!((&syslog["count"], &execve["program"]), (&Value::from(2), &Value::from("/bin/sh")));
-    let table = combined_output(&node.admin("denials", &[]));
+    let table = node.admin_text("denials");
     let selector_args = format!("--workload a --image {} --from", test_node::image("a"));
     assert!(table.contains("nova-policy profile propose --log") && table.contains(&selector_args), "{table}");
     assert!(table.contains("since this supervisor started"), "{table}");
@@ -283,7 +244,7 @@ fn lists_and_replays_denials() {
     let replay = node.admin_json("replay", &[id]);
     assert_eq!((&replay["then"]["verdict"], &replay["now"]["verdict"]), (&Value::from("deny"), &Value::from("allow")));
     assert_eq!(node.admin("replay", &["1-1"]).status.code(), Some(1));
-    let metrics = combined_output(&node.admin("metrics", &[]));
+    let metrics = node.admin_text("metrics");
     let expected_metric =
         "nova_syscalls_total{workload=\"a\",call=\"syslog\",verdict=\"deny\",reason=\"call_not_listed\"} 2";
     assert!(metrics.contains(expected_metric), "{metrics}");
@@ -305,29 +266,23 @@ fn check_reports_all_errors() {
 #[test]
 fn denies_when_required_audit_log_fails() {
     let full_disk = NodeOptions { log: Some("/dev/full"), ..NodeOptions::default() };
-    let node = TestNode::new(NodeOptions { audit: "required = false", ..full_disk });
-    node.approve("a", 1, &["getpid"]);
+    let node = TestNode::allowing_getpid(NodeOptions { audit: "required = false", ..full_disk });
     let mut guest = node.connect_guest(POD_A);
     assert!((0..50).all(|_| guest.syscall(GETPID) == 0));
     drop(node);
-    let node = TestNode::new(full_disk);
-    node.approve("a", 1, &["getpid"]);
+    let node = TestNode::allowing_getpid(full_disk);
     let mut guest = node.connect_guest(POD_A);
     assert_eq!(guest.syscall(GETPID), EPERM, "even the first syscall should be denied");
     assert!(guest.plan().unwrap_err().contains("log"));
     let ready = node.admin("ready", &[]);
-    assert!(
-        !ready.status.success() && combined_output(&ready).contains("free up disk space"),
-        "{}",
-        combined_output(&ready)
-    );
+    assert!(!ready.status.success() && combined_output(&ready).contains("free up disk space"), "{ready:?}");
     assert_eq!(guest.syscall(EXECVE), EPERM);
 }
 
 #[test]
 fn filters_every_thread() {
     let node = TestNode::new(NodeOptions::default());
-    nova_testkit::kernel::assert_filtered(node.process.id());
+    nova_testkit::kernel::assert_filtered(node.process.0.id());
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 
 use nova_profile::{ApproverKeys, Profile, Role};
 use nova_proto::hello::{Hello, HelloKind};
@@ -12,8 +12,8 @@ use nova_proto::syscalls::{
     ExecTarget, HEADER_LEN, LOADER_SUPPORTED, LaunchPlan, PendingCall, SyscallRequest, SyscallResponse, parse_header,
 };
 use nova_testkit::bundles::{Signer, write_atomic};
-use nova_testkit::programs::combined_output;
-use nova_testkit::{TIMEOUT, wait_until};
+use nova_testkit::programs::{KillOnDrop, combined_output};
+use nova_testkit::{TIMEOUT, wait_for, wait_until};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -26,6 +26,7 @@ pub(crate) const EXECVE: u32 = 59;
 pub(crate) const SYSLOG: u32 = 103;
 pub(crate) const MOUNT: u32 = 165;
 
+pub(crate) const EPERM: u16 = 1;
 pub(crate) const TOKEN: [u8; 16] = [7; 16];
 pub(crate) const POD_A: &str = "pod-a";
 pub(crate) const POD_B: &str = "pod-b";
@@ -36,8 +37,8 @@ pub(crate) fn image(workload: &str) -> String {
 }
 
 pub(crate) struct TestNode {
+    pub(crate) process: KillOnDrop,
     dir: TempDir,
-    pub(crate) process: Child,
     release: Signer,
     owner: Signer,
     security: Signer,
@@ -79,6 +80,13 @@ impl TestNode {
         test_node
     }
 
+    /// Like [`Self::new`], with an active profile for workload `a` that allows `getpid`.
+    pub(crate) fn allowing_getpid(options: NodeOptions) -> Self {
+        let node = Self::new(options);
+        node.approve("a", 1, &["getpid"]);
+        node
+    }
+
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
@@ -91,15 +99,20 @@ impl TestNode {
         });
     }
 
-    fn guest_socket_path(&self, pod: &str) -> PathBuf {
-        self.path(&format!("guests/{pod}/v.sock_15010"))
-    }
-
     /// Runs a CLI subcommand against the admin socket.
     pub(crate) fn admin(&self, command: &str, args: &[&str]) -> Output {
         let mut cli = Command::new(PROGRAM);
         cli.arg(command).arg("--socket").arg(self.path("syscalls.sock")).args(args);
         cli.output().unwrap()
+    }
+
+    /// Returns the stdout and stderr of a CLI subcommand.
+    pub(crate) fn admin_text(&self, command: &str) -> String {
+        combined_output(&self.admin(command, &[]))
+    }
+
+    pub(crate) fn wait_until_reported(&self, text: &str) {
+        wait_until(&format!("`ready` to report {text:?}"), || self.admin_text("ready").contains(text));
     }
 
     pub(crate) fn admin_json(&self, command: &str, args: &[&str]) -> Value {
@@ -113,8 +126,7 @@ impl TestNode {
 
     /// Rewrites the endpoints file, appending `extra` to the backend of `pod-b`.
     pub(crate) fn write_endpoints(&self, extra: &str) {
-        fs::write(self.path("endpoints.new"), endpoints_yaml(extra)).unwrap();
-        fs::rename(self.path("endpoints.new"), self.path("endpoints.yaml")).unwrap();
+        write_atomic(&self.path("endpoints.yaml"), endpoints_yaml(extra).as_bytes());
     }
 
     /// Returns a signed profile for `workload` that allows `calls` and executing `/bin/app`.
@@ -193,20 +205,15 @@ impl TestNode {
 
     /// Waits for an audit record that contains all of `needles`.
     pub(crate) fn wait_for_record(&self, needles: &[&str]) -> Value {
-        wait_until(&format!("an audit record with {needles:?}"), || !self.audit_records(needles).is_empty());
-        self.audit_records(needles).remove(0)
+        wait_for(&format!("an audit record with {needles:?}"), || self.audit_records(needles).into_iter().next())
     }
 
     /// Kills the supervisor with SIGKILL and starts it again.
     pub(crate) fn restart(&mut self) {
-        self.kill();
+        self.process.0.kill().unwrap();
+        self.process.0.wait().unwrap();
         self.process = spawn_supervisor(&self.dir);
         self.wait_ready();
-    }
-
-    fn kill(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 
     pub(crate) fn connect_guest(&self, pod: &str) -> Guest {
@@ -214,12 +221,8 @@ impl TestNode {
     }
 
     pub(crate) fn connect_guest_with(&self, pod: &str, token: [u8; 16], kind: HelloKind) -> Guest {
-        let mut connected = None;
-        wait_until("the guest socket to accept connections", || {
-            connected = UnixStream::connect(self.guest_socket_path(pod)).ok();
-            connected.is_some()
-        });
-        let mut stream = connected.unwrap();
+        let path = self.path(&format!("guests/{pod}/v.sock_15010"));
+        let mut stream = wait_for("the guest socket to accept connections", || UnixStream::connect(&path).ok());
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let hello = Hello { kind, framed: false, token, target: String::new() }.encode().unwrap();
         // The supervisor may close the connection of an unauthorized peer before the hello is written.
@@ -228,17 +231,11 @@ impl TestNode {
     }
 }
 
-impl Drop for TestNode {
-    fn drop(&mut self) {
-        self.kill();
-    }
-}
-
-fn spawn_supervisor(dir: &TempDir) -> Child {
+fn spawn_supervisor(dir: &TempDir) -> KillOnDrop {
     let stderr = File::options().create(true).append(true).open(dir.path().join("errors")).unwrap();
     let mut command = Command::new(PROGRAM);
     command.arg("run").arg("--config").arg(dir.path().join("syscalls.toml")).stdout(Stdio::null()).stderr(stderr);
-    command.env("RUST_LOG", "trace").env("NOVA_LOG_FORMAT", "json").spawn().unwrap()
+    KillOnDrop(command.env("RUST_LOG", "trace").env("NOVA_LOG_FORMAT", "json").spawn().unwrap())
 }
 
 /// Renders the endpoints file, appending `extra` to the backend of `pod-b`.
@@ -281,14 +278,8 @@ impl Guest {
 
     pub(crate) fn syscall_request(&mut self, number: u32, target: Option<ExecTarget>) -> SyscallRequest {
         self.last_id += 1;
-        SyscallRequest::Call(PendingCall {
-            id: self.last_id,
-            thread: 1,
-            arch: X86_64,
-            number,
-            registers: [2, 1, 0, 0, 0, 0],
-            exec: target,
-        })
+        let registers = [2, 1, 0, 0, 0, 0];
+        SyscallRequest::Call(PendingCall { id: self.last_id, thread: 1, arch: X86_64, number, registers, exec: target })
     }
 
     /// Requests the launch plan. Returns the supervisor's reason if the launch is denied.

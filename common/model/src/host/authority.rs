@@ -14,9 +14,6 @@ pub struct Authority {
 
 impl Authority {
     /// Parses `host`, `host:port`, `[ipv6]` or `[ipv6]:port`.
-    ///
-    /// # Errors
-    /// Fails if the host, port or brackets are invalid.
     pub fn parse(text: &str) -> Result<Self, HostError> {
         let (host, port) = if let Some(rest) = text.strip_prefix('[') {
             let (bracketed, after) = rest.split_once(']').ok_or(HostError::Brackets)?;
@@ -70,9 +67,6 @@ impl fmt::Display for Authority {
 }
 
 /// Parses a decimal port from 1 to 65535, without sign or leading zero.
-///
-/// # Errors
-/// Returns [`HostError::Port`] for any other input.
 pub fn parse_port(text: &str) -> Result<u16, HostError> {
     let is_numeric = (1..=5).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_digit());
     if !is_numeric || text.starts_with('0') {
@@ -87,30 +81,10 @@ mod tests {
 
     #[test]
     fn parses_ports_and_brackets_strictly() {
-        for bad in [
-            "a:",
-            "a:0",
-            "a:65536",
-            "a:+443",
-            "a:0443",
-            "a: 443",
-            "a:443 ",
-            "a:4x",
-            "a:b:c",
-            "::1",
-            "::1:443",
-            "[::1",
-            "[::1]443",
-            "[::1]:",
-            "[1.2.3.4]",
-            "[example.com]:443",
-            "[fe80::1%25eth0]",
-            "u@a:1",
-            ":443",
-            "",
-            "a:99999",
-            "a:٤٤٣",
-        ] {
+        let ports = ["a:", "a:0", "a:65536", "a:99999", "a:+443", "a:0443", "a: 443", "a:443 ", "a:4x", "a:٤٤٣"];
+        let brackets = ["a:b:c", "::1", "::1:443", "[::1", "[::1]443", "[::1]:", "[1.2.3.4]", "[example.com]:443"];
+        let hosts = ["[fe80::1%25eth0]", "u@a:1", ":443", ""];
+        for bad in [&ports[..], &brackets, &hosts].concat() {
             assert!(Authority::parse(bad).is_err(), "{bad:?}");
         }
         let parsed = Authority::parse("[FD00::1]:443").unwrap();

@@ -89,10 +89,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// Parses a host without a port. IPv6 addresses must not be bracketed.
-    ///
-    /// # Errors
-    /// Fails unless `text` is a DNS name or an IP address in standard notation.
+    /// Parses a DNS name or an IP address in standard notation, without a port or brackets.
     pub fn parse(text: &str) -> Result<Self, HostError> {
         if text.is_empty() {
             return Err(HostError::Empty);
@@ -209,49 +206,13 @@ mod tests {
 
     #[test]
     fn rejects_invalid_or_ambiguous_hosts() {
-        for bad in [
-            "",
-            ".",
-            "..",
-            ".a",
-            "a..b",
-            "a..",
-            "-a",
-            "a-",
-            "a.-b",
-            "127.1",
-            "2130706433",
-            "0x7f.0.0.1",
-            "0x7f000001",
-            "0177.0.0.1",
-            "127.0.0.01",
-            "1.2.3.4.5",
-            "1.2.3.256",
-            "127.0.0.1.",
-            "a@b",
-            "u:p@h",
-            "[example.com]",
-            "[::1]",
-            "::1%eth0",
-            "fe80::1%25eth0",
-            "fe80:::1",
-            "a b",
-            "a\tb",
-            "a\0",
-            "a\\b",
-            "a#b",
-            "a?b",
-            "a/b",
-            "a%2e",
-            "\u{ff0e}",
-            "ex\u{e4}mple.com",
-            "\u{ff11}27.0.0.1",
-            "a.0x1",
-            "0x",
-            "1.",
-            "a,b",
-            "a:80",
-        ] {
+        let labels = ["", ".", "..", ".a", "a..b", "a..", "-a", "a-", "a.-b"];
+        let numbers = ["127.1", "2130706433", "0x7f000001", "a.0x1", "0x", "1."];
+        let quads = ["0x7f.0.0.1", "0177.0.0.1", "127.0.0.01", "1.2.3.4.5", "1.2.3.256", "127.0.0.1."];
+        let ipv6 = ["[example.com]", "[::1]", "::1%eth0", "fe80::1%25eth0", "fe80:::1"];
+        let delimiters = ["a@b", "u:p@h", "a b", "a\tb", "a\0", "a\\b", "a#b", "a?b", "a/b", "a%2e", "a,b", "a:80"];
+        let non_ascii = ["\u{ff0e}", "ex\u{e4}mple.com", "\u{ff11}27.0.0.1"];
+        for bad in [&labels[..], &numbers, &quads, &ipv6, &delimiters, &non_ascii].concat() {
             assert!(Host::parse(bad).is_err(), "{bad:?}");
         }
         assert_eq!(Host::parse(&"a".repeat(64)), Err(HostError::TooLong));
@@ -260,7 +221,7 @@ mod tests {
 
     #[test]
     fn canonicalizes_hosts() {
-        for (text, want) in [
+        for (text, expected) in [
             ("API.Stripe.Com.", "api.stripe.com"),
             ("service-a.t.nova", "service-a.t.nova"),
             ("_srv.example", "_srv.example"),
@@ -272,7 +233,7 @@ mod tests {
             ("x", "x"),
             ("0x7f.example", "0x7f.example"),
         ] {
-            assert_eq!(Host::parse(text).map(|host| host.to_string()), Ok(want.to_owned()));
+            assert_eq!(Host::parse(text).map(|host| host.to_string()), Ok(expected.to_owned()));
         }
         assert!(Host::parse("LOCALHOST.").is_ok_and(|host| host.is_special_name()));
         assert!(Host::parse("a.localhost").is_ok_and(|host| host.is_special_name()));

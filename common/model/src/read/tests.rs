@@ -158,9 +158,12 @@ fn reports_each_error_once() {
         ("additional_ips: ['fd00::1']", "fd00::1 is already used by w1 (line 2)"),
         ("state: ", "has no value"),
     ] {
-        let got = diagnostics(extra);
+        let actual = diagnostics(extra);
         let is_expected = |text: &str| text.starts_with("e.yaml:3:") && text.contains(expected);
-        assert!(matches!(&got[..], [only] if is_expected(only) && only.contains(" endpoint w2: ")), "{extra}: {got:?}");
+        assert!(
+            matches!(&actual[..], [only] if is_expected(only) && only.contains(" endpoint w2: ")),
+            "{extra}: {actual:?}"
+        );
     }
 }
 

@@ -5,7 +5,7 @@
 
 mod reader;
 
-use nova_daemon::report::{Diagnostic, Report};
+use nova_daemon::report::Report;
 pub use reader::{Map, Reader};
 use saphyr_parser::{Event, Parser, ScalarStyle, Span};
 
@@ -100,10 +100,10 @@ pub fn parse_all(file: &str, text: &str, report: &mut Report) -> Option<Vec<Node
 }
 
 fn parse_stream(file: &str, text: &str, allows_many: bool, report: &mut Report) -> Option<Vec<Node>> {
-    let mut builder = Builder { file, report, stack: Vec::new(), documents: Vec::new(), allows_many, count: 0 };
+    let reader = Reader { file, subject: String::new(), report };
+    let mut builder = Builder { reader, stack: Vec::new(), documents: Vec::new(), allows_many, count: 0 };
     if text.len() > MAX_FILE_BYTES {
-        builder.fail(Position::default(), "the file is larger than 32 MiB", "split it");
-        return None;
+        return builder.abort(Position::default(), "the file is larger than 32 MiB", "split it");
     }
     let mut parser = Parser::new_from_str(text);
     while let Some(event) = parser.next_event() {
@@ -112,20 +112,18 @@ fn parse_stream(file: &str, text: &str, allows_many: bool, report: &mut Report) 
             Err(error) => {
                 let marker = error.marker();
                 let position = Position { line: marker.line(), column: marker.col() + 1 };
-                builder.fail(position, &format!("not YAML: {}", error.info()), "fix the syntax");
-                return None;
+                return builder.abort(position, &format!("not YAML: {}", error.info()), "fix the syntax");
             }
         }
     }
     if builder.documents.is_empty() {
-        builder.fail(Position { line: 1, column: 1 }, "the file is empty", "write at least an empty list: []");
+        builder.reader.fail(Position { line: 1, column: 1 }, "the file is empty", "write at least an empty list: []");
     }
     Some(builder.documents)
 }
 
 struct Builder<'a> {
-    file: &'a str,
-    report: &'a mut Report,
+    reader: Reader<'a>,
     stack: Vec<OpenCollection>,
     documents: Vec<Node>,
     allows_many: bool,
@@ -133,29 +131,20 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
-    fn fail(&mut self, position: Position, message: &str, remedy: &str) {
-        self.report.push(Diagnostic {
-            file: self.file.to_owned(),
-            line: position.line,
-            column: position.column,
-            subject: String::new(),
-            message: message.to_owned(),
-            remedy: remedy.to_owned(),
-        });
+    /// Reports an error after which parsing cannot continue, and returns `None`.
+    fn abort<T>(&mut self, position: Position, message: &str, remedy: &str) -> Option<T> {
+        self.reader.fail(position, message, remedy);
+        None
     }
 
     /// Handles one parser event. Returns `None` to stop parsing.
     fn event(&mut self, event: Event<'_>, position: Position) -> Option<()> {
         self.count += 1;
         if self.count > MAX_NODES || self.stack.len() > MAX_DEPTH {
-            self.fail(position, "the file has too many or too deeply nested values", "split it or flatten it");
-            return None;
+            return self.abort(position, "the file has too many or too deeply nested values", "split it or flatten it");
         }
         match event {
-            Event::Alias(_) => {
-                self.fail(position, "aliases are not allowed", "repeat the value instead");
-                return None;
-            }
+            Event::Alias(_) => return self.abort(position, "aliases are not allowed", "repeat the value instead"),
             Event::Scalar(text, style, anchor, tag) => {
                 self.reject_anchor_or_tag(position, anchor, tag.is_some())?;
                 let plain = style == ScalarStyle::Plain;
@@ -177,8 +166,7 @@ impl Builder<'_> {
                 self.add(node)?;
             }
             Event::DocumentStart(_) if !self.allows_many && !self.documents.is_empty() => {
-                self.fail(position, "unexpected second document", "keep one document per file");
-                return None;
+                return self.abort(position, "unexpected second document", "keep one document per file");
             }
             _ => {}
         }
@@ -189,8 +177,7 @@ impl Builder<'_> {
         if anchor == 0 && !tagged {
             return Some(());
         }
-        self.fail(position, "anchors and tags are not allowed", "write the plain value");
-        None
+        self.abort(position, "anchors and tags are not allowed", "write the plain value")
     }
 
     fn add(&mut self, node: Node) -> Option<()> {
@@ -198,29 +185,24 @@ impl Builder<'_> {
             None => self.documents.push(node),
             Some(OpenCollection::List { position, items }) if items.len() >= MAX_ITEMS => {
                 let position = *position;
-                self.fail(position, &format!("a list has more than {MAX_ITEMS} items"), "split the file");
-                return None;
+                return self.abort(position, &format!("a list has more than {MAX_ITEMS} items"), "split the file");
             }
             Some(OpenCollection::Map { position, members, .. }) if members.len() >= MAX_KEYS => {
                 let position = *position;
-                self.fail(position, &format!("a map has more than {MAX_KEYS} keys"), "split it");
-                return None;
+                return self.abort(position, &format!("a map has more than {MAX_KEYS} keys"), "split it");
             }
             Some(OpenCollection::List { items, .. }) => items.push(node),
             Some(OpenCollection::Map { members, key, .. }) => match key.take() {
                 Some((name, position)) => {
                     if members.iter().any(|(other, ..)| *other == name) {
-                        self.fail(position, &format!("duplicate key {name:?}"), "keep one of them");
+                        self.reader.fail(position, format!("duplicate key {name:?}"), "keep one of them");
                     } else {
                         members.push((name, position, node));
                     }
                 }
                 None => match node.value {
                     Value::Scalar { text, .. } => *key = Some((text, node.position)),
-                    _ => {
-                        self.fail(node.position, "a key must be a scalar", "write `key: value`");
-                        return None;
-                    }
+                    _ => return self.abort(node.position, "a key must be a scalar", "write `key: value`"),
                 },
             },
         }

@@ -56,11 +56,8 @@ impl Reader<'_> {
         let map = self.any_map(node, field)?;
         for (name, position, value) in map.iter() {
             if !keys.contains(&name) {
-                self.fail(
-                    position,
-                    format!("unknown key {name:?} in {field}"),
-                    format!("known keys: {}", keys.join(", ")),
-                );
+                let remedy = format!("known keys: {}", keys.join(", "));
+                self.fail(position, format!("unknown key {name:?} in {field}"), remedy);
             } else if value.is_null() {
                 self.fail(position, format!("key {name:?} in {field} has no value"), "add a value, or remove the key");
             }
@@ -84,11 +81,8 @@ impl Reader<'_> {
         match &node.value {
             Value::List(items) if items.len() <= max => items,
             Value::List(items) => {
-                self.fail(
-                    node.position,
-                    format!("{field} has {} items", items.len()),
-                    format!("at most {max} are allowed"),
-                );
+                let remedy = format!("at most {max} are allowed");
+                self.fail(node.position, format!("{field} has {} items", items.len()), remedy);
                 &[]
             }
             other => {
@@ -103,11 +97,8 @@ impl Reader<'_> {
         match &node.value {
             Value::Scalar { text, .. } if text.len() <= max => Some(text),
             Value::Scalar { text, .. } => {
-                self.fail(
-                    node.position,
-                    format!("{field} is {} bytes long", text.len()),
-                    format!("at most {max} bytes"),
-                );
+                let remedy = format!("at most {max} bytes");
+                self.fail(node.position, format!("{field} is {} bytes long", text.len()), remedy);
                 None
             }
             other => {
@@ -126,13 +117,7 @@ impl Reader<'_> {
         parse: impl FnOnce(&str) -> Result<T, E>,
     ) -> Option<T> {
         let text = self.text(node, field, 4096)?;
-        match parse(text) {
-            Ok(value) => Some(value),
-            Err(error) => {
-                self.fail(node.position, format!("{field}: {error}"), remedy);
-                None
-            }
-        }
+        parse(text).map_err(|error| self.fail(node.position, format!("{field}: {error}"), remedy)).ok()
     }
 
     /// Reads an integer within `range`.
@@ -144,11 +129,8 @@ impl Reader<'_> {
             return Some(value);
         }
         let truncated = text.chars().take(40).collect::<String>();
-        self.fail(
-            node.position,
-            format!("{field} {truncated:?} is not in range"),
-            format!("write a whole number from {} to {}", range.start(), range.end()),
-        );
+        let remedy = format!("write a whole number from {} to {}", range.start(), range.end());
+        self.fail(node.position, format!("{field} {truncated:?} is not in range"), remedy);
         None
     }
 
@@ -203,11 +185,8 @@ impl Reader<'_> {
             return Some(*value);
         }
         let known: Vec<&str> = choices.iter().map(|(keyword, _)| *keyword).collect();
-        self.fail(
-            node.position,
-            format!("{field} {text:?} is not known"),
-            format!("write one of: {}", known.join(", ")),
-        );
+        let remedy = format!("write one of: {}", known.join(", "));
+        self.fail(node.position, format!("{field} {text:?} is not known"), remedy);
         None
     }
 

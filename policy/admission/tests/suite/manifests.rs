@@ -30,10 +30,7 @@ fn crd_matches_names_and_limits() {
     let fields = &spec["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"]["properties"];
     assert_eq!(fields["targetRef"]["properties"]["kind"]["enum"], json!(["Service"]));
     assert_eq!(fields["targetRef"]["properties"]["group"]["enum"], json!(["", "core"]));
-    assert!(
-        fields["targetRef"]["properties"]["namespace"].is_null(),
-        "a policy must target a service in its own namespace"
-    );
+    assert!(fields["targetRef"]["properties"]["namespace"].is_null(), "the target must be in the policy's namespace");
     let socket = &fields["udsSocket"];
     assert_eq!([&socket["minLength"], &socket["maxLength"]], [SOCKET_LEN_BOUNDS.0, SOCKET_LEN_BOUNDS.1]);
     assert_eq!(socket["pattern"], "^[^/]+/[^/]+$");
@@ -55,10 +52,8 @@ fn webhook_config_is_scoped_and_fails_open() {
     assert_eq!([&rules[0]["resources"], &rules[0]["operations"]], [&json!(["pods"]), &json!(["CREATE"])]);
     assert_eq!([&rules[1]["apiGroups"], &rules[1]["resources"]], [&json!([GROUP]), &json!([PLURAL])]);
     assert_eq!(hooks[0]["objectSelector"]["matchLabels"], json!({MANAGED_LABEL: "true"}));
-    assert_eq!(
-        restricted_violations(&object("webhook.yaml", "Deployment")["spec"]["template"]["spec"]),
-        Vec::<String>::new()
-    );
+    let deployment = object("webhook.yaml", "Deployment");
+    assert_eq!(restricted_violations(&deployment["spec"]["template"]["spec"]), Vec::<String>::new());
 }
 
 #[test]
@@ -106,11 +101,7 @@ fn example_pod_meets_restricted_profile() {
     assert_eq!(policy.validate().map(|delivery| delivery.service), Ok("orders"));
     pod["spec"]["volumes"][0] = json!({"name": "uds", "hostPath": {"path": "/run"}});
     pod["spec"]["containers"][0]["securityContext"]["capabilities"] = json!({"add": ["NET_ADMIN"]});
-    assert_eq!(
-        restricted_violations(&pod["spec"]),
-        ["volume hostPath", "capabilities of orders"],
-        "violations should be detected"
-    );
+    assert_eq!(restricted_violations(&pod["spec"]), ["volume hostPath", "capabilities of orders"]);
 }
 
 /// Returns the pod's violations of the `restricted` Pod Security Standard.

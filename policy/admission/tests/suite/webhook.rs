@@ -114,10 +114,8 @@ fn exits_on_sigterm_or_missing_certificate() {
     assert!(webhook.process.0.wait().unwrap().success());
     let output = admission_command().args(["serve", "--certificate", "/none", "--key", "/none"]).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        !output.status.success() && stderr.contains("/none does not exist; publish the file at this path"),
-        "{stderr}"
-    );
+    assert!(!output.status.success(), "{stderr}");
+    assert!(stderr.contains("/none does not exist; publish the file at this path"), "{stderr}");
 }
 
 #[test]

@@ -6,14 +6,14 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use nova_bundle::{Claims, SigningKey, VerifiedBundle, VerifyKeys, VerifyOptions};
+use nova_bundle::{BundleError, Claims, SigningKey, VerifyOptions};
 use nova_engine::engine::Policy;
 use nova_engine::verify;
 use nova_model::parse_workload_id;
 use nova_policy::publish::{EngineKind, PublishOptions, build_bundle_with_engine, is_bundle_file};
 use nova_proto::ids::WorkloadId;
 
-use super::{EXIT_REJECTED, files, sources, time};
+use super::{files, print_rejection, sources, time};
 
 /// The largest integer that is exact in JSON parsers that use doubles. Far above any timestamp in milliseconds.
 const MAX_SERIAL: u64 = (1 << 53) - 1;
@@ -80,27 +80,9 @@ pub(super) struct BuildArgs {
     serial: String,
     /// Policy engine that the node evaluates the bundle with
     #[arg(long, value_enum, default_value = "rego")]
-    engine: Engine,
+    engine: EngineKind,
     #[command(flatten)]
     signer: SignerArgs,
-}
-
-/// The values of `--engine`.
-#[derive(Clone, Copy, clap::ValueEnum)]
-enum Engine {
-    /// Interpret the Rego with regorus; all threads share the data
-    Rego,
-    /// Run OPA-compiled Wasm; faster, but each thread copies the data
-    Wasm,
-}
-
-impl From<Engine> for EngineKind {
-    fn from(engine: Engine) -> Self {
-        match engine {
-            Engine::Rego => Self::Rego,
-            Engine::Wasm => Self::Wasm,
-        }
-    }
 }
 
 #[derive(Args)]
@@ -173,7 +155,7 @@ fn build(args: &BuildArgs) -> anyhow::Result<ExitCode> {
         now: time::now(),
         expires_in: signer.expires,
     };
-    let bytes = build_bundle_with_engine(&data, args.engine.into(), &options)?;
+    let bytes = build_bundle_with_engine(&data, args.engine, &options)?;
     let self_test = Policy::load(nova_engine::dangerous_unverified(&bytes)?).and_then(|policy| policy.self_test());
     self_test.context("bundle failed its self-test and was not written")?;
     files::write(&signer.output, &bytes)?;
@@ -212,12 +194,8 @@ fn sign(args: &SignArgs) -> anyhow::Result<ExitCode> {
     );
     let key = SigningKey::from_file(&signer.key)?;
     let now = time::now();
-    let claims = Claims {
-        key_id: &signer.key_id,
-        scope: &args.scope,
-        issued_at: now,
-        expires: Some(now.saturating_add(signer.expires)),
-    };
+    let expires = Some(now.saturating_add(signer.expires));
+    let claims = Claims { key_id: &signer.key_id, scope: &args.scope, issued_at: now, expires };
     let bytes = nova_bundle::build(&entries, &key, &claims)?;
     // Do not write a bundle that every node would reject.
     nova_engine::dangerous_unverified(&bytes).with_context(|| args.dir.display().to_string())?;
@@ -230,11 +208,8 @@ fn collect_files(dir: &Path, prefix: &str, entries: &mut BTreeMap<String, Vec<u8
     let display_dir = dir.display();
     for entry in std::fs::read_dir(dir).with_context(|| format!("cannot read {display_dir}"))? {
         let entry = entry?;
-        let name = entry
-            .file_name()
-            .into_string()
-            .ok()
-            .with_context(|| format!("a file name in {display_dir} is not UTF-8"))?;
+        let name = entry.file_name().into_string().ok();
+        let name = name.with_context(|| format!("a file name in {display_dir} is not UTF-8"))?;
         let path = format!("{prefix}{name}");
         let kind = entry.file_type()?;
         if kind.is_dir() {
@@ -242,8 +217,8 @@ fn collect_files(dir: &Path, prefix: &str, entries: &mut BTreeMap<String, Vec<u8
         } else if kind.is_file() {
             anyhow::ensure!(
                 is_bundle_file(&path),
-                "{path} is not a bundle file and would be exposed to every reader of the bundle: remove it from {}",
-                dir.display()
+                "{path} is not a bundle file and would be exposed to every reader of the bundle: remove it from \
+                 {display_dir}"
             );
             entries.insert(path, files::read(&entry.path())?);
         } else {
@@ -255,7 +230,7 @@ fn collect_files(dir: &Path, prefix: &str, entries: &mut BTreeMap<String, Vec<u8
 }
 
 fn run_verify(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
-    let keys = VerifyKeys::from_json(&files::read_text(&args.keys)?)?;
+    let keys = files::read_keys(&args.keys)?;
     let options = VerifyOptions {
         keys: &keys,
         key_id: args.key_id.as_deref().filter(|id| !id.is_empty()),
@@ -266,29 +241,21 @@ fn run_verify(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     };
     let bundle = match verify(&files::read(&args.file)?, &options) {
         Ok(bundle) => bundle,
-        Err(error) => return print_rejection(error.reason(), &error),
+        Err(ref error @ BundleError::Scope { ref actual, .. }) if args.scope.is_empty() => {
+            let message =
+                format!("signed for scope {actual:?}: pass --scope with the ID of the node that will load it");
+            return Ok(print_rejection(error.reason(), &message));
+        }
+        Err(error) => return Ok(print_rejection(error.reason(), &error)),
     };
-    let summary = acceptance_json(&bundle);
+    let summary = serde_json::json!({
+        "accepted": true, "revision": bundle.manifest().revision, "serial": bundle.manifest().serial(),
+        "key_id": bundle.key_id(), "expires": bundle.expires(), "sha256": bundle.sha256(),
+    });
     let self_test = args.self_test.then(|| Policy::load(bundle).and_then(|policy| policy.self_test()));
     if let Some(Err(error)) = self_test {
-        return print_rejection(error.reason(), &error);
+        return Ok(print_rejection(error.reason(), &error));
     }
     println!("{summary}");
     Ok(ExitCode::SUCCESS)
-}
-
-fn acceptance_json(bundle: &VerifiedBundle) -> serde_json::Value {
-    serde_json::json!({
-        "accepted": true,
-        "revision": bundle.manifest().revision,
-        "serial": bundle.manifest().serial(),
-        "key_id": bundle.key_id(),
-        "expires": bundle.expires(),
-        "sha256": bundle.sha256(),
-    })
-}
-
-fn print_rejection(reason: &str, error: &dyn std::fmt::Display) -> anyhow::Result<ExitCode> {
-    println!("{}", serde_json::json!({ "accepted": false, "reason": reason, "message": error.to_string() }));
-    Ok(ExitCode::from(EXIT_REJECTED))
 }

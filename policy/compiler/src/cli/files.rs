@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nova_bundle::VerifyKeys;
 use nova_daemon::files::{self, FileError};
 
 /// Maximum size of an input file, in bytes.
@@ -32,7 +33,11 @@ pub(super) fn read_text(path: &Path) -> anyhow::Result<String> {
     String::from_utf8(read(path)?).with_context(|| format!("{} is not UTF-8", path.display()))
 }
 
-/// Returns `true` if `path` is `-`.
+/// Reads a file of verification keys.
+pub(super) fn read_keys(path: &Path) -> anyhow::Result<VerifyKeys> {
+    Ok(VerifyKeys::from_json(&read_text(path)?)?)
+}
+
 pub(super) fn is_stdio(path: &Path) -> bool {
     path == Path::new("-")
 }
@@ -85,13 +90,10 @@ fn classify_output(path: &Path) -> anyhow::Result<OutputTarget> {
     if kind.is_file() {
         return Ok(OutputTarget::File(path.canonicalize().with_context(|| format!("cannot write {display_path}"))?));
     }
-    let is_stream = kind.is_fifo() || kind.is_char_device();
-    anyhow::ensure!(
-        is_stream,
-        "{display_path} is {}: specify a file, or - for standard output",
-        files::describe_type(kind)
-    );
-    Ok(OutputTarget::Stream)
+    if kind.is_fifo() || kind.is_char_device() {
+        return Ok(OutputTarget::Stream);
+    }
+    anyhow::bail!("{display_path} is {}: specify a file, or - for standard output", files::describe_type(kind))
 }
 
 fn write_stream(path: &Path, content: &[u8]) -> anyhow::Result<()> {
@@ -122,10 +124,7 @@ fn replace_atomically(path: &Path, content: &[u8], mode: u32) -> anyhow::Result<
         file.sync_all()?;
         std::fs::rename(&temporary, path)
     };
-    let written = write();
-    if written.is_err() {
-        // Ignore cleanup errors and report the original one.
-        let _ = std::fs::remove_file(&temporary);
-    }
+    // Ignore cleanup errors and report the original one.
+    let written = write().inspect_err(|_| _ = std::fs::remove_file(&temporary));
     written.with_context(|| format!("cannot write {display_path}"))
 }

@@ -1,6 +1,6 @@
 //! The `import` command.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
@@ -28,20 +28,14 @@ pub(super) struct ImportArgs {
 
 pub(super) fn run(args: &ImportArgs) -> anyhow::Result<ExitCode> {
     let callers = AllowedCallers::from_json(&files::read_text(&args.file)?)?;
-    match generate_rules(&callers, &args.tenant, &args.port) {
-        Ok(rules) => write(args.output.as_deref(), &rules),
-        Err(diagnostics) => {
+    match (generate_rules(&callers, &args.tenant, &args.port), &args.output) {
+        (Ok(rules), Some(path)) => files::write(path, rules.as_bytes())?,
+        (Ok(rules), None) => print!("{rules}"),
+        (Err(diagnostics), _) => {
             diagnostics.iter().for_each(|diagnostic| eprintln!("{}: {diagnostic}", args.file.display()));
             eprintln!("{} error(s); nothing was written", diagnostics.len());
-            Ok(ExitCode::from(EXIT_INVALID))
+            return Ok(ExitCode::from(EXIT_INVALID));
         }
-    }
-}
-
-fn write(output: Option<&Path>, rules: &str) -> anyhow::Result<ExitCode> {
-    match output {
-        Some(path) => files::write(path, rules.as_bytes())?,
-        None => print!("{rules}"),
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -52,11 +52,7 @@ pub(super) fn run(args: &KeygenArgs) -> anyhow::Result<ExitCode> {
         "{} cannot hold both keys: the public key would overwrite the private key; pass a different file to --public",
         args.output.display()
     );
-    let mut keys = if args.public.exists() {
-        VerifyKeys::from_json(&files::read_text(&args.public)?)?
-    } else {
-        VerifyKeys::default()
-    };
+    let mut keys = if args.public.exists() { files::read_keys(&args.public)? } else { VerifyKeys::default() };
     anyhow::ensure!(
         args.force || !keys.contains(&args.key_id),
         "{} already has a key {:?}: bundles signed with it would become unverifiable (choose another \

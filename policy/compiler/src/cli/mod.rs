@@ -25,12 +25,8 @@ const EXIT_HELD: u8 = 3;
 const EXIT_REJECTED: u8 = 2;
 
 #[derive(Parser)]
-#[command(
-    max_term_width = 80,
-    name = "nova-policy",
-    version,
-    about = "Compile, sign, review and evaluate nova-runtime policy"
-)]
+#[command(name = "nova-policy", version, max_term_width = 80)]
+#[command(about = "Compile, sign, review and evaluate nova-runtime policy")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -131,6 +127,7 @@ fn canonicalize_path(target: &str) -> anyhow::Result<ExitCode> {
     }
 }
 
+/// Prints a rejection as JSON and returns the matching exit code.
 fn print_rejection(reason: &str, error: &dyn std::fmt::Display) -> ExitCode {
     println!("{}", serde_json::json!({ "accepted": false, "reason": reason, "message": error.to_string() }));
     ExitCode::from(EXIT_REJECTED)

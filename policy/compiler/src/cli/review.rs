@@ -9,7 +9,7 @@ use nova_bundle::{SigningKey, VerifiedBundle, VerifyKeys, VerifyOptions};
 use nova_engine::verify;
 use nova_policy::review::{self, Approval, Comparison, InUse};
 
-use super::{EXIT_HELD, EXIT_REJECTED, files, time};
+use super::{EXIT_HELD, files, print_rejection, time};
 
 /// The two bundles to compare.
 #[derive(Args)]
@@ -69,24 +69,20 @@ pub(super) struct ApproveArgs {
     output: PathBuf,
 }
 
-/// A comparison, the bytes of the next bundle, and whether signatures were checked.
-struct ComparisonOutcome {
-    comparison: Comparison,
-    next: Vec<u8>,
-    verified: bool,
-}
+/// A comparison and the bytes of the next bundle, or the reason code and message of a rejection.
+type ComparisonOutcome = Result<(Comparison, Vec<u8>), (&'static str, String)>;
 
 pub(super) fn review(args: &ReviewArgs) -> anyhow::Result<ExitCode> {
     if args.approval.is_some() {
         args.change.require_keys()?;
     }
-    let ComparisonOutcome { comparison, next, verified } = match args.change.compare(args.key_id.as_deref())? {
+    let (comparison, next) = match args.change.compare(args.key_id.as_deref())? {
         Ok(outcome) => outcome,
-        Err(rejection) => return Ok(rejection.print()),
+        Err((reason, message)) => return Ok(print_rejection(reason, &message)),
     };
     let approved = match (&args.approval, &args.approvers) {
         (Some(approval), Some(approvers)) if comparison.needs_approval() => {
-            let approvers = VerifyKeys::from_json(&files::read_text(approvers)?)?;
+            let approvers = files::read_keys(approvers)?;
             let approval: Result<Approval, _> = serde_json::from_str(&files::read_text(approval)?);
             Some(approval.map_err(|error| ("bad_form", format!("not an approval: {error}"))).and_then(|approval| {
                 let checked = review::check(&approval, &comparison, &next, &approvers);
@@ -96,7 +92,7 @@ pub(super) fn review(args: &ReviewArgs) -> anyhow::Result<ExitCode> {
         _ => None,
     };
     let approver = match &approved {
-        Some(Ok(approved)) => Some(approved.by.as_str()),
+        Some(Ok(approver)) => Some(approver.as_str()),
         // A change without risks needs no approver.
         None if !comparison.needs_approval() => Some("auto"),
         _ => None,
@@ -106,6 +102,7 @@ pub(super) fn review(args: &ReviewArgs) -> anyhow::Result<ExitCode> {
         let approval_error =
             approval_error.map(|(reason, message)| serde_json::json!({ "reason": reason, "message": message }));
         let verdict = if approver.is_some() { "publish" } else { "held" };
+        let verified = args.change.keys.is_some();
         let report = serde_json::json!({
             "verdict": verdict, "approved_by": approver, "approval_refused": approval_error, "verified": verified,
             "node": comparison.node, "live": comparison.live, "next": comparison.next,
@@ -144,9 +141,9 @@ fn print_risks(comparison: &Comparison, approver: Option<&str>) {
 
 pub(super) fn approve(args: &ApproveArgs) -> anyhow::Result<ExitCode> {
     args.change.require_keys()?;
-    let ComparisonOutcome { comparison, next, .. } = match args.change.compare(None)? {
+    let (comparison, next) = match args.change.compare(None)? {
         Ok(outcome) => outcome,
-        Err(rejection) => return Ok(rejection.print()),
+        Err((reason, message)) => return Ok(print_rejection(reason, &message)),
     };
     let id = args.key_id.as_str();
     let key = SigningKey::from_file(&args.key)?;
@@ -158,21 +155,7 @@ pub(super) fn approve(args: &ApproveArgs) -> anyhow::Result<ExitCode> {
             }
             Ok(ExitCode::SUCCESS)
         }
-        Err(error) => Ok(RejectedError { reason: error.reason(), message: error.to_string() }.print()),
-    }
-}
-
-/// The reason that a review or approval was rejected, printed as JSON.
-struct RejectedError {
-    reason: &'static str,
-    message: String,
-}
-
-impl RejectedError {
-    fn print(&self) -> ExitCode {
-        let text = serde_json::json!({ "accepted": false, "reason": self.reason, "message": self.message });
-        println!("{text}");
-        ExitCode::from(EXIT_REJECTED)
+        Err(error) => Ok(print_rejection(error.reason(), &error)),
     }
 }
 
@@ -187,35 +170,23 @@ impl ChangeArgs {
         Ok(())
     }
 
-    fn compare(&self, key_id: Option<&str>) -> anyhow::Result<Result<ComparisonOutcome, RejectedError>> {
-        let keys = match &self.keys {
-            Some(path) => Some(VerifyKeys::from_json(&files::read_text(path)?)?),
-            None => None,
-        };
+    fn compare(&self, key_id: Option<&str>) -> anyhow::Result<ComparisonOutcome> {
+        let keys = self.keys.as_deref().map(files::read_keys).transpose()?;
         if keys.is_none() {
             eprintln!("nova-policy: no signature was checked: specify --keys");
         }
-        let in_use = match &self.in_use {
-            Some(path) => Some(read_in_use(path)?),
-            None => None,
-        };
+        let in_use = self.in_use.as_deref().map(read_in_use).transpose()?;
         let (live, next) = (files::read(&self.live)?, files::read(&self.next)?);
         let load = |bytes: &[u8], grace, path: &Path| {
-            load_bundle(bytes, keys.as_ref(), key_id, grace).map_err(|error| RejectedError {
-                reason: error.reason(),
-                message: format!("{}: {error}", path.display()),
-            })
+            let bundle = load_bundle(bytes, keys.as_ref(), key_id, grace);
+            bundle.map_err(|error| (error.reason(), format!("{}: {error}", path.display())))
         };
         // Accept an expired live bundle: it is still the one in force, or the last that was.
         let bundles = load(&live, u64::MAX, &self.live).and_then(|live| Ok((live, load(&next, 0, &self.next)?)));
-        let (live, verified_next) = match bundles {
-            Ok(bundles) => bundles,
-            Err(rejection) => return Ok(Err(rejection)),
-        };
-        Ok(match review::compare(&live, &verified_next, in_use.as_ref()) {
-            Ok(comparison) => Ok(ComparisonOutcome { comparison, next, verified: keys.is_some() }),
-            Err(error) => Err(RejectedError { reason: error.reason(), message: error.to_string() }),
-        })
+        let comparison = bundles.and_then(|(live, next)| {
+            review::compare(&live, &next, in_use.as_ref()).map_err(|error| (error.reason(), error.to_string()))
+        });
+        Ok(comparison.map(|comparison| (comparison, next)))
     }
 }
 

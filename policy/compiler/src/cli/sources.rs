@@ -60,21 +60,17 @@ impl SourceArgs {
         let load = |name: &str| nova_daemon::files::read(&dir.join(name), MAX_PEM_BYTES).map_err(Into::into);
         let options = CompileOptions { node: node.to_owned(), lab: self.lab };
         let (rules_name, workloads_name) = (self.rules.display().to_string(), self.workloads.display().to_string());
-        let (rules, workloads) =
-            match (report::decode_utf8(&rules_name, &rules), report::decode_utf8(&workloads_name, &workloads)) {
-                (Ok(rules), Ok(workloads)) => (rules, workloads),
-                (rules, workloads) => {
-                    let mut diagnostics = rules.err().unwrap_or_default();
-                    diagnostics.append(workloads.err().unwrap_or_default());
-                    return Ok(Err(diagnostics));
-                }
-            };
-        Ok(compile_texts(
-            SourceText { file: &rules_name, text: rules },
-            SourceText { file: &workloads_name, text: workloads },
-            &options,
-            &load,
-        ))
+        match (report::decode_utf8(&rules_name, &rules), report::decode_utf8(&workloads_name, &workloads)) {
+            (Ok(rules), Ok(workloads)) => {
+                let rules = SourceText { file: &rules_name, text: rules };
+                Ok(compile_texts(rules, SourceText { file: &workloads_name, text: workloads }, &options, &load))
+            }
+            (rules, workloads) => {
+                let mut diagnostics = rules.err().unwrap_or_default();
+                diagnostics.append(workloads.err().unwrap_or_default());
+                Ok(Err(diagnostics))
+            }
+        }
     }
 }
 
@@ -85,7 +81,6 @@ pub(super) fn print_diagnostics(report: &Report) -> ExitCode {
     ExitCode::from(EXIT_INVALID)
 }
 
-/// Runs `nova-policy lint`.
 pub(super) fn lint(sources: &SourceArgs, json: bool) -> anyhow::Result<ExitCode> {
     let compiled = sources.compile("")?;
     let report = compiled.err().unwrap_or_default();
@@ -99,7 +94,6 @@ pub(super) fn lint(sources: &SourceArgs, json: bool) -> anyhow::Result<ExitCode>
     Ok(if report.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_INVALID) })
 }
 
-/// Runs `nova-policy compile`.
 pub(super) fn compile(sources: &SourceArgs, node: &str, output: Option<&Path>) -> anyhow::Result<ExitCode> {
     let data = match sources.compile_for(node)? {
         Ok(data) => data,

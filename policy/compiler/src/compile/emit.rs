@@ -5,14 +5,16 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_engine::data::{
-    DnsSuffix, EgressCidr, EgressTarget, ExternalPeers, IcmpRange, IngressCidr, IngressPort, NodeData, PrefixEntry,
-    RuleEntry, SCHEMA, SuffixEntry,
+    DnsSuffix, EgressCidr, EgressTarget, ExternalPeers, IcmpRange, IngressCidr, IngressPort, NodeData, PortEntry,
+    PrefixEntry, RuleEntry, SCHEMA, SuffixEntry, WorkloadEntry,
 };
 use nova_model::{Port, Table, Workload};
 
-use super::entry::{rule_entry, sort, workload_entry};
 use super::resolve::Resolved;
 use crate::rules::{Destination, HostPattern, PeerPattern, Rule, RuleSet, Source, UriPattern};
+
+/// Supervisor feature required by rules that use a parent proxy.
+const FEATURE_VIA: &str = "via";
 
 /// Builds the data for each of `nodes`, visiting every rule only once.
 pub(super) fn build_node_data(
@@ -40,9 +42,7 @@ pub(super) fn build_node_data(
             }
         }
     }
-    for data in &mut node_data {
-        sort(data);
-    }
+    node_data.iter_mut().for_each(sort);
     node_data.into_iter().map(|data| (data.node.clone(), data)).collect()
 }
 
@@ -194,4 +194,49 @@ fn add_rule(rules: &mut Vec<RuleEntry>, entry: &RuleEntry) {
     if rules.last().is_none_or(|last| last.rank != entry.rank) {
         rules.push(entry.clone());
     }
+}
+
+fn rule_entry(rule: &Rule, rank: u32) -> RuleEntry {
+    let mut entry = RuleEntry { rank, ..rule.entry.clone() };
+    if let Destination::External { via: Some(_), .. } = &rule.to {
+        entry.needs.push(FEATURE_VIA.to_owned());
+    }
+    entry
+}
+
+fn workload_entry(workload: &Workload) -> WorkloadEntry {
+    let port = |port: &Port| PortEntry { port: port.port, mode: port.mode, protocol: port.protocol };
+    WorkloadEntry {
+        tenant: workload.tenant.to_string(),
+        spiffe_id: workload.spiffe_id.clone(),
+        labels: workload.labels.clone(),
+        ports: workload.ports.iter().map(|spec| (spec.name.to_string(), port(spec))).collect(),
+    }
+}
+
+/// Sorts each list by key and merges entries with equal keys. Rules under one key stay in rank order.
+fn sort(data: &mut NodeData) {
+    for egress in data.egress.values_mut() {
+        merge(&mut egress.suffix, |entry| (entry.suffix.clone(), entry.port), |entry| &mut entry.rules);
+        merge(&mut egress.cidr, |entry| (entry.cidr, entry.port), |entry| &mut entry.rules);
+        merge(&mut egress.icmp, |entry| entry.cidr, |entry| &mut entry.rules);
+    }
+    for port in data.ingress.values_mut().flat_map(|ports| ports.values_mut()) {
+        merge(&mut port.cidr, |entry| entry.cidr, |entry| &mut entry.rules);
+        for peers in port.external.values_mut() {
+            merge(&mut peers.prefix, |entry| entry.prefix.clone(), |entry| &mut entry.rules);
+            merge(&mut peers.dns_suffix, |entry| entry.suffix.clone(), |entry| &mut entry.rules);
+        }
+    }
+}
+
+fn merge<T, K: Ord>(list: &mut Vec<T>, key: impl Fn(&T) -> K, rules: impl Fn(&mut T) -> &mut Vec<RuleEntry>) {
+    list.sort_by_cached_key(&key);
+    list.dedup_by(|later, first| {
+        if key(later) != key(first) {
+            return false;
+        }
+        rules(first).append(rules(later));
+        true
+    });
 }

@@ -4,7 +4,6 @@
 //! drift apart.
 
 mod emit;
-mod entry;
 mod pairs;
 mod resolve;
 mod samples;
@@ -38,37 +37,28 @@ pub struct SourceText<'a> {
 }
 
 /// Compiles parsed rules and workloads for the node in `options`.
-///
-/// # Errors
-/// Returns all diagnostics, each with its line, rule ID and remedy.
 pub fn compile(rules: &RuleSet, table: &Table, options: &CompileOptions) -> Result<NodeData, Report> {
-    let mut report = Report::default();
-    let resolved = resolve::resolve_rules(rules, table, &mut report);
-    pairs::check(&rules.file, &resolved, &mut report);
-    report.sort();
-    report.into_result()?;
+    let resolved = resolve_and_check(rules, table)?;
     let mut nodes = emit::build_node_data(rules, &resolved, table, &[&options.node]);
     Ok(nodes.remove(&options.node).unwrap_or_default())
 }
 
 /// Compiles for every node in the table in a single pass.
-///
-/// # Errors
-/// Returns all diagnostics, each with its line, rule ID and remedy.
 pub fn compile_all(rules: &RuleSet, table: &Table) -> Result<BTreeMap<String, NodeData>, Report> {
-    let mut report = Report::default();
-    let resolved = resolve::resolve_rules(rules, table, &mut report);
-    pairs::check(&rules.file, &resolved, &mut report);
-    report.sort();
-    report.into_result()?;
+    let resolved = resolve_and_check(rules, table)?;
     let nodes: BTreeSet<&str> = table.endpoints.iter().filter_map(|endpoint| endpoint.node.as_deref()).collect();
     Ok(emit::build_node_data(rules, &resolved, table, &nodes.into_iter().collect::<Vec<_>>()))
 }
 
-/// Parses and compiles the rules and workload files.
-///
-/// # Errors
-/// Returns the diagnostics of both files in one report.
+fn resolve_and_check<'a>(rules: &'a RuleSet, table: &'a Table) -> Result<Vec<resolve::Resolved<'a>>, Report> {
+    let mut report = Report::default();
+    let resolved = resolve::resolve_rules(rules, table, &mut report);
+    pairs::check(&rules.file, &resolved, &mut report);
+    report.sort();
+    report.into_result().map(|()| resolved)
+}
+
+/// Parses and compiles the rules and workload files. On failure, returns the diagnostics of both in one report.
 pub fn compile_texts(
     rules: SourceText<'_>,
     workloads: SourceText<'_>,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use nova_daemon::report::{Diagnostic, Report};
+use nova_daemon::report::Report;
 
 use super::resolve::Resolved;
 use crate::rules::{Destination, HostPattern, Rule};
@@ -21,11 +21,7 @@ const SHARED_SETTINGS: [SharedSetting; 5] = [
         remedy: "use one tls mode per destination",
         value_of: |rule| (!rule.entry.l4).then(|| format!("{:?} {}", rule.tls, rule.intercept)),
     },
-    SharedSetting {
-        name: "ca",
-        remedy: "use one CA per destination",
-        value_of: |rule| (!rule.entry.l4).then(|| ca(rule)),
-    },
+    SharedSetting { name: "ca", remedy: "use one CA per destination", value_of: ca },
     SharedSetting { name: "via", remedy: "use one parent proxy per destination", value_of: via },
     SharedSetting {
         name: "request type",
@@ -86,34 +82,22 @@ fn check_wildcard_overlap(file: &str, by_pair: &BTreeMap<(&str, &str, u16), Firs
 }
 
 fn report_conflict(file: &str, current: &Rule, other: &Rule, setting: &SharedSetting, report: &mut Report) {
-    report.push(Diagnostic {
-        file: file.to_owned(),
-        line: current.position.line,
-        column: current.position.column,
-        subject: format!("rule {}", current.entry.id),
-        message: format!(
-            "rule {} (line {}) covers the same source and destination with a different {}",
-            other.entry.id, other.position.line, setting.name
-        ),
-        remedy: setting.remedy.to_owned(),
-    });
+    let (id, line, name) = (&other.entry.id, other.position.line, setting.name);
+    let message = format!("rule {id} (line {line}) covers the same source and destination with a different {name}");
+    report.push(current.diagnostic(file, message, setting.remedy.to_owned()));
 }
 
 fn credential(rule: &Rule) -> Option<String> {
     Some(rule.entry.credential.clone()).filter(|name| !name.is_empty())
 }
 
-fn ca(rule: &Rule) -> String {
-    match &rule.to {
-        Destination::External { ca: Some(ca), .. } => ca.clone(),
-        _ => String::new(),
-    }
+fn ca(rule: &Rule) -> Option<String> {
+    let Destination::External { ca, .. } = &rule.to else { return None };
+    (!rule.entry.l4).then(|| ca.clone().unwrap_or_default())
 }
 
 /// Returns an empty name for direct rules, so that they conflict with proxied ones.
 fn via(rule: &Rule) -> Option<String> {
-    match &rule.to {
-        Destination::External { via, .. } => Some(via.clone().unwrap_or_default()),
-        _ => None,
-    }
+    let Destination::External { via, .. } = &rule.to else { return None };
+    Some(via.clone().unwrap_or_default())
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use nova_daemon::report::{Diagnostic, Report};
+use nova_daemon::report::Report;
 use nova_model::{Port, Table, Workload};
 
 use crate::rules::{Destination, PeerPattern, Rule, RuleSet, Source, incompatibility, is_foreign_uri};
@@ -93,12 +93,9 @@ impl<'a> Resolver<'a, '_> {
             Source::Labels(labels) => self.resolve_labels(rule, labels, "from"),
             Source::Range(_) | Source::Token(_) => Vec::new(),
             Source::External { name, .. } => {
-                let is_local = matches!(name, PeerPattern::Uri(uri) if !is_foreign_uri(uri, &self.table.trust_domain));
-                if is_local {
-                    let message = format!(
-                        "an external CA cannot issue identities in the local trust domain {}",
-                        self.table.trust_domain
-                    );
+                let domain = &self.table.trust_domain;
+                if matches!(name, PeerPattern::Uri(uri) if !is_foreign_uri(uri, domain)) {
+                    let message = format!("an external CA cannot issue identities in the local trust domain {domain}");
                     self.fail(rule, message, "specify a workload, or an identity in the CA's own trust domain");
                 }
                 Vec::new()
@@ -145,14 +142,9 @@ impl<'a> Resolver<'a, '_> {
         let has_labels =
             |workload: &&'a Workload| labels.iter().all(|(name, value)| workload.labels.get(name) == Some(value));
         // Start from the rarest label and filter by the others.
-        let mut rarest: &[&'a Workload] = &[];
-        for (index, (name, value)) in labels.iter().enumerate() {
-            let known = self.by_label.get(&(rule.tenant.as_str(), name.as_str(), value.as_str()));
-            let known = known.map(Vec::as_slice).unwrap_or_default();
-            if index == 0 || known.len() < rarest.len() {
-                rarest = known;
-            }
-        }
+        let keys = labels.iter().map(|(name, value)| (rule.tenant.as_str(), name.as_str(), value.as_str()));
+        let candidates = keys.map(|key| self.by_label.get(&key).map_or(&[][..], Vec::as_slice));
+        let rarest = candidates.min_by_key(|workloads| workloads.len()).unwrap_or_default();
         let found: Vec<&'a Workload> = rarest.iter().copied().filter(has_labels).collect();
         if labels.is_empty() {
             self.fail(rule, format!("{side}: an empty selector covers the whole tenant"), "name at least one label");
@@ -180,13 +172,6 @@ impl<'a> Resolver<'a, '_> {
     }
 
     fn fail(&mut self, rule: &Rule, message: String, remedy: impl Into<String>) {
-        self.report.push(Diagnostic {
-            file: self.file.to_owned(),
-            line: rule.position.line,
-            column: rule.position.column,
-            subject: format!("rule {}", rule.entry.id),
-            message,
-            remedy: remedy.into(),
-        });
+        self.report.push(rule.diagnostic(self.file, message, remedy.into()));
     }
 }

@@ -35,14 +35,8 @@ pub fn test_vectors(data: &NodeData) -> Vec<TestVector> {
     let step = inputs.all.len().div_ceil(MAX_VECTORS - 1).max(1);
     let chosen = inputs.all.into_iter().step_by(step);
     let costliest = inputs.costliest.map(|(_, input)| input);
-    costliest
-        .into_iter()
-        .chain(chosen)
-        .map(|input| {
-            let want = reference::decide(&reference::candidates(data, &input), &input);
-            TestVector { input, want }
-        })
-        .collect()
+    let to_vector = |input| TestVector { want: reference::decide(&reference::candidates(data, &input), &input), input };
+    costliest.into_iter().chain(chosen).map(to_vector).collect()
 }
 
 fn add_egress_inputs(source: &str, egress: &Egress, inputs: &mut SampleInputs) {

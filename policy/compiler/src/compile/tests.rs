@@ -1,5 +1,6 @@
 //! Tests for compiler diagnostics and output.
 
+use nova_model::yaml::{self, Node, Value};
 use proptest::prelude::*;
 
 use crate::testing::{CASE_RULES, CASE_WORKLOADS, data};
@@ -14,30 +15,20 @@ fn compile_errors(rules: &str, workloads: &str) -> String {
     data(rules, workloads, "node-1").expect_err(rules).to_string()
 }
 
-/// Asserts that compiling `rule` reports `want` on the rule's line, with a remedy.
-fn assert_rejected(rule: &str, want: &str) {
+/// Asserts that compiling `rule` reports `expected` on the rule's line, with a remedy.
+fn assert_rejected(rule: &str, expected: &str) {
     let text = format!("rules:\n- {{id: r, tenant: t, {rule}}}\n{CREDENTIALS}");
-    let got = compile_errors(&text, CASE_WORKLOADS);
-    assert!(got.contains(want), "{rule}: expected {want:?} in\n{got}");
-    assert!(got.starts_with("rules.yaml:2:") && got.contains("remedy: "), "{got}");
+    let actual = compile_errors(&text, CASE_WORKLOADS);
+    assert!(actual.contains(expected), "{rule}: expected {expected:?} in\n{actual}");
+    assert!(actual.starts_with("rules.yaml:2:") && actual.contains("remedy: "), "{actual}");
 }
 
 #[test]
 fn rejects_cloud_metadata_destinations() {
-    for range in [
-        "169.254.169.254/32",
-        "168.63.129.16/32",
-        "100.100.100.0/24",
-        "100.64.0.0/10",
-        "192.0.0.192/32",
-        "64:ff9b::6464:64c8/128",
-        "fd00:ec2::254/128",
-        "fd00:ec2::23/128",
-        "fd20:ce::/32",
-        "fd00:42::/32",
-        "fd00:c1::a9fe:a9fe/128",
-        "fd00:a9fe::/32",
-    ] {
+    let ipv4 = ["169.254.169.254/32", "168.63.129.16/32", "100.100.100.0/24", "100.64.0.0/10", "192.0.0.192/32"];
+    let ipv6_hosts = ["64:ff9b::6464:64c8/128", "fd00:ec2::254/128", "fd00:ec2::23/128", "fd00:c1::a9fe:a9fe/128"];
+    let ipv6_ranges = ["fd20:ce::/32", "fd00:42::/32", "fd00:a9fe::/32"];
+    for range in [&ipv4[..], &ipv6_hosts, &ipv6_ranges].concat() {
         assert_rejected(&format!("from: {{workload: x}}, to: {{cidr: '{range}', port: 80}}"), "metadata");
         let addresses = format!("to: {{external: a.example.com, port: 80, addresses: ['{range}']}}");
         assert_rejected(&format!("from: {{workload: x}}, {addresses}"), "metadata");
@@ -53,7 +44,7 @@ fn rejects_shared_identity_or_reserved_name() {
     };
     let rules = "rules: []\n";
     assert!(data(rules, &table("y", ", spiffe_id: 'spiffe://n/t/t/w/y'"), "node-1").is_ok());
-    for (table, want) in [
+    for (table, expected) in [
         // A rule for `x` would also admit `y`.
         (
             table("y", ", spiffe_id: 'spiffe://n/t/t/w/x'"),
@@ -66,8 +57,8 @@ fn rejects_shared_identity_or_reserved_name() {
         (table("'10'", ""), "looks like a number"),
         (table("'0x7f'", ""), "looks like a number"),
     ] {
-        let got = compile_errors(rules, &table);
-        assert!(got.contains(want) && got.contains(":4:"), "expected {want:?} in\n{got}");
+        let actual = compile_errors(rules, &table);
+        assert!(actual.contains(expected) && actual.contains(":4:"), "expected {expected:?} in\n{actual}");
     }
 }
 
@@ -77,15 +68,15 @@ fn rejects_selector_with_invalid_label() {
         let rules = format!(
             "rules:\n- {{id: r, tenant: t, from: {{labels: {labels}}}, to: {{workload: service-a, port: https}}}}\n"
         );
-        let got = compile_errors(&rules, CASE_WORKLOADS);
-        assert!(got.lines().count() == 1 && got.contains("label"), "{labels}: {got}");
+        let actual = compile_errors(&rules, CASE_WORKLOADS);
+        assert!(actual.lines().count() == 1 && actual.contains("label"), "{labels}: {actual}");
     }
 }
 
 #[test]
 fn rejects_overbroad_or_unmatchable_rules() {
     let a = "to: {workload: service-a, port: https}";
-    for (rule, want) in [
+    for (rule, expected) in [
         (format!("from: {{workload: missing}}, {a}"), "rule r: from: unknown workload \"missing\" in tenant \"t\""),
         ("from: {workload: x}, to: {workload: missing, port: https}".into(), "known workloads of the tenant: db, new, service-a, x"),
         ("from: {workload: x}, to: {workload: service-a, port: web}".into(), "no port \"web\" (remedy: ports of service-a: https, health)"),
@@ -194,7 +185,7 @@ fn rejects_overbroad_or_unmatchable_rules() {
         ("from: {workload: x}, to: {external: a.example.com, port: 443}, http: {methods: [GET]}, tls: passthrough".into(), "the http block can never match"),
         (format!("from: {{workload: x}}, {a}, tls: originate"), "only applies to a rule to an external host"),
     ] {
-        assert_rejected(&rule, want);
+        assert_rejected(&rule, expected);
     }
 }
 
@@ -209,10 +200,8 @@ fn reads_zero_padded_port_as_decimal() {
 #[test]
 fn rejects_external_ca_for_local_domain() {
     let text = "external_cas: [{name: p, pem_file: p}]\nrules:\n- {id: r, tenant: t, from: {external_ca: p, uri: 'spiffe://n/*'}, to: {workload: service-a, port: https}}\n";
-    assert!(
-        compile_errors(text, CASE_WORKLOADS)
-            .contains("rules.yaml:3:3: rule r: an external CA cannot issue identities in the local trust domain n")
-    );
+    let expected = "rules.yaml:3:3: rule r: an external CA cannot issue identities in the local trust domain n";
+    assert!(compile_errors(text, CASE_WORKLOADS).contains(expected));
     let text = "external_cas: [{name: p, pem: 'hello'}]\nrules: []\n";
     assert!(compile_errors(text, CASE_WORKLOADS).contains("no certificate found"));
 }
@@ -226,11 +215,11 @@ rules:
 - {id: a, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}}
 - {tenant: t, from: {workload: x}, to: {workload: service-a, port: https}}
 ";
-    let got = compile_errors(rules, CASE_WORKLOADS);
-    let lines: Vec<&str> = got.lines().collect();
-    assert_eq!(lines.len(), 4, "{got}");
-    for (line, want) in lines.iter().zip(["rules.yaml:3:", "rules.yaml:5:", "rules.yaml:6:", "rules.yaml:4:"]) {
-        assert!(line.starts_with(want), "{got}");
+    let actual = compile_errors(rules, CASE_WORKLOADS);
+    let lines: Vec<&str> = actual.lines().collect();
+    assert_eq!(lines.len(), 4, "{actual}");
+    for (line, expected) in lines.iter().zip(["rules.yaml:3:", "rules.yaml:5:", "rules.yaml:6:", "rules.yaml:4:"]) {
+        assert!(line.starts_with(expected), "{actual}");
     }
     let workloads = "
 endpoints:
@@ -239,8 +228,8 @@ endpoints:
 - {workload_id: z, tenant: t, pod_uid: pod-z, workload_ip: 10.0.0.1, ports: [{name: a, port: 70000, mode: mtsl}, {name: b, port: 1, mode: tcp}, {name: b, port: 1, mode: tcp}]}
 - {workload_id: w, tenant: t, pod_uid: ../x, workload_ip: 224.0.0.1, boot_token: abc, color: red}
 ";
-    let got = compile_errors(rules, workloads);
-    for want in [
+    let actual = compile_errors(rules, workloads);
+    for expected in [
         "endpoints.yaml:3:",
         "generation \"0\"",
         "link-local",
@@ -259,14 +248,14 @@ endpoints:
         "workload_ip 10.0.0.1 is already used by y",
         "rules.yaml:3:",
     ] {
-        assert!(got.contains(want), "expected {want:?} in\n{got}");
+        assert!(actual.contains(expected), "expected {expected:?} in\n{actual}");
     }
 }
 
 #[test]
 fn rejects_conflicting_rules_for_one_pair() {
     let pair = "from: {workload: x}, to: {external: a.example.com, port: 443}, http: {methods: [GET]}";
-    for (one, two, want) in [
+    for (one, two, expected) in [
         ("credential: k", "credential: l", "with a different credential"),
         ("tls: originate", "tls: none", "with a different tls"),
         ("tls: originate", "tls: intercept", "with a different tls"),
@@ -274,8 +263,8 @@ fn rejects_conflicting_rules_for_one_pair() {
         let text = format!(
             "rules:\n- {{id: a, tenant: t, {pair}, {one}}}\n- {{id: b, tenant: t, {pair}, {two}}}\n{CREDENTIALS}"
         );
-        let got = compile_errors(&text, CASE_WORKLOADS);
-        assert!(got.starts_with("rules.yaml:3:3: rule b: rule a (line 2)") && got.contains(want), "{got}");
+        let actual = compile_errors(&text, CASE_WORKLOADS);
+        assert!(actual.starts_with("rules.yaml:3:3: rule b: rule a (line 2)") && actual.contains(expected), "{actual}");
     }
     let valid =
         format!("rules:\n- {{id: a, tenant: t, {pair}, credential: k}}\n- {{id: b, tenant: t, {pair}}}\n{CREDENTIALS}");
@@ -301,8 +290,11 @@ fn rejects_mixed_interception_on_overlap() {
         [("*.ex.test", 443, "originate"), ("a.b.c.ex.test", 443, "intercept")],
         [("*.ex.test", 443, "intercept"), ("*.b.ex.test", 443, "originate")],
     ] {
-        let got = compiled(destinations, "x").unwrap_err().to_string();
-        assert!(got.contains("covers the same source and destination with a different tls"), "{destinations:?}: {got}");
+        let actual = compiled(destinations, "x").unwrap_err().to_string();
+        assert!(
+            actual.contains("covers the same source and destination with a different tls"),
+            "{destinations:?}: {actual}"
+        );
     }
     for (destinations, from) in [
         ([("*.ex.test", 443, "intercept"), ("api.ex.test", 443, "intercept")], "x"),
@@ -334,8 +326,8 @@ fn bounds_diagnostics_for_hostile_input() {
         format!("- ? {long}\n  : 1\n"),
         format!("- ? {long}\n  : 1\n  ? {long}\n  : 1\n"),
     ] {
-        let got = compile_errors(&text, CASE_WORKLOADS);
-        assert!(got.len() < 20_000, "{} bytes", got.len());
+        let actual = compile_errors(&text, CASE_WORKLOADS);
+        assert!(actual.len() < 20_000, "{} bytes", actual.len());
     }
 }
 
@@ -368,17 +360,15 @@ fn bounds_selector_expansion() {
     let rule = |id: &str| {
         format!("- {{id: {id}, tenant: t, from: {{labels: {{a: b}}}}, to: {{labels: {{a: b}}, port: web}}}}\n")
     };
-    let got = compile_errors(&[rule("a"), rule("b"), rule("c")].concat(), &workloads);
-    assert!(got.starts_with("rules.yaml:3:3: rule c: this rule takes the file over the limit of"), "{got}");
+    let actual = compile_errors(&[rule("a"), rule("b"), rule("c")].concat(), &workloads);
+    assert!(actual.starts_with("rules.yaml:3:3: rule c: this rule takes the file over the limit of"), "{actual}");
     // A million pairs are allowed, but not with a megabyte of paths in each.
     let paths: String = (0..1000).map(|path| format!("/{}{path}, ", "p".repeat(1000))).collect();
     let heavy = rule("a").replace("port: web}}", &format!("port: web}}, http: {{paths: [{paths}]}}}}"));
     let workloads = workloads.replace("mode: mtls", "mode: mtls, protocol: http");
-    let got = compile_errors(&heavy, &workloads);
-    assert!(
-        got.starts_with("rules.yaml:1:3: rule a: this rule takes the compiled size over the limit of 2 GiB"),
-        "{got}"
-    );
+    let actual = compile_errors(&heavy, &workloads);
+    let expected = "rules.yaml:1:3: rule a: this rule takes the compiled size over the limit of 2 GiB";
+    assert!(actual.starts_with(expected), "{actual}");
 }
 
 #[test]
@@ -386,7 +376,7 @@ fn rejects_input_over_limits() {
     let rule = "- {id: r, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}}\n";
     let keys: String = (0..2000).map(|key| format!("k{key}: 1, ")).collect();
     let labels: String = (0..2000).map(|key| format!("\"l{key}\": a, ")).collect();
-    for (text, want) in [
+    for (text, expected) in [
         ("- 1\n".repeat(100_001), "a list has more than 100000 items"),
         (format!("{{{keys}}}"), "a map has more than 1024 keys"),
         (rule.replace("workload: x", &format!("labels: {{{labels}}}")), "a map has more than 1024 keys"),
@@ -395,8 +385,8 @@ fn rejects_input_over_limits() {
         (rule.replace("id: r", "id: \"r\\u2028\""), "rule id"),
         (rule.replace("id: r", "id: r_"), "rule id"),
     ] {
-        let got = compile_errors(&text, CASE_WORKLOADS);
-        assert!(got.contains(want), "expected {want:?} in {}", &got[..got.len().min(400)]);
+        let actual = compile_errors(&text, CASE_WORKLOADS);
+        assert!(actual.contains(expected), "expected {expected:?} in {}", &actual[..actual.len().min(400)]);
     }
 }
 
@@ -452,13 +442,13 @@ proptest! {
 /// Returns the document with all map keys shuffled, and its lists too if `endpoints` is set.
 fn shuffled(text: &str, seed: u64, endpoints: bool) -> String {
     let mut report = nova_daemon::report::Report::default();
-    let mut root = nova_model::yaml::parse("f.yaml", text, &mut report).unwrap();
+    let mut root = yaml::parse("f.yaml", text, &mut report).unwrap();
     let mut state = seed | 1;
     shuffle(&mut root, &mut state, endpoints);
     to_flow_yaml(&root)
 }
 
-fn shuffle(node: &mut nova_model::yaml::Node, state: &mut u64, lists: bool) {
+fn shuffle(node: &mut Node, state: &mut u64, lists: bool) {
     fn swap<T>(items: &mut [T], state: &mut u64) {
         for index in (1..items.len()).rev() {
             *state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -466,34 +456,31 @@ fn shuffle(node: &mut nova_model::yaml::Node, state: &mut u64, lists: bool) {
         }
     }
     match &mut node.value {
-        nova_model::yaml::Value::Map(members) => {
+        Value::Map(members) => {
             swap(members, state);
             members.iter_mut().for_each(|(_, _, node)| shuffle(node, state, lists));
         }
-        nova_model::yaml::Value::List(items) => {
+        Value::List(items) => {
             if lists {
                 swap(items, state);
             }
             items.iter_mut().for_each(|node| shuffle(node, state, lists));
         }
-        nova_model::yaml::Value::Scalar { .. } => {}
+        Value::Scalar { .. } => {}
     }
 }
 
-fn to_flow_yaml(node: &nova_model::yaml::Node) -> String {
+fn to_flow_yaml(node: &Node) -> String {
     match &node.value {
-        nova_model::yaml::Value::Scalar { text, plain: true } if !text.contains(['*', ':', ',', '[', '{']) => {
-            text.clone()
-        }
-        nova_model::yaml::Value::Scalar { text, .. } => format!("{text:?}"),
-        nova_model::yaml::Value::List(items) => {
+        Value::Scalar { text, plain: true } if !text.contains(['*', ':', ',', '[', '{']) => text.clone(),
+        Value::Scalar { text, .. } => format!("{text:?}"),
+        Value::List(items) => {
             format!("[{}]", items.iter().map(to_flow_yaml).collect::<Vec<_>>().join(", "))
         }
-        nova_model::yaml::Value::Map(members) => {
-            let format_member = |(name, _, node): &(String, nova_model::yaml::Position, nova_model::yaml::Node)| {
-                format!("{name}: {}", to_flow_yaml(node))
-            };
-            format!("{{{}}}", members.iter().map(format_member).collect::<Vec<_>>().join(", "))
+        Value::Map(members) => {
+            let members: Vec<_> =
+                members.iter().map(|(name, _, node)| format!("{name}: {}", to_flow_yaml(node))).collect();
+            format!("{{{}}}", members.join(", "))
         }
     }
 }

@@ -31,13 +31,6 @@ pub struct Approval {
     pub jws: String,
 }
 
-/// A verified approval.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Approved {
-    /// ID of the approver's key in the approvers file.
-    pub by: String,
-}
-
 /// An error creating or verifying an approval.
 #[derive(Debug, Error)]
 pub enum ApprovalError {
@@ -130,12 +123,13 @@ struct SignedPayload<'a> {
 
 impl<'a> SignedPayload<'a> {
     fn new(comparison: &'a Comparison, risks_sha256: &'a str) -> Self {
-        Self {
-            node: &comparison.node,
-            live_serial: comparison.live.serial,
-            next_sha256: &comparison.next.sha256,
-            risks_sha256,
-        }
+        let Comparison { node, live, next, .. } = comparison;
+        Self { node, live_serial: live.serial, next_sha256: &next.sha256, risks_sha256 }
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        // Serializing strings and numbers cannot fail.
+        serde_json::to_vec(self).unwrap_or_default()
     }
 }
 
@@ -161,7 +155,7 @@ pub fn approve(
     }
     let risks_sha256 = comparison.risks_sha256();
     let payload = SignedPayload::new(comparison, &risks_sha256);
-    let jws = detached::sign(JWS_TYPE, &encode(&payload), key, key_id)?;
+    let jws = detached::sign(JWS_TYPE, &payload.encode(), key, key_id)?;
     Ok(Approval {
         key_id: key_id.to_owned(),
         node: comparison.node.clone(),
@@ -172,7 +166,8 @@ pub fn approve(
     })
 }
 
-/// Verifies an approval of the change in `comparison`. `next` is the next bundle's file contents.
+/// Verifies an approval of the change in `comparison` and returns the approver's key ID. `next` is the next bundle's
+/// file contents.
 ///
 /// # Errors
 /// Fails unless an approver other than the bundle's author signed exactly this change.
@@ -181,7 +176,7 @@ pub fn check(
     comparison: &Comparison,
     next: &[u8],
     approvers: &VerifyKeys,
-) -> Result<Approved, ApprovalError> {
+) -> Result<String, ApprovalError> {
     let signature = DetachedSignature::parse(JWS_TYPE, &approval.jws, approvers)?;
     let id = signature.key_id.clone();
     let token = extract_token(next).map_err(ApprovalError::Bundle)?;
@@ -190,9 +185,8 @@ pub fn check(
     }
     let risks_sha256 = comparison.risks_sha256();
     let expected = SignedPayload::new(comparison, &risks_sha256);
-    let verifies = |payload: &SignedPayload<'_>| signature.verifies(&encode(payload));
-    if verifies(&expected) {
-        return Ok(Approved { by: id });
+    if signature.verifies(&expected.encode()) {
+        return Ok(id);
     }
     let claimed = SignedPayload {
         node: &approval.node,
@@ -200,7 +194,8 @@ pub fn check(
         next_sha256: &approval.next_sha256,
         risks_sha256: &approval.risks_sha256,
     };
-    Err(if verifies(&claimed) { mismatch_error(approval, comparison) } else { ApprovalError::Signature(id) })
+    let is_authentic = signature.verifies(&claimed.encode());
+    Err(if is_authentic { mismatch_error(approval, comparison) } else { ApprovalError::Signature(id) })
 }
 
 /// Explains how a validly signed approval differs from the current change.
@@ -214,9 +209,4 @@ fn mismatch_error(approval: &Approval, comparison: &Comparison) -> ApprovalError
     } else {
         ApprovalError::RisksMismatch
     }
-}
-
-fn encode(payload: &SignedPayload<'_>) -> Vec<u8> {
-    // Serializing strings and numbers cannot fail.
-    serde_json::to_vec(payload).unwrap_or_default()
 }

@@ -1,10 +1,11 @@
 //! Reviews changes to audit mode. A pair allows would-be denials only if all of its rules do, including those of
 //! covering patterns.
 
+use std::cmp::Ordering;
+
 use nova_engine::risk::{RiskKind, RiskSet};
 
-use super::compare::{Pairs, covering_rules, patterns};
-use super::cover::format_pair;
+use super::compare::{covering_rules, format_pair, patterns};
 use super::flat::{FlatData, Pair};
 use super::grant::Grant;
 
@@ -14,7 +15,8 @@ pub(super) fn compare(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
     for (scope, pairs) in &next.scopes {
         let Some(before) = live.scopes.get(scope) else { continue };
         let (live_patterns, next_patterns) = (patterns(before), patterns(pairs));
-        for (key, pair) in union(before, pairs) {
+        let removed = before.iter().filter(|(key, _)| !pairs.contains_key(*key));
+        for (key, pair) in pairs.iter().chain(removed) {
             let old = covering_rules(before, &live_patterns, key, &pair.matcher);
             let new = covering_rules(pairs, &next_patterns, key, &pair.matcher);
             if old.is_empty() || new.is_empty() {
@@ -29,12 +31,6 @@ pub(super) fn compare(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
             }
         }
     }
-}
-
-/// Iterates over the union of both sides' pairs, preferring `after`.
-fn union<'p>(before: &'p Pairs, after: &'p Pairs) -> impl Iterator<Item = (&'p super::flat::PairKey, &'p Pair)> {
-    let removed = before.iter().filter(|(key, _)| !after.contains_key(*key));
-    after.iter().chain(removed)
 }
 
 fn compare_rules(label: &str, before: Option<&Pair>, after: &Pair, risks: &mut RiskSet) {
@@ -68,9 +64,9 @@ fn enforcement_change(before: &[&Grant], after: &[&Grant]) -> Option<(RiskKind, 
     };
     let (old, new) = (audit_coverage(before), audit_coverage(after));
     match new.cmp(&old) {
-        std::cmp::Ordering::Equal => None,
-        std::cmp::Ordering::Greater => Some((RiskKind::AuditOn, describe(old), describe(new))),
-        std::cmp::Ordering::Less => Some((RiskKind::AuditOff, describe(old), describe(new))),
+        Ordering::Equal => None,
+        Ordering::Greater => Some((RiskKind::AuditOn, describe(old), describe(new))),
+        Ordering::Less => Some((RiskKind::AuditOff, describe(old), describe(new))),
     }
 }
 

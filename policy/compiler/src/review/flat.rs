@@ -207,20 +207,12 @@ fn flatten_target(item: &Json, flat: &mut FlatData, path: &DataPath) {
     }
     let mut grant_target = GrantTarget::default();
     for (name, value) in fields {
-        match value {
-            Json::Array(ranges) if name == "addresses" => {
-                let parsed: Option<Vec<ipnet::IpNet>> =
-                    ranges.iter().map(|range| range.to_plain().parse().ok()).collect();
-                match parsed {
-                    Some(ranges) => grant_target.addresses = ranges,
-                    None => {
-                        grant_target.fields.insert(name.clone(), value.to_canonical());
-                    }
-                }
-            }
-            _ => {
-                grant_target.fields.insert(name.clone(), value.to_plain());
-            }
+        if let ("addresses", Json::Array(ranges)) = (name.as_str(), value)
+            && let Some(ranges) = ranges.iter().map(|range| range.to_plain().parse().ok()).collect::<Option<_>>()
+        {
+            grant_target.addresses = ranges;
+        } else {
+            grant_target.fields.insert(name.clone(), value.to_plain());
         }
     }
     let target = flat.targets.entry((source.clone(), destination)).or_default();

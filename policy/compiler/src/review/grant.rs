@@ -68,7 +68,7 @@ impl Grant {
                 Some(names) => self.paths.extend(names.into_iter().map(CompiledPattern::Exact)),
                 None => return false,
             },
-            ("prefix", Json::Array(values)) => match parse_strings(values) {
+            ("prefix", _) => match parse_strings(value) {
                 // The compiler never emits a prefix that ends mid-segment, and it could not be compared correctly.
                 Some(strings) if strings.iter().all(|text| text.starts_with('/') && text.ends_with('/')) => {
                     self.paths.extend(strings.into_iter().map(CompiledPattern::Prefix));
@@ -76,7 +76,7 @@ impl Grant {
                 _ => return false,
             },
             ("segs" | "segs_prefix", Json::Array(values)) => {
-                let lists: Option<Vec<_>> = values.iter().map(|item| parse_strings(as_array(item)?)).collect();
+                let lists: Option<Vec<_>> = values.iter().map(parse_strings).collect();
                 let Some(lists) = lists else { return false };
                 let path = if name == "segs" { CompiledPattern::Segments } else { CompiledPattern::SegmentsPrefix };
                 self.paths.extend(lists.into_iter().map(path));
@@ -98,12 +98,9 @@ impl Grant {
     /// Returns whether the rule allows every ambiguity in `path` and matches all of its other interpretations.
     pub(super) fn allows_ambiguities_in(&self, path: &str) -> bool {
         let alternates = CanonicalPath::parse(path.as_bytes()).ok().and_then(|path| path.alternates().cloned());
+        let mut alternates = alternates.iter().flat_map(|alternates| alternates.values()).flatten();
         Ambiguity::all_in(path).all(|ambiguity| self.other_fields.contains_key(ambiguity.option()))
-            && alternates
-                .iter()
-                .flat_map(|alternates| alternates.values())
-                .flatten()
-                .all(|path| self.covers_path(&CompiledPattern::Exact(path.clone())))
+            && alternates.all(|path| self.covers_path(&CompiledPattern::Exact(path.clone())))
     }
 
     pub(super) fn covers_path(&self, path: &CompiledPattern) -> bool {
@@ -193,11 +190,8 @@ fn enabled_keys(map: &BTreeMap<String, Json>) -> Option<Vec<String>> {
     Some(names)
 }
 
-fn as_array(value: &Json) -> Option<&[Json]> {
-    if let Json::Array(items) = value { Some(items) } else { None }
-}
-
-fn parse_strings(values: &[Json]) -> Option<Vec<String>> {
+fn parse_strings(list: &Json) -> Option<Vec<String>> {
+    let Json::Array(values) = list else { return None };
     let text = |item: &Json| if let Json::String(text) = item { Some(text.clone()) } else { None };
     values.iter().map(text).collect()
 }

@@ -101,13 +101,8 @@ impl InUse {
                 continue;
             }
             let rule = old.as_ref().map(|old| old.rule_id.to_string()).unwrap_or_default();
-            risks.add(
-                RiskKind::RuleRemoved,
-                format_pair(input, names),
-                &rule,
-                describe_call(input),
-                format!("deny ({})", new.reason.as_str()),
-            );
+            let denial = format!("deny ({})", new.reason.as_str());
+            risks.add(RiskKind::RuleRemoved, format_pair(input, names), &rule, describe_call(input), denial);
         }
     }
 }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_bundle::canonical::Json;
-use nova_engine::risk::{RiskKind, RiskSet};
+use nova_engine::risk::{RiskKind, RiskSet, hash};
 
 use super::flat::{FlatData, data_path};
 use super::grant::join;
@@ -46,7 +46,7 @@ fn string_set(list: Option<&Json>) -> BTreeSet<String> {
 }
 
 fn report_change(kind: RiskKind, path: &[&str], before: Option<&Json>, after: Option<&Json>, risks: &mut RiskSet) {
-    risks.add_if_changed(kind, &path.join("/"), "", before.map(Json::to_plain), after.map(Json::to_plain));
+    risks.add_if_changed(kind, &path.join("/"), before.map(Json::to_plain), after.map(Json::to_plain));
 }
 
 fn compare_workload_field(
@@ -57,18 +57,14 @@ fn compare_workload_field(
     (before, after): (Option<&Json>, Option<&Json>),
     risks: &mut RiskSet,
 ) {
-    let in_both = [live, next].iter().all(|side| has_prefix(side, &["nova", "workloads", name]));
+    let in_both = |prefix: &[&str]| has_prefix(live, prefix) && has_prefix(next, prefix);
     let kind = match field {
         // Added and removed workloads are reviewed through their pairs.
-        ["tenant" | "spiffe_id"] | ["labels" | "ports", ..] if !in_both => return,
+        ["tenant" | "spiffe_id"] | ["labels" | "ports", ..] if !in_both(&["nova", "workloads", name]) => return,
         ["tenant" | "spiffe_id"] => RiskKind::IdentityChanged,
         ["labels", ..] => RiskKind::LabelsChanged,
         // An added or removed port only matters if a pair refers to it.
-        ["ports", port, ..]
-            if ![live, next].iter().all(|side| has_prefix(side, &["nova", "workloads", name, "ports", port])) =>
-        {
-            return;
-        }
+        ["ports", port, ..] if !in_both(&["nova", "workloads", name, "ports", port]) => return,
         ["ports", ..] => RiskKind::PortChanged,
         _ => RiskKind::UnknownDifference,
     };
@@ -96,10 +92,8 @@ fn fingerprints(side: Option<&Json>) -> BTreeSet<String> {
         Some(other) => std::slice::from_ref(other),
         None => &[],
     };
-    items
-        .iter()
-        .map(|item| STANDARD.decode(item.to_plain()).map_or_else(|_| item.to_plain(), |der| super::hash(&der)))
-        .collect()
+    let fingerprint = |text: String| STANDARD.decode(&text).map_or(text, |der| hash(&der));
+    items.iter().map(Json::to_plain).map(fingerprint).collect()
 }
 
 /// Reports new workloads whose SPIFFE ID does not follow from tenant and name, and IDs that become shared.

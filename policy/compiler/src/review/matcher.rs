@@ -48,8 +48,7 @@ impl Matcher {
         match (list_kind(scope, list).as_slice(), fields.as_slice()) {
             (["egress", "suffix"], ["port", "suffix"]) => Self::Suffix { suffix: text("suffix"), port: text("port") },
             (["egress", "cidr"], ["cidr", "port"]) => Self::range(&text("cidr"), Some(text("port"))),
-            (["ingress", "cidr"], ["cidr"]) => Self::range(&text("cidr"), None),
-            (["egress", "icmp"], ["cidr"]) => Self::range(&text("cidr"), None),
+            (["ingress", "cidr"] | ["egress", "icmp"], ["cidr"]) => Self::range(&text("cidr"), None),
             (["ingress", "external", _, "dns_suffix"], ["suffix"]) => Self::PeerSuffix(text("suffix")),
             (["ingress", "external", _, "prefix"], ["prefix"]) => Self::PeerPrefix(text("prefix")),
             _ => Self::Other,

@@ -15,7 +15,6 @@
 mod approval;
 mod audit;
 mod compare;
-mod cover;
 mod flat;
 mod grant;
 mod in_use;
@@ -25,14 +24,16 @@ mod pattern;
 mod precedence;
 mod targets;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use aws_lc_rs::digest;
 use nova_bundle::{Manifest, VerifiedBundle};
 use nova_engine::engine::{LoadError, Policy, VECTORS_FILE};
-use nova_engine::risk::hash;
+use nova_engine::risk::{RiskSet, hash};
 use serde::Serialize;
 use thiserror::Error;
 
-pub use approval::{Approval, ApprovalError, Approved, approve, check};
+pub use approval::{Approval, ApprovalError, approve, check};
 pub use in_use::{InUse, InUseError};
 pub use nova_engine::risk::{Risk, RiskKind};
 
@@ -133,7 +134,7 @@ pub fn compare(
     }
     let policy = Policy::load(next.clone())?;
     policy.self_test()?;
-    let mut risks = nova_engine::risk::RiskSet::default();
+    let mut risks = RiskSet::default();
     compare_data(&before, &after, in_use, &mut risks);
     compare_files(live, next, &mut risks);
     if let Some(in_use) = in_use {
@@ -143,12 +144,7 @@ pub fn compare(
 }
 
 /// Reports all differences in the compiled data.
-fn compare_data(
-    live: &flat::FlatData,
-    next: &flat::FlatData,
-    in_use: Option<&InUse>,
-    risks: &mut nova_engine::risk::RiskSet,
-) {
+fn compare_data(live: &flat::FlatData, next: &flat::FlatData, in_use: Option<&InUse>, risks: &mut RiskSet) {
     compare::compare_pairs(live, next, in_use, risks);
     audit::compare(live, next, risks);
     targets::compare(live, next, risks);
@@ -163,20 +159,20 @@ fn summarize(bundle: &VerifiedBundle, label: &'static str) -> Result<BundleSumma
 }
 
 /// Reports changes to the Rego, the manifest and all other files except the test vectors, which grant nothing.
-fn compare_files(live: &VerifiedBundle, next: &VerifiedBundle, risks: &mut nova_engine::risk::RiskSet) {
+fn compare_files(live: &VerifiedBundle, next: &VerifiedBundle, risks: &mut RiskSet) {
     let file_hashes = |bundle: &VerifiedBundle| {
         let modules = bundle.modules().iter().map(|(name, text)| (name.clone(), hash(text.as_bytes())));
         let files = bundle.files().iter().filter(|(name, _)| *name != VECTORS_FILE);
         let files = files.map(|(name, content)| (name.clone(), hash(content)));
-        modules.chain(files).collect::<std::collections::BTreeMap<_, _>>()
+        modules.chain(files).collect::<BTreeMap<_, _>>()
     };
     let (before, after) = (file_hashes(live), file_hashes(next));
-    let names: std::collections::BTreeSet<&String> = before.keys().chain(after.keys()).collect();
+    let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
     for name in names {
-        risks.add_if_changed(RiskKind::PolicyCode, name, "", before.get(name).cloned(), after.get(name).cloned());
+        risks.add_if_changed(RiskKind::PolicyCode, name, before.get(name).cloned(), after.get(name).cloned());
     }
     let (before, after) = (manifest_settings(live.manifest()), manifest_settings(next.manifest()));
-    risks.add_if_changed(RiskKind::PolicyCode, ".manifest", "", Some(before), Some(after));
+    risks.add_if_changed(RiskKind::PolicyCode, ".manifest", Some(before), Some(after));
 }
 
 /// Serializes the manifest without the fields that change on every publish.

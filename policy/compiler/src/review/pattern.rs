@@ -32,11 +32,11 @@ impl CompiledPattern {
             (Self::Prefix(own), Self::Exact(path) | Self::Prefix(path)) => path.starts_with(own.as_str()),
             (Self::Prefix(own), Self::Segments(path)) => {
                 let own = split_prefix(own);
-                own.len() < path.len() && own.iter().zip(path).all(|(own, got)| own == got)
+                own.len() < path.len() && own.iter().zip(path).all(|(own, theirs)| own == theirs)
             }
             (Self::Prefix(own), Self::SegmentsPrefix(path)) => {
                 let own = split_prefix(own);
-                own.len() <= path.len() && own.iter().zip(path).all(|(own, got)| own == got)
+                own.len() <= path.len() && own.iter().zip(path).all(|(own, theirs)| own == theirs)
             }
             (Self::Segments(own), Self::Exact(path)) => segments_match(own, path, false),
             (Self::Segments(own), Self::Segments(path)) => own.len() == path.len() && segments_cover(own, path),
@@ -69,16 +69,11 @@ impl CompiledPattern {
     fn unambiguous_shared_paths(&self, other: &Self) -> BTreeSet<String> {
         let (Some(own), Some(others)) = (SegmentPattern::from_pattern(self), SegmentPattern::from_pattern(other))
         else {
-            let same = self == other;
-            return self.as_exact().filter(|_| same).into_iter().collect();
+            return (self == other).then(|| self.to_string()).into_iter().collect();
         };
         let min_len = own.min_len().max(others.min_len());
         let max_len = own.max_len().min(others.max_len()).min(min_len.saturating_add(MAX_LENGTHS));
         (min_len..=max_len).filter_map(|length| own.common_path(&others, length)).collect()
-    }
-
-    fn as_exact(&self) -> Option<String> {
-        if let Self::Exact(path) = self { Some(path.clone()) } else { None }
     }
 }
 
@@ -145,7 +140,7 @@ impl SegmentPattern {
         for index in 0..length {
             path.push('/');
             path += &match (self.segment_at(index), other.segment_at(index)) {
-                (Segment::Literal(own), Segment::Literal(got)) => Some(own).filter(|own| *own == got)?,
+                (Segment::Literal(own), Segment::Literal(theirs)) => Some(own).filter(|own| *own == theirs)?,
                 (Segment::Literal(text), Segment::Wildcard) | (Segment::Wildcard, Segment::Literal(text)) => {
                     let star = ["*".to_owned()];
                     Some(text).filter(|text| segments_match(&star, &format!("/{text}"), false))?
@@ -167,8 +162,9 @@ fn split_prefix(prefix: &str) -> Vec<String> {
 
 /// Compares segments pairwise. `*` covers another `*` and any segment that it would match.
 fn segments_cover(own: &[String], other: &[String]) -> bool {
-    own.iter().zip(other).all(|(own, got)| {
-        own == got || (own == "*" && got != "*" && segments_match(std::slice::from_ref(own), &format!("/{got}"), false))
+    own.iter().zip(other).all(|(own, theirs)| {
+        own == theirs
+            || (own == "*" && theirs != "*" && segments_match(std::slice::from_ref(own), &format!("/{theirs}"), false))
     })
 }
 
@@ -189,29 +185,14 @@ mod tests {
 
     #[test]
     fn finds_shared_paths_iff_overlapping() {
-        let patterns = [
-            "*",
-            "/",
-            "/a",
-            "/a/",
-            "/a/b",
-            "/a;v/b",
-            "/**",
-            "/a/**",
-            "/a/b/**",
-            "/*",
-            "/*/*",
-            "/a/*",
-            "/*/b",
-            "/*/**",
-            "/a/*/c",
-            "/*/b/**",
-            "/a/*/c/**",
-        ];
+        let exact = ["*", "/", "/a", "/a/", "/a/b", "/a;v/b"];
+        let prefixes = ["/**", "/a/**", "/a/b/**"];
+        let wildcards = ["/*", "/*/*", "/a/*", "/*/b", "/*/**", "/a/*/c", "/*/b/**", "/a/*/c/**"];
+        let patterns = [&exact[..], &prefixes, &wildcards].concat();
         let probes =
             ["*", "/", "/a", "/a/", "/a/b", "/a;v/b", "/a/b/", "/a/b/c", "/a/x/c", "/x/b/c/d", "/a/b/c/d", "/z/z/z"];
-        for left in patterns {
-            for right in patterns {
+        for &left in &patterns {
+            for &right in &patterns {
                 let shared = path(left).shared_paths(&path(right));
                 let both =
                     |text: &str| [left, right].iter().all(|own| PathPattern::parse(own).expect(own).matches(text));

@@ -8,17 +8,15 @@
 
 use std::collections::BTreeSet;
 
-use nova_engine::condition;
-use nova_engine::condition::{ConditionScope, FieldEffect, ReviewField, StringSet};
+use nova_engine::condition::{self, ConditionScope, FieldEffect, ReviewField, StringSet};
 use nova_engine::path::Ambiguity;
 use nova_engine::risk::{RiskKind, RiskSet, or_none};
 
-use super::compare::{covering_rules, patterns};
-use super::cover::format_pair;
+use super::compare::{covering_rules, format_pair, patterns};
 use super::flat::{FlatData, PairKey};
-use super::grant::{Grant, GrantTarget, join};
+use super::grant::{Grant, GrantTarget};
 use super::pattern::CompiledPattern;
-use super::targets::risk_kind;
+use super::targets::{compare_addresses, risk_kind};
 
 /// Maximum number of path patterns, or of attribute combinations, that are sampled for one destination.
 const MAX_PATTERNS: usize = 128;
@@ -49,7 +47,7 @@ fn distinguishing_members() -> impl Iterator<Item = &'static ReviewField> {
 }
 
 /// Reports credential and target changes for requests that both bundles allow.
-pub(super) fn compare(live: &FlatData, next: &FlatData, findings: &mut RiskSet) {
+pub(super) fn compare(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
     let names = live.names.merged(&next.names);
     for (scope, after) in next.scopes.iter().filter(|(scope, _)| scope[1] == "egress") {
         let Some(before) = live.scopes.get(scope) else { continue };
@@ -61,7 +59,7 @@ pub(super) fn compare(live: &FlatData, next: &FlatData, findings: &mut RiskSet) 
             let new = sort_by_rank(covering_rules(after, &new_patterns, key, &pair.matcher));
             let outcomes: BTreeSet<Outcome<'_>> = old.iter().chain(&new).map(|rule| outcome(rule)).collect();
             if !old.is_empty() && !new.is_empty() && outcomes.len() > 1 {
-                compare_destination(&format_pair(scope, key, &pair.matcher, &names), &old, &new, findings);
+                compare_destination(&format_pair(scope, key, &pair.matcher, &names), &old, &new, risks);
             }
         }
     }
@@ -76,7 +74,7 @@ fn outcome(rule: &Grant) -> Outcome<'_> {
     (&rule.credential, &rule.target)
 }
 
-fn compare_destination(pair_name: &str, old: &[&Grant], new: &[&Grant], findings: &mut RiskSet) {
+fn compare_destination(label: &str, old: &[&Grant], new: &[&Grant], risks: &mut RiskSet) {
     let patterns: BTreeSet<&CompiledPattern> = old.iter().chain(new).flat_map(|rule| &rule.paths).collect();
     let combinations = attribute_combinations(old, new);
     if patterns.len() > MAX_PATTERNS || combinations.len() > MAX_PATTERNS {
@@ -84,13 +82,8 @@ fn compare_destination(pair_name: &str, old: &[&Grant], new: &[&Grant], findings
             |rules: &[&Grant]| rules.iter().map(|rule| Grant { rank: 0, ..(*rule).clone() }).collect::<Vec<_>>();
         if content(old) != content(new) {
             let text = format!("one of {} patterns", patterns.len());
-            findings.add(
-                RiskKind::RuleOrder,
-                pair_name,
-                "",
-                text,
-                "too many rules with different credentials or targets to compare",
-            );
+            let after = "too many rules with different credentials or targets to compare";
+            risks.add(RiskKind::RuleOrder, label, "", text, after);
         }
         return;
     }
@@ -102,7 +95,7 @@ fn compare_destination(pair_name: &str, old: &[&Grant], new: &[&Grant], findings
     let requests = paths.iter().flat_map(|path| methods.iter().map(move |method| Some((*method, path))));
     for request in requests.chain([None]) {
         for attributes in &combinations {
-            compare_sample(pair_name, &Sample { request, attributes }, old, new, findings);
+            compare_sample(label, &Sample { request, attributes }, old, new, risks);
         }
     }
 }
@@ -140,7 +133,7 @@ fn singletons(value: &str) -> Vec<String> {
     }
 }
 
-fn compare_sample(pair_name: &str, sample: &Sample<'_>, old: &[&Grant], new: &[&Grant], findings: &mut RiskSet) {
+fn compare_sample(label: &str, sample: &Sample<'_>, old: &[&Grant], new: &[&Grant], risks: &mut RiskSet) {
     let winner = |rules: &[&'_ Grant]| rules.iter().position(|rule| sample.matches(rule));
     let (Some(old_winner), Some(new_winner)) = (winner(old), winner(new)) else { return };
     let (old_winner, new_winner) = (old[old_winner], new[new_winner]);
@@ -148,42 +141,28 @@ fn compare_sample(pair_name: &str, sample: &Sample<'_>, old: &[&Grant], new: &[&
         return;
     }
     // If both outcomes were available before and after, the rules were only reordered.
-    let offers = |rules: &[&Grant], wanted: &Grant| {
-        rules.iter().any(|rule| sample.matches(rule) && outcome(rule) == outcome(wanted))
+    let offers = |rules: &[&Grant], other: &Grant| {
+        rules.iter().any(|rule| sample.matches(rule) && outcome(rule) == outcome(other))
     };
     if offers(old, new_winner) && offers(new, old_winner) {
-        findings.add(
-            RiskKind::RuleOrder,
-            pair_name,
-            &new_winner.id,
-            format!("{} first", old_winner.id),
-            format!("{} first", new_winner.id),
-        );
+        let (before, after) = (format!("{} first", old_winner.id), format!("{} first", new_winner.id));
+        risks.add(RiskKind::RuleOrder, label, &new_winner.id, before, after);
         return;
     }
     if old_winner.credential != new_winner.credential {
-        findings.add(
-            RiskKind::CredentialChanged,
-            pair_name,
-            &new_winner.id,
-            or_none(&old_winner.credential),
-            or_none(&new_winner.credential),
-        );
+        let (before, after) = (or_none(&old_winner.credential), or_none(&new_winner.credential));
+        risks.add(RiskKind::CredentialChanged, label, &new_winner.id, before, after);
     }
-    compare_targets(pair_name, &old_winner.target, &new_winner.target, findings);
+    compare_targets(label, &old_winner.target, &new_winner.target, risks);
 }
 
-fn compare_targets(pair_name: &str, old: &GrantTarget, new: &GrantTarget, findings: &mut RiskSet) {
-    let added: Vec<_> =
-        new.addresses.iter().filter(|range| !old.addresses.iter().any(|existing| existing.contains(*range))).collect();
-    if !added.is_empty() {
-        findings.add(RiskKind::WiderRange, pair_name, "", or_none(&join(&old.addresses)), join(added));
-    }
+fn compare_targets(label: &str, old: &GrantTarget, new: &GrantTarget, risks: &mut RiskSet) {
+    compare_addresses(label, &old.addresses, &new.addresses, risks);
     let names: BTreeSet<&String> = old.fields.keys().chain(new.fields.keys()).collect();
     for name in names.into_iter().filter(|name| old.fields.get(*name) != new.fields.get(*name)) {
         let describe =
             |side: &GrantTarget| format!("{name}: {}", or_none(side.fields.get(name).map_or("", String::as_str)));
-        findings.add(risk_kind(name), pair_name, "", describe(old), describe(new));
+        risks.add(risk_kind(name), label, "", describe(old), describe(new));
     }
 }
 

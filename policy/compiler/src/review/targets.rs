@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ipnet::IpNet;
 use nova_engine::risk::{RiskKind, RiskSet, or_none};
 
 use super::flat::{DESTINATION_FIELDS, FlatData, MergedTarget};
@@ -17,7 +18,7 @@ pub(super) fn compare(live: &FlatData, next: &FlatData, risks: &mut RiskSet) {
         let label = format!("{} -> {}", key.0, names.destination(&key.1));
         let wider = if live.targets.contains_key(key) { None } else { covering_target(&live.targets, key) };
         let before = live.targets.get(key).or(wider.as_ref());
-        compare_addresses(&label, before, target, risks);
+        compare_addresses(&label, before.map_or(&[], |before| &before.addresses), &target.addresses, risks);
         match before {
             Some(before) => compare_fields(&label, before, target, risks),
             None => report_unknown_fields(&label, target, risks),
@@ -42,7 +43,7 @@ fn covering_target(targets: &Targets, (source, destination): &(String, String)) 
 /// Parses a destination in the format used by `targets`.
 fn parse_destination(destination: &str) -> Matcher {
     let (name, port) = destination.rsplit_once(':').unwrap_or((destination, ""));
-    let (port, network) = (port.to_owned(), name.parse::<ipnet::IpNet>());
+    let (port, network) = (port.to_owned(), name.parse::<IpNet>());
     match (name.strip_prefix('*'), network) {
         (Some(suffix), _) => Matcher::Suffix { suffix: suffix.to_owned(), port },
         (None, Ok(range)) => Matcher::Range { range, port: Some(port) },
@@ -50,11 +51,10 @@ fn parse_destination(destination: &str) -> Matcher {
     }
 }
 
-fn compare_addresses(label: &str, before: Option<&MergedTarget>, after: &MergedTarget, risks: &mut RiskSet) {
-    let known = before.map(|target| target.addresses.as_slice()).unwrap_or_default();
-    let new: Vec<_> = after.addresses.iter().filter(|range| !known.iter().any(|own| own.contains(*range))).collect();
-    if !new.is_empty() {
-        risks.add(RiskKind::WiderRange, label, "", or_none(&join(known)), join(new));
+pub(super) fn compare_addresses(label: &str, before: &[IpNet], after: &[IpNet], risks: &mut RiskSet) {
+    let added: Vec<_> = after.iter().filter(|range| !before.iter().any(|known| known.contains(*range))).collect();
+    if !added.is_empty() {
+        risks.add(RiskKind::WiderRange, label, "", or_none(&join(before)), join(added));
     }
 }
 

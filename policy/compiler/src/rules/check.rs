@@ -94,11 +94,8 @@ fn check_range(reader: &mut Reader<'_>, rule: &Rule, cidr: &IpNet, lab: bool) {
         |text: &str| text.parse::<IpNet>().is_ok_and(|net| net.contains(&effective) || effective.contains(&net));
     for (net, description) in FORBIDDEN_RANGES {
         if overlaps(net) {
-            reader.fail(
-                rule.position,
-                format!("destination {cidr} overlaps {net} ({description})"),
-                "list smaller ranges that exclude it",
-            );
+            let remedy = "list smaller ranges that exclude it";
+            reader.fail(rule.position, format!("destination {cidr} overlaps {net} ({description})"), remedy);
         }
     }
     for (net, _) in IPV4_EMBEDDING_RANGES.into_iter().filter(|(net, _)| effective == *cidr && overlaps(net)) {
@@ -106,11 +103,8 @@ fn check_range(reader: &mut Reader<'_>, rule: &Rule, cidr: &IpNet, lab: bool) {
         reader.fail(rule.position, message, "list smaller ranges that exclude it");
     }
     if !lab && LOOPBACK.into_iter().any(overlaps) {
-        reader.fail(
-            rule.position,
-            format!("destination {cidr} overlaps loopback"),
-            "exclude loopback (it is only allowed with --lab)",
-        );
+        let remedy = "exclude loopback (it is only allowed with --lab)";
+        reader.fail(rule.position, format!("destination {cidr} overlaps loopback"), remedy);
     }
 }
 
@@ -141,28 +135,19 @@ fn check_credential(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
         Destination::External { host: HostPattern::Exact(host), .. } => {
             let hosts = declared.map(|entry| entry.hosts.as_slice()).unwrap_or_default();
             if declared.is_some() && !hosts.iter().any(|candidate| candidate == host.as_str()) {
-                reader.fail(
-                    rule.position,
-                    format!("credential {name:?} may not be sent to {host}, only to {}", hosts.join(", ")),
-                    "ask its owner to add the host, or use another credential",
-                );
+                let message = format!("credential {name:?} may not be sent to {host}, only to {}", hosts.join(", "));
+                reader.fail(rule.position, message, "ask its owner to add the host, or use another credential");
             }
         }
         Destination::External { .. } => {
-            reader.fail(
-                rule.position,
-                "a credential cannot be used with a wildcard host",
-                "name the exact host that may receive the credential",
-            );
+            let remedy = "name the exact host that may receive the credential";
+            reader.fail(rule.position, "a credential cannot be used with a wildcard host", remedy);
         }
         _ => reader.fail(rule.position, "a credential can only be sent to an external host", "remove it"),
     }
     if rule.entry.l4 {
-        reader.fail(
-            rule.position,
-            "a credential requires an http block, because it is injected into requests",
-            "add http with methods and paths",
-        );
+        let remedy = "add http with methods and paths";
+        reader.fail(rule.position, "a credential requires an http block, because it is injected into requests", remedy);
     } else if rule.tls != UpstreamTls::Originate {
         reader.fail(rule.position, "a credential must not be sent in plaintext", "use tls: originate");
     }

@@ -16,6 +16,7 @@ pub(super) const KEYS: [&str; 9] =
 pub(super) const FORMS: [&str; 6] = ["header", "bearer", "basic", "query", "sigv4", "placeholder"];
 const MAX_CREDENTIALS: usize = 1_000;
 const MAX_HOSTS: usize = 64;
+const WORD_REMEDY: &str = "use a single word without special characters";
 /// Body formats in which a placeholder can be replaced.
 pub(super) const BODY_KINDS: [(&str, BodyKind); 3] =
     [("json", BodyKind::Json), ("form", BodyKind::Form), ("text", BodyKind::Text)];
@@ -43,8 +44,7 @@ fn read_credential(reader: &mut Reader<'_>, node: &Node) -> Option<(String, Cred
     let map = reader.map(node, "the credential", &KEYS)?;
     let form = read_form(reader, &map);
     let hosts = read_hosts(reader, &map);
-    let owner =
-        reader.require(&map, "owner", "security").and_then(|node| super::names::read_name(reader, node, "the owner"));
+    let owner = reader.require(&map, "owner", "security").and_then(|node| read_name(reader, node, "the owner"));
     Some((name?, CredentialEntry { form: form?, hosts: hosts?, owner: owner? }))
 }
 
@@ -69,7 +69,7 @@ fn read_form(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<CredentialForm> {
     }
     let mut read_word = |key: &str, example: &str, parse: fn(&str) -> Result<String, &'static str>| {
         let node = reader.require(map, key, example)?;
-        reader.parse_with(node, key, "use a single word without special characters", parse)
+        reader.parse_with(node, key, WORD_REMEDY, parse)
     };
     Some(match form {
         "header" => CredentialForm::Header { header: read_word("header", "x-api-key", parse_header_name)? },
@@ -92,16 +92,10 @@ fn read_injection_points(reader: &mut Reader<'_>, map: &Map<'_>, form: &Node) ->
     }
     let mut points = InjectionPoints::default();
     if let Some(node) = map.get("header") {
-        points.header = Some(reader.parse_with(
-            node,
-            "header",
-            "use a single word without special characters",
-            parse_header_name,
-        )?);
+        points.header = Some(reader.parse_with(node, "header", WORD_REMEDY, parse_header_name)?);
     }
     if let Some(node) = map.get("parameter") {
-        points.parameter =
-            Some(reader.parse_with(node, "parameter", "use a single word without special characters", parse_word)?);
+        points.parameter = Some(reader.parse_with(node, "parameter", WORD_REMEDY, parse_word)?);
     }
     if let Some(node) = map.get("body") {
         let kinds = reader.list(node, "body", BODY_KINDS.len());
@@ -121,19 +115,12 @@ fn read_hosts(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<Vec<String>> {
             HostPattern::Exact(host) => Ok(host.to_string()),
             HostPattern::Suffix(_) => Err(HostPatternError::CredentialWildcard),
         };
-        hosts.insert(reader.parse_with(
-            node,
-            "host",
-            "list the full name of every host that may receive the credential",
-            exact,
-        )?);
+        let remedy = "list the full name of every host that may receive the credential";
+        hosts.insert(reader.parse_with(node, "host", remedy, exact)?);
     }
     if list.value.is_empty_list() {
-        reader.fail(
-            list.position,
-            "hosts is empty, so the credential can never be used",
-            "list the hosts that may receive it",
-        );
+        let remedy = "list the hosts that may receive it";
+        reader.fail(list.position, "hosts is empty, so the credential can never be used", remedy);
     }
     (!hosts.is_empty()).then(|| hosts.into_iter().collect())
 }

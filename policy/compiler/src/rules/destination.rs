@@ -1,6 +1,5 @@
 //! Parses the `to` side of a rule.
 
-use ipnet::IpNet;
 use nova_model::yaml::{Map, Node, Reader};
 use nova_proto::ids::PortName;
 
@@ -20,11 +19,8 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Destination> 
         }
     }
     if let Some(node) = map.get("protocol").filter(|_| map.get("cidr").is_none()) {
-        reader.fail(
-            node.position,
-            "protocol only applies to a cidr",
-            "remove it: a workload's port declares its own protocol",
-        );
+        let remedy = "remove it: a workload's port declares its own protocol";
+        reader.fail(node.position, "protocol only applies to a cidr", remedy);
     }
     match (map.get("workload"), map.get("labels"), map.get("external"), map.get("cidr")) {
         (Some(node), None, None, None) => {
@@ -40,11 +36,8 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Destination> 
         (None, None, Some(node), None) => read_external(reader, &map, node),
         (None, None, None, Some(node)) => read_cidr(reader, &map, node),
         _ => {
-            reader.fail(
-                map.position,
-                "to must have exactly one kind",
-                "specify one of workload, labels, external, cidr",
-            );
+            let remedy = "specify one of workload, labels, external, cidr";
+            reader.fail(map.position, "to must have exactly one kind", remedy);
             None
         }
     }
@@ -62,7 +55,8 @@ fn read_external(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<
         Some(node) => Some(read_name(reader, node, "via")?),
         None => None,
     };
-    let addresses = read_addresses(reader, map);
+    let addresses = map.get("addresses").map_or(&[][..], |list| reader.list(list, "addresses", 64));
+    let addresses = addresses.iter().filter_map(|node| reader.network(node)).collect();
     Some(Destination::External { host: host?, port: port?, ca, addresses, via })
 }
 
@@ -95,13 +89,4 @@ fn read_port_name(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<PortName> {
 fn read_port_number(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<u16> {
     let node = reader.require(map, "port", "443")?;
     reader.port(node, "port")
-}
-
-fn read_addresses(reader: &mut Reader<'_>, map: &Map<'_>) -> Vec<IpNet> {
-    let Some(list) = map.get("addresses") else { return Vec::new() };
-    let mut ranges = Vec::new();
-    for node in reader.list(list, "addresses", 64) {
-        ranges.extend(reader.network(node));
-    }
-    ranges
 }

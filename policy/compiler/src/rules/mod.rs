@@ -8,19 +8,17 @@ mod destination;
 mod names;
 mod parse;
 mod requests;
-mod schema;
 mod source;
 
 pub(crate) use check::is_foreign_uri;
 pub(crate) use compatibility::incompatibility;
 pub use compatibility::{CallerKind, PORT_SUPPORT, PortSupport};
-pub use schema::schema;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use nova_daemon::report::Report;
-use nova_engine::condition::RuleEntry;
+use nova_daemon::report::{Diagnostic, Report};
+use nova_engine::condition::{Block, RuleEntry};
 use nova_engine::data::{CredentialEntry, UpstreamTls};
 use nova_model::host::Host;
 use nova_model::yaml::Position;
@@ -65,6 +63,14 @@ pub struct Rule {
     pub sni_optional: bool,
     /// Position in the rules file.
     pub position: Position,
+}
+
+impl Rule {
+    /// Returns a diagnostic at this rule's position in `file`.
+    pub(crate) fn diagnostic(&self, file: &str, message: String, remedy: String) -> Diagnostic {
+        let (Position { line, column }, subject) = (self.position, format!("rule {}", self.entry.id));
+        Diagnostic { file: file.to_owned(), line, column, subject, message, remedy }
+    }
 }
 
 /// The `from` side of a rule.
@@ -175,9 +181,6 @@ pub struct ExternalCa {
 pub type PemLoader<'a> = &'a dyn Fn(&str) -> std::io::Result<Vec<u8>>;
 
 /// Parses a rules file. References to workloads are checked later, by [`crate::compile`].
-///
-/// # Errors
-/// Returns every diagnostic for the file, each with its line, rule ID and remedy.
 pub fn parse(file: &str, text: &str, lab: bool, load: PemLoader<'_>) -> Result<RuleSet, Report> {
     let (rules, report) = parse_all(file, text, lab, load);
     report.into_result().map(|()| rules)
@@ -189,6 +192,17 @@ pub(crate) fn parse_all(file: &str, text: &str, lab: bool, load: PemLoader<'_>) 
     let rules = parse::file(file, text, lab, load, &mut report);
     report.sort();
     (rules, report)
+}
+
+/// Returns the JSON Schema of rules files: the skeleton in `schema.json`, with the keys that each condition defines.
+pub fn schema() -> serde_json::Result<serde_json::Value> {
+    let mut schema: serde_json::Value = serde_json::from_str(include_str!("schema.json"))?;
+    for (name, block) in [("rule", Block::Rule), ("from", Block::From), ("http", Block::Http)] {
+        for key in block.keys() {
+            schema["$defs"][name]["properties"][key.name] = (key.schema)();
+        }
+    }
+    Ok(schema)
 }
 
 #[cfg(test)]

@@ -129,11 +129,8 @@ fn read_external_ca(reader: &mut Reader<'_>, node: &Node, load: PemLoader<'_>) -
             match load(file) {
                 Ok(pem) => (node.position, pem),
                 Err(error) => {
-                    reader.fail(
-                        node.position,
-                        format!("{file}: {error}"),
-                        "name a readable PEM file, relative to the rules file",
-                    );
+                    let remedy = "name a readable PEM file, relative to the rules file";
+                    reader.fail(node.position, format!("{file}: {error}"), remedy);
                     return None;
                 }
             }

@@ -24,13 +24,10 @@ pub(super) fn read(reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry)
             let map = Block::Http.map(reader, node, &[])?;
             Block::Http.read(reader, &map, rule)?;
         }
-        (None, Some(node)) => self::read_grpc(reader, node, rule)?,
+        (None, Some(node)) => read_grpc(reader, node, rule)?,
         (Some(_), Some(_)) => {
-            reader.fail(
-                map.position,
-                "a rule cannot have both http and grpc",
-                "keep one: grpc is shorthand for an http block",
-            );
+            let remedy = "keep one: grpc is shorthand for an http block";
+            reader.fail(map.position, "a rule cannot have both http and grpc", remedy);
             return None;
         }
     }
@@ -51,11 +48,8 @@ fn read_grpc(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Opti
         None => StringSet::new(),
     };
     if services.len() * methods.len().max(1) > MAX_PATHS {
-        reader.fail(
-            map.position,
-            format!("more than {MAX_PATHS} combinations of service and method"),
-            "split the rule",
-        );
+        let remedy = "split the rule";
+        reader.fail(map.position, format!("more than {MAX_PATHS} combinations of service and method"), remedy);
         return None;
     }
     rule.methods.insert("POST".to_owned(), true);
@@ -91,11 +85,9 @@ pub(super) fn read_tls(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination,
     } else if !intercept && !external {
         reader.fail(node.position, "tls only applies to a rule to an external host", "remove it");
     } else if http && tls == UpstreamTls::Passthrough {
-        reader.fail(
-            node.position,
-            "requests inside the app's own TLS cannot be read, so the http block can never match",
-            "use tls: originate and call http://, use tls: intercept, or drop the http block",
-        );
+        let message = "requests inside the app's own TLS cannot be read, so the http block can never match";
+        let remedy = "use tls: originate and call http://, use tls: intercept, or drop the http block";
+        reader.fail(node.position, message, remedy);
     } else if !http && tls == UpstreamTls::None {
         reader.fail(node.position, "tls: none is for plaintext HTTP and needs an http block", "use tls: passthrough");
     }

@@ -7,9 +7,10 @@ use std::collections::BTreeSet;
 use nova_daemon::report::Report;
 use nova_model::yaml;
 use nova_model::yaml::{Node, Value};
-use serde_json::Value as Json;
+use regex::Regex;
+use serde_json::{Map, Value as Json};
 
-use super::{CallerKind, credentials, destination, parse, requests};
+use super::{credentials, destination, parse, requests};
 use crate::testing::{CASE_RULES, CASE_WORKLOADS, data};
 
 const PREAMBLE: &str = "external_cas: [{name: p, pem_file: p}]
@@ -71,7 +72,7 @@ const MALFORMED_RULES: [&str; 31] = [
 ];
 
 fn schema() -> Json {
-    super::schema::schema().unwrap()
+    super::schema().unwrap()
 }
 
 #[test]
@@ -104,13 +105,8 @@ fn agrees_with_parser() {
 fn lists_every_parser_key() {
     let schema = schema();
     let keys = |pointer: &str| -> BTreeSet<String> {
-        schema
-            .pointer(&format!("{pointer}/properties"))
-            .and_then(Json::as_object)
-            .expect(pointer)
-            .keys()
-            .cloned()
-            .collect()
+        let properties = &schema.pointer(pointer).expect(pointer)["properties"];
+        properties.as_object().expect(pointer).keys().cloned().collect()
     };
     for (pointer, parser_keys) in [
         ("/oneOf/1", &parse::FILE_KEYS[..]),
@@ -144,20 +140,9 @@ fn lists_every_parser_key() {
 fn documents_port_support_table() {
     let page = include_str!("../../../../docs/rules.md");
     for row in super::PORT_SUPPORT {
-        let callers: Vec<&str> = row
-            .from
-            .iter()
-            .map(|caller| match caller {
-                CallerKind::Workload => "workload",
-                CallerKind::External => "external",
-                CallerKind::Cidr => "cidr",
-                CallerKind::Token => "token",
-            })
-            .collect();
-        let to_text = |value: Json| value.as_str().unwrap_or_default().to_owned();
-        let (mode, protocol) = (serde_json::json!(row.mode), serde_json::json!(row.protocol));
+        let callers: Vec<_> = row.from.iter().map(|caller| format!("{caller:?}").to_lowercase()).collect();
         let blocks = if row.blocks.is_empty() { "none".to_owned() } else { row.blocks.join(", ") };
-        let line = format!("| {} | {} | {} | {blocks} |", to_text(mode), to_text(protocol), callers.join(", "));
+        let line = format!("| {} | {} | {} | {blocks} |", row.mode.as_str(), row.protocol.as_str(), callers.join(", "));
         assert!(page.contains(&line), "docs/rules.md lacks {line:?}");
     }
 }
@@ -167,13 +152,7 @@ fn is_valid(root: &Json, schema: &Json, node: &Node) -> bool {
     schema.iter().all(|(keyword, expected)| keyword_holds(root, schema, keyword, expected, node))
 }
 
-fn keyword_holds(
-    root: &Json,
-    schema: &serde_json::Map<String, Json>,
-    keyword: &str,
-    expected: &Json,
-    node: &Node,
-) -> bool {
+fn keyword_holds(root: &Json, schema: &Map<String, Json>, keyword: &str, expected: &Json, node: &Node) -> bool {
     let count_matching =
         |check: &dyn Fn(&Json) -> bool| expected.as_array().expect(keyword).iter().filter(|item| check(item)).count();
     let total = expected.as_array().map_or(0, Vec::len);
@@ -189,7 +168,7 @@ fn keyword_holds(
         "not" => !matches_subschema(expected),
         "if" => schema.get(if matches_subschema(expected) { "then" } else { "else" }).is_none_or(matches_subschema),
         "enum" => scalar(node).is_none_or(|text| count_matching(&|item| item.as_str() == Some(text)) == 1),
-        "pattern" => scalar(node).is_none_or(|text| matches(expected.as_str().unwrap(), text)),
+        "pattern" => scalar(node).is_none_or(|text| Regex::new(expected.as_str().unwrap()).unwrap().is_match(text)),
         "minimum" => number(node).is_none_or(|number| number >= limit),
         "maximum" => number(node).is_none_or(|number| number <= limit),
         "minItems" => items(node).is_none_or(|items| items.len() >= limit),
@@ -206,10 +185,8 @@ fn keyword_holds(
         "additionalProperties" => members(node).is_none_or(|members| {
             let is_declared =
                 |key: &str| schema.get("properties").is_some_and(|properties| properties.get(key).is_some());
-            members
-                .iter()
-                .filter(|(key, ..)| !is_declared(key))
-                .all(|(_, _, node)| expected != false && is_valid(root, expected, node))
+            let mut additional = members.iter().filter(|(key, ..)| !is_declared(key));
+            additional.all(|(_, _, node)| expected != false && is_valid(root, expected, node))
         }),
         _ => panic!("unsupported schema keyword {keyword:?}"),
     }
@@ -240,8 +217,4 @@ fn items(node: &Node) -> Option<&[Node]> {
 
 fn members(node: &Node) -> Option<&[(String, yaml::Position, Node)]> {
     if let Value::Map(members) = &node.value { Some(members) } else { None }
-}
-
-fn matches(pattern: &str, text: &str) -> bool {
-    regex::Regex::new(pattern).expect(pattern).is_match(text)
 }

@@ -60,11 +60,8 @@ fn read_external(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<
             None
         }
         _ => {
-            reader.fail(
-                map.position,
-                "external_ca has more than one of uri, dns and cn",
-                "keep one, or write two rules",
-            );
+            let remedy = "keep one, or write two rules";
+            reader.fail(map.position, "external_ca has more than one of uri, dns and cn", remedy);
             None
         }
     };

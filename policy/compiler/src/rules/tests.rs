@@ -2,16 +2,14 @@
 
 use std::sync::Arc;
 
-use nova_engine::data::{CredentialForm, EgressTarget};
+use nova_engine::data::{CredentialForm, EgressTarget, UpstreamTls};
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::engine::{Evaluator, Policy};
 use nova_engine::explain::explain;
 use nova_engine::input::{Input, Peer, Token};
-use nova_engine::path::CanonicalPath;
-use nova_model::host::Host;
 use nova_proto::ids::SpiffeId;
 
-use crate::testing::{data, policy};
+use crate::testing::{data, host, path, policy};
 
 const WORKLOADS: &str = "
 trust_domain: n
@@ -47,12 +45,13 @@ fn failed_checks(policy: &Policy, input: &Input) -> Vec<&'static str> {
     explained.rules[0].tests.iter().filter(|test| !test.ok).map(|test| test.test).collect()
 }
 
-fn path(text: &str) -> CanonicalPath {
-    CanonicalPath::parse(text.as_bytes()).expect(text)
+/// Returns the input for a GET request from `x` to an external host.
+fn get(name: &str, target: &str) -> Input {
+    Input::egress_request("x", &host(name), 443, "GET", &path(target))
 }
 
 fn named_peer(ca: &str, dns: &[&str], cn: Option<&str>) -> Peer {
-    let dns = dns.iter().map(|name| Host::parse(name).unwrap()).collect();
+    let dns = dns.iter().map(|name| host(name)).collect();
     Peer::Named { ca: ca.into(), id: None, dns, cn: cn.map(Into::into) }
 }
 
@@ -85,10 +84,8 @@ fn matches_dns_and_cn_only_under_own_ca() {
         let decision = decide(&policy, &connect_from(&peer, [10, 9, 9, 9]).opaque());
         assert_eq!(decision.allow.then_some(&*decision.rule_id), expected, "{peer:?}");
     }
-    assert_eq!(
-        failed_checks(&policy, &connect_from(&named_peer("p", &["two.example"], None), [10, 0, 0, 9])),
-        ["peer_dns"]
-    );
+    let unlisted = named_peer("p", &["two.example"], None);
+    assert_eq!(failed_checks(&policy, &connect_from(&unlisted, [10, 0, 0, 9])), ["peer_dns"]);
 }
 
 #[test]
@@ -129,6 +126,7 @@ fn requires_both_token_and_cidr() {
     let connect = |address: [u8; 4]| Input::ingress_connect("a", "lb", &Peer::Anonymous, address.into());
     let get = |address, token| connect(address).request("GET", &path("/")).with_token(token);
     let (inside, outside) = ([10, 0, 0, 1], [10, 0, 1, 1]);
+    let post = connect(inside).request("POST", &path("/"));
     for (input, expected) in [
         (get(outside, token("i", Some("s"), &["admin"])), DecisionReason::NoGrant),
         (get(inside, token("j", Some("s"), &["admin"])), DecisionReason::NoGrant),
@@ -139,19 +137,14 @@ fn requires_both_token_and_cidr() {
         (connect(inside).request("GET", &path("/")), DecisionReason::NoGrant),
         (connect(inside).opaque(), DecisionReason::NoGrant),
         (connect(outside), DecisionReason::NoGrant),
-        (
-            connect(inside).request("POST", &path("/")).with_token(token("i", Some("s"), &["ops"])),
-            DecisionReason::L7Mismatch,
-        ),
+        (post.with_token(token("i", Some("s"), &["ops"])), DecisionReason::L7Mismatch),
         (connect(inside), DecisionReason::Connect),
         (get(inside, token("i", Some("s"), &["guest", "ops"])), DecisionReason::Rule),
     ] {
         assert_eq!(decide(&policy, &input).reason, expected, "{input:?}");
     }
-    assert_eq!(
-        failed_checks(&policy, &get(outside, token("i", Some("z"), &[]))),
-        ["source_address", "subject", "claims"]
-    );
+    let untrusted = get(outside, token("i", Some("z"), &[]));
+    assert_eq!(failed_checks(&policy, &untrusted), ["source_address", "subject", "claims"]);
     assert_eq!(failed_checks(&policy, &connect(inside).request("GET", &path("/"))), ["issuer", "subject", "claims"]);
 }
 
@@ -162,7 +155,6 @@ fn separates_icmp_and_tcp_grants() {
         "from: {workload: x}, to: {cidr: 10.65.0.0/16, port: 7}",
     ]);
     let ping = |address: [u8; 4], kind: &str| Input::egress_icmp("x", address.into(), kind);
-    let host = |text: &str| Host::parse(text).expect(text);
     for (input, allow) in [
         (ping([10, 65, 0, 1], "echo"), false),
         (ping([10, 64, 0, 1], "redirect"), false),
@@ -184,10 +176,8 @@ fn compiles_grpc_to_post_paths() {
         "from: {workload: x}, to: {workload: a, port: rpc}, grpc: {services: [o.v1.Orders], methods: [Get, List]}",
         "from: {workload: x}, to: {workload: a, port: rpc}, grpc: {services: [o.v1.Admin]}",
     ]);
-    let call = |method: &str, target: &str| {
-        let host = Host::parse("a.t.nova").unwrap();
-        decide(&policy, &Input::egress_request("x", &host, 50051, method, &path(target))).allow
-    };
+    let connect = Input::egress_connect("x", &host("a.t.nova"), 50051);
+    let call = |method: &str, target: &str| decide(&policy, &connect.request(method, &path(target))).allow;
     for target in ["/o.v1.Orders/Get", "/o.v1.Orders/List", "/o.v1.Admin/Any"] {
         assert!(call("POST", target) && !call("GET", target), "{target}");
     }
@@ -203,9 +193,6 @@ fn requires_opt_in_for_encoded_slash() {
         "from: {workload: x}, to: {external: bytes.test, port: 443}",
         "from: {workload: x}, to: {external: open.test, port: 443}, http: {methods: [GET], paths: ['/*', '/g%2Fp/**'], encoded_slash: true}",
     ]);
-    let get = |host: &str, target: &str| {
-        Input::egress_request("x", &Host::parse(host).expect(host), 443, "GET", &path(target))
-    };
     for (input, expected) in [
         (get("unknown.test", "/@s%2fp"), DecisionReason::NoGrant),
         (get("closed.test", "/@s%2fp"), DecisionReason::EscapedSlash),
@@ -235,9 +222,6 @@ fn matches_every_reading_of_ambiguous_path() {
         "from: {workload: x}, to: {external: two.test, port: 443}, http: {empty_segments: true}",
         "from: {workload: x}, to: {external: all.test, port: 443}, http: {encoded_slash: true, encoded_percent: true, empty_segments: true}",
     ]);
-    let get = |host: &str, target: &str| {
-        Input::egress_request("x", &Host::parse(host).expect(host), 443, "GET", &path(target))
-    };
     for (host, target, expected) in [
         ("unknown.test", "/a//b", DecisionReason::NoGrant),
         ("closed.test", "/t/ts=00%253A00/p", DecisionReason::EscapedPercent),
@@ -274,25 +258,18 @@ fn rejects_encoded_slash_pattern_without_opt_in() {
     for paths in ["/@s%2Fp", "/g%2Fp/**", "/*/a%2Fb", "/*/a%2Fb/**"] {
         for slash in ["", ", encoded_slash: false"] {
             let message = rule(&format!("paths: ['{paths}']{slash}")).expect_err(paths).to_string();
-            assert!(
-                message.contains("rule r: path: contains %2F, which this rule never matches")
-                    && message.contains("add `encoded_slash: true`"),
-                "{message}"
-            );
+            assert!(message.contains("rule r: path: contains %2F, which this rule never matches"), "{message}");
+            assert!(message.contains("add `encoded_slash: true`"), "{message}");
         }
         assert!(rule(&format!("encoded_slash: true, paths: ['{paths}']")).is_ok(), "{paths}");
     }
     let message = rule("paths: [/@s%2Fp], encoded_slash: maybe").expect_err("not a boolean").to_string();
-    assert!(
-        message.contains("encoded_slash is neither true nor false") && !message.contains("no request"),
-        "{message}"
-    );
+    assert!(message.contains("encoded_slash is neither true nor false"), "{message}");
+    assert!(!message.contains("no request"), "{message}");
     let compiled_json = |http: &str| serde_json::to_string(&rule(http).expect(http)).unwrap();
     // The member is omitted when false, so older nodes can still load bundles that do not use it.
-    assert!(
-        !compiled_json("encoded_slash: false").contains("encoded_slash")
-            && compiled_json("encoded_slash: true").contains("encoded_slash")
-    );
+    assert!(!compiled_json("encoded_slash: false").contains("encoded_slash"));
+    assert!(compiled_json("encoded_slash: true").contains("encoded_slash"));
 }
 
 #[test]
@@ -303,7 +280,7 @@ fn denies_unsupported_features() {
         "from: {workload: x}, to: {external: tls.example.com, port: 443}, http: {methods: [GET]}, tls: intercept",
         "from: {workload: x}, to: {external: audit.example.com, port: 443}, http: {methods: [POST]}, audit: true",
     ]);
-    let connect = |name: &str| Input::egress_connect("x", &Host::parse(name).expect(name), 443);
+    let connect = |name: &str| Input::egress_connect("x", &host(name), 443);
     let get = |name: &str| connect(name).request("GET", &path("/"));
     for (input, expected) in [
         (connect("via.example.com"), DecisionReason::NoGrant),
@@ -325,15 +302,10 @@ fn denies_unsupported_features() {
         let hint = explain(&policy, &input).hint;
         assert!(hint.contains("rule r0 needs a supervisor that supports via"), "{hint}");
     }
-    let host = Host::parse("tls.example.com").unwrap();
-    let Some(EgressTarget::External { tls, intercept, .. }) = policy.egress_target("x", "r2", &host, 443) else {
-        unreachable!("the rule has a target")
-    };
-    assert_eq!(
-        (tls, intercept),
-        (&nova_engine::data::UpstreamTls::Originate, &true),
-        "the upstream connection still uses TLS"
-    );
+    let target = policy.egress_target("x", "r2", &host("tls.example.com"), 443);
+    let originates_tls =
+        matches!(target, Some(EgressTarget::External { tls: UpstreamTls::Originate, intercept: true, .. }));
+    assert!(originates_tls, "the upstream connection still uses TLS: {target:?}");
 }
 
 #[test]
@@ -344,10 +316,8 @@ fn restricts_credential_to_declared_hosts() {
         )
     };
     let message = data(&rule("other.example.com"), WORKLOADS, "n1").unwrap_err().to_string();
-    assert!(
-        message.contains("rule r: credential \"k\" may not be sent to other.example.com, only to api.example.com"),
-        "{message}"
-    );
+    let expected = "rule r: credential \"k\" may not be sent to other.example.com, only to api.example.com";
+    assert!(message.contains(expected), "{message}");
     let data = data(&rule("api.example.com"), WORKLOADS, "n1").unwrap();
     let entry = &data.credentials["k"];
     assert_eq!(entry.form, CredentialForm::Header { header: "x-api-key".to_owned() });
@@ -360,10 +330,8 @@ fn compiles_placeholder_injection_points() {
                 rules:\n- {id: r, tenant: t, from: {workload: x}, to: {external: api.example.com, port: 443}, http: {methods: [GET]}, credential: k}\n";
     let entry = &data(text, WORKLOADS, "n1").unwrap().credentials["k"];
     let json = serde_json::to_value(&entry.form).unwrap();
-    assert_eq!(
-        json,
-        serde_json::json!({"placeholder": {"header": "x-key", "parameter": "key", "body": ["json", "text"]}})
-    );
+    let points = serde_json::json!({"header": "x-key", "parameter": "key", "body": ["json", "text"]});
+    assert_eq!(json, serde_json::json!({"placeholder": points}));
     assert_eq!(serde_json::from_value::<CredentialForm>(json).unwrap(), entry.form);
 }
 

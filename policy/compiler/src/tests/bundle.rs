@@ -4,22 +4,13 @@
 use std::collections::BTreeMap;
 
 use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der, PublicKeyX509Der};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use nova_bundle::*;
 use nova_engine::verify;
 
-const NOW: u64 = 1_800_000_000;
+use crate::testing::{NOW, Signer};
 
-struct Signer {
-    keys: VerifyKeys,
-    key: SigningKey,
-}
-
-fn signer(pair: &KeyPair) -> Signer {
-    let mut keys = VerifyKeys::default();
-    keys.insert("k1", pair.algorithm, &pair.public_pem);
-    Signer { keys, key: SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap() }
+fn signer() -> Signer {
+    Signer::new("k1", &KeyPair::eddsa().unwrap())
 }
 
 fn files(manifest: &str) -> BTreeMap<String, Vec<u8>> {
@@ -48,20 +39,14 @@ fn rs256() -> KeyPair {
     let pair = aws_lc_rs::rsa::KeyPair::generate(aws_lc_rs::rsa::KeySize::Rsa2048).unwrap();
     let private = AsDer::<Pkcs8V1Der<'_>>::as_der(&pair).unwrap();
     let public = AsDer::<PublicKeyX509Der<'_>>::as_der(aws_lc_rs::signature::KeyPair::public_key(&pair)).unwrap();
-    let pem =
-        |label: &str, der: &[u8]| format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", STANDARD.encode(der));
-    KeyPair {
-        algorithm: "RS256",
-        private_pem: pem("PRIVATE KEY", private.as_ref()),
-        public_pem: pem("PUBLIC KEY", public.as_ref()),
-    }
+    KeyPair::from_der("RS256", private.as_ref(), public.as_ref())
 }
 
 #[test]
 fn verifies_only_with_matching_key() {
     let pairs = [KeyPair::es256().unwrap(), KeyPair::eddsa().unwrap(), rs256()];
     for pair in &pairs {
-        let signer = signer(pair);
+        let signer = Signer::new("k1", pair);
         let bundle = build(&files(MANIFEST), &signer.key, &claims()).unwrap();
         let verified = verify(&bundle, &options(&signer.keys)).expect(pair.algorithm);
         assert_eq!((verified.manifest().serial(), verified.expires()), (Some(7), Some(1_800_000_100)));
@@ -82,7 +67,7 @@ fn verifies_only_with_matching_key() {
 
 #[test]
 fn rejects_expired_older_or_misscoped() {
-    let signer = signer(&KeyPair::eddsa().unwrap());
+    let signer = signer();
     let bundle = build(&files(MANIFEST), &signer.key, &claims()).unwrap();
     let base = options(&signer.keys);
     for (options, expected) in [
@@ -110,7 +95,7 @@ fn rejects_expired_older_or_misscoped() {
 
 #[test]
 fn rejects_ambiguous_files() {
-    let signer = signer(&KeyPair::eddsa().unwrap());
+    let signer = signer();
     let base = options(&signer.keys);
     for (name, content, expected) in [
         ("patch.json", "{\"data\":[]}", "delta_bundle"),
@@ -141,7 +126,7 @@ fn rejects_ambiguous_files() {
 
 #[test]
 fn detects_bit_flips_and_truncation() {
-    let signer = signer(&KeyPair::eddsa().unwrap());
+    let signer = signer();
     let bundle = build(&files(MANIFEST), &signer.key, &claims()).unwrap();
     let base = options(&signer.keys);
     let original = verify(&bundle, &base).unwrap();
@@ -150,11 +135,8 @@ fn detects_bit_flips_and_truncation() {
         changed[index] ^= 1;
         // Some gzip header fields do not affect the contents. Anything that still verifies must be identical.
         if let Ok(reverified) = verify(&changed, &base) {
-            assert_eq!(
-                (reverified.data_json(), reverified.manifest()),
-                (original.data_json(), original.manifest()),
-                "byte {index}"
-            );
+            assert_eq!(reverified.data_json(), original.data_json(), "byte {index}");
+            assert_eq!(reverified.manifest(), original.manifest(), "byte {index}");
             assert_eq!(reverified.modules(), original.modules(), "byte {index}");
         }
         assert!(verify(&bundle[..index], &base).is_err(), "truncated at {index}");
@@ -163,7 +145,7 @@ fn detects_bit_flips_and_truncation() {
 
 #[test]
 fn build_rejects_oversized_bundle() {
-    let signer = signer(&KeyPair::eddsa().unwrap());
+    let signer = signer();
     let mut entries = files(MANIFEST);
     entries.insert("nova/large.bin".to_owned(), vec![0; MAX_UNPACKED - 64 * 1024]);
     let bundle = build(&entries, &signer.key, &claims()).unwrap();
@@ -177,7 +159,7 @@ fn build_rejects_oversized_bundle() {
 
 /// Signs a bundle that contains a hostile file and loads it as a node would.
 fn load_hostile(name: &str, content: &str) -> Result<nova_engine::engine::Policy, &'static str> {
-    let signer = signer(&KeyPair::eddsa().unwrap());
+    let signer = signer();
     let mut entries = files(r#"{"revision":"r","roots":["nova","x"],"metadata":{"serial":7,"expires":1800000100}}"#);
     let data = nova_engine::data::NodeData { schema: nova_engine::data::SCHEMA, ..Default::default() };
     entries.insert("data.json".to_owned(), serde_json::json!({ "nova": data }).to_string().into_bytes());
@@ -190,34 +172,33 @@ fn load_hostile(name: &str, content: &str) -> Result<nova_engine::engine::Policy
 
 #[test]
 fn bounds_stack_and_time_when_loading() {
-    let repeat = |text: &str, count: usize| text.repeat(count);
     let rego = |text: String| ("nova/a.rego", format!("package nova.a\n\nimport rego.v1\n\n{text}\n"));
     // These would overflow the stack or never finish parsing, so they must be rejected.
     for (name, content) in [
-        rego(format!("x := {}1{}", repeat("[", 30), repeat("]", 30))),
-        rego(format!("x := {}1{}", repeat("{[", 12), repeat("]}", 12))),
-        rego(format!("x := {}1", repeat("-", 1_000))),
-        rego(format!("x := 1{}", repeat("+\n1", 15_000))),
-        rego(format!("x := {{1}}{}", repeat("|\n{1}", 15_000))),
-        rego(format!("x := a{}", repeat("[\n0]", 15_000))),
-        rego(format!("x if {{ 1{} }}", repeat("==\n1", 15_000))),
-        ("x/data.json", format!("{{\"a\":{}{}}}", repeat("[", 70), repeat("]", 70))),
+        rego(format!("x := {}1{}", "[".repeat(30), "]".repeat(30))),
+        rego(format!("x := {}1{}", "{[".repeat(12), "]}".repeat(12))),
+        rego(format!("x := {}1", "-".repeat(1_000))),
+        rego(format!("x := 1{}", "+\n1".repeat(15_000))),
+        rego(format!("x := {{1}}{}", "|\n{1}".repeat(15_000))),
+        rego(format!("x := a{}", "[\n0]".repeat(15_000))),
+        rego(format!("x if {{ 1{} }}", "==\n1".repeat(15_000))),
+        ("x/data.json", format!("{{\"a\":{}{}}}", "[".repeat(70), "]".repeat(70))),
     ] {
         let result = load_hostile(name, &content).map(|_| ());
         assert!(matches!(result, Err("bad_module" | "unsigned")), "{result:?} {}", &content[..60]);
     }
     // The engine must cope with anything within the limits, and with numbers of any size.
     for (name, content) in [
-        rego(format!("x := {}1{}", repeat("[", 15), repeat("]", 15))),
-        rego(format!("x := 1{}", repeat(" + 1", 60))),
-        rego(format!("x := -{}1", repeat(" -", 7))),
-        rego(format!("x := {{1}}{}", repeat(" | {1}", 30))),
-        rego(format!("x := a{}", repeat("\n[0]", 15_000))),
-        rego(repeat("x := 1 if { true } else := 2 if { false }\n", 500)),
-        ("x/data.json", format!("{{\"a\":1{}}}", repeat("0", 100_000))),
+        rego(format!("x := {}1{}", "[".repeat(15), "]".repeat(15))),
+        rego(format!("x := 1{}", " + 1".repeat(60))),
+        rego(format!("x := -{}1", " -".repeat(7))),
+        rego(format!("x := {{1}}{}", " | {1}".repeat(30))),
+        rego(format!("x := a{}", "\n[0]".repeat(15_000))),
+        rego("x := 1 if { true } else := 2 if { false }\n".repeat(500)),
+        ("x/data.json", format!("{{\"a\":1{}}}", "0".repeat(100_000))),
         ("x/data.json", "{\"a\":1e999999999}".to_owned()),
         ("x/data.json", "{\"a\":1e-999999999}".to_owned()),
-        ("x/data.json", format!("{{\"a\":{}{}}}", repeat("[", 60), repeat("]", 60))),
+        ("x/data.json", format!("{{\"a\":{}{}}}", "[".repeat(60), "]".repeat(60))),
     ] {
         let started = std::time::Instant::now();
         // Only termination matters; the engine may still reject the number or name.

@@ -5,10 +5,9 @@ use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::engine::*;
 use nova_engine::input::{Input, Peer};
 use nova_engine::path::CanonicalPath;
-use nova_model::host::Host;
 use nova_proto::ids::SpiffeId;
 
-use crate::testing::{CASE_RULES, CASE_WORKLOADS, largest_rule, policy};
+use crate::testing::{CASE_RULES, CASE_WORKLOADS, data, host, largest_rule, load_policy, path, policy};
 
 #[derive(serde::Deserialize)]
 struct Case {
@@ -28,20 +27,8 @@ fn with_rego(policy: &Policy, text: &str) -> Policy {
     policy.with_engine(engine)
 }
 
-fn host(text: &str) -> Host {
-    Host::parse(text).expect(text)
-}
-
-fn path(text: &str) -> CanonicalPath {
-    CanonicalPath::parse(text.as_bytes()).expect(text)
-}
-
 fn decide(policy: &Policy, input: &Input) -> Decision {
     Evaluator::new().decide(policy, input)
-}
-
-fn decide_json(policy: &Policy, input: &str) -> Decision {
-    decide(policy, &serde_json::from_str(input).expect(input))
 }
 
 #[test]
@@ -71,7 +58,7 @@ fn decides_each_phase_separately() {
     let policy = case_policy();
     let shop = Input::egress_connect("x", &host("service-a.t.nova"), 443);
     let orders = path("/v1/orders/42");
-    for (input, want) in [
+    for (input, expected) in [
         (shop.clone(), DecisionReason::Connect),
         (shop.opaque(), DecisionReason::NeedsOpaqueGrant),
         (shop.request("GET", &orders), DecisionReason::Rule),
@@ -84,9 +71,9 @@ fn decides_each_phase_separately() {
         (Input::egress_opaque("service-a", &host("db.t.nova"), 5432), DecisionReason::Rule),
         (Input::egress_opaque("unknown", &host("db.t.nova"), 5432), DecisionReason::NoGrant),
     ] {
-        let got = decide(&policy, &input);
-        assert_eq!(got.reason, want, "{input:?}");
-        assert_eq!(got.allow, want.allows());
+        let decision = decide(&policy, &input);
+        assert_eq!(decision.reason, expected, "{input:?}");
+        assert_eq!(decision.allow, expected.allows());
     }
 }
 
@@ -149,15 +136,15 @@ rules:
 ";
     let policy = policy(rules, CASE_WORKLOADS, "node-1");
     let peer = Peer::External { ca: "p".into(), id: SpiffeId::new("spiffe://partner/a/b").unwrap() };
-    for (input, want) in [
+    for (input, expected) in [
         (Input::egress_opaque("x", &host("a.example.com"), 443), "exact"),
         (Input::egress_opaque("x", &host("b.a.example.com"), 443), "wide"),
         (Input::egress_opaque("x", &host("10.1.2.3"), 22), "net"),
-        (Input::ingress_opaque("service-a", "health", &Peer::Anonymous, [10, 64, 0, 1].into()), "all"),
-        (Input::ingress_opaque("service-a", "https", &peer, [10, 64, 0, 1].into()), "one"),
+        (Input::ingress_connect("service-a", "health", &Peer::Anonymous, [10, 64, 0, 1].into()).opaque(), "all"),
+        (Input::ingress_connect("service-a", "https", &peer, [10, 64, 0, 1].into()).opaque(), "one"),
     ] {
-        let got = decide(&policy, &input);
-        assert_eq!((got.allow, &*got.rule_id), (true, want), "{input:?}");
+        let decision = decide(&policy, &input);
+        assert_eq!((decision.allow, &*decision.rule_id), (true, expected), "{input:?}");
     }
 }
 
@@ -178,9 +165,12 @@ fn matches_cidr_on_ip_literals_only() {
 fn returns_credential_of_granting_rule() {
     let policy = case_policy();
     let input = Input::egress_request("service-a", &host("api.stripe.com"), 443, "POST", &path("/v1/charges"));
-    let got = decide(&policy, &input);
-    assert!(got.allow && !got.would_deny);
-    assert_eq!((got.reason.as_str(), &*got.rule_id, &*got.credential), ("rule", "a-to-stripe", "stripe-live"));
+    let decision = decide(&policy, &input);
+    assert!(decision.allow && !decision.would_deny);
+    assert_eq!(
+        (decision.reason.as_str(), &*decision.rule_id, &*decision.credential),
+        ("rule", "a-to-stripe", "stripe-live")
+    );
 }
 
 #[test]
@@ -201,10 +191,8 @@ fn looks_up_egress_target() {
     let policy = case_policy();
     let target = policy.egress_target("x", "x-to-a", &host("service-a"), 443).unwrap();
     let EgressTarget::Workload { spiffe_id, port_name, host: name, .. } = target else { panic!("{target:?}") };
-    assert_eq!(
-        (spiffe_id.as_str(), port_name.as_str(), name.as_str()),
-        ("spiffe://n/t/t/w/service-a", "https", "service-a.t.nova")
-    );
+    assert_eq!(spiffe_id.as_str(), "spiffe://n/t/t/w/service-a");
+    assert_eq!([port_name, name], ["https", "service-a.t.nova"]);
     assert!(policy.egress_target("x", "x-to-a", &host("service-a"), 444).is_none());
     assert!(policy.egress_target("x", "a-to-db", &host("db"), 5432).is_none());
     assert_eq!(policy.egress_targets("service-a", &host("q.example.com"), 443).count(), 1);
@@ -250,7 +238,7 @@ fn denies_escaped_slash_despite_old_rego() {
             r#"{{"allow": {allow}, "audit": {audit}, "rule_id": "{rule}", "credential": "", "reason": "{reason}"}}"#
         )
     };
-    for (rego, name, want) in [
+    for (rego, name, expected) in [
         (decision_json("rule", "closed"), "closed.test", DecisionReason::EscapedSlash),
         (decision_json("would_deny", "closed"), "closed.test", DecisionReason::EscapedSlash),
         (decision_json("l7_mismatch", ""), "closed.test", DecisionReason::EscapedSlash),
@@ -261,7 +249,7 @@ fn denies_escaped_slash_despite_old_rego() {
         (decision_json("rule", "open"), "open.test", DecisionReason::Rule),
         (decision_json("l7_mismatch", ""), "open.test", DecisionReason::L7Mismatch),
     ] {
-        assert_eq!(reason_with_rego(&rego, name, "/a%2Fb"), want, "{rego} {name}");
+        assert_eq!(reason_with_rego(&rego, name, "/a%2Fb"), expected, "{rego} {name}");
     }
     assert_eq!(reason_with_rego(&decision_json("rule", "closed"), "closed.test", "/a/b"), DecisionReason::Rule);
 }
@@ -269,8 +257,7 @@ fn denies_escaped_slash_despite_old_rego() {
 #[test]
 fn denies_on_failure_or_invalid_result() {
     let policy = case_policy();
-    let input =
-        r#"{"direction":"egress","phase":"connect","source":"x","dest_host":"service-a.t.nova","dest_port":443}"#;
+    let input = Input::egress_connect("x", &host("service-a.t.nova"), 443);
     for body in [
         "decision := true",
         "decision := \"allow\"",
@@ -283,10 +270,27 @@ fn denies_on_failure_or_invalid_result() {
         "decision := {\"allow\": true} if input.source == \"x\"\ndecision := {\"allow\": false} if input.dest_port == 443",
     ] {
         let text = format!("package nova.authz\nimport rego.v1\n{body}\n");
-        assert_eq!(
-            decide_json(&with_rego(&policy, &text), input),
-            Decision::deny(DecisionReason::EngineError),
-            "{body}"
-        );
+        assert_eq!(decide(&with_rego(&policy, &text), &input), Decision::deny(DecisionReason::EngineError), "{body}");
     }
+}
+
+#[test]
+fn restricts_data_to_one_workload() {
+    let rules = "credentials:
+- {name: of-x, form: bearer, hosts: [a.example.com], owner: security}
+- {name: of-a, form: bearer, hosts: [b.example.com], owner: security}
+rules:
+- {id: x-out, tenant: t, from: {workload: x}, to: {external: a.example.com, port: 443}, http: {methods: [GET], paths: ['/**']}, credential: of-x}
+- {id: a-out, tenant: t, from: {workload: service-a}, to: {external: b.example.com, port: 443}, http: {methods: [GET], paths: ['/**']}, credential: of-a}
+- {id: x-to-a, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}, http: {methods: [GET], paths: ['/**']}}
+";
+    let full = data(rules, CASE_WORKLOADS, "node-1").unwrap();
+    let restricted = full.clone().restrict_to("service-a");
+    assert_eq!(restricted.workloads.keys().collect::<Vec<_>>(), ["service-a"]);
+    assert_eq!(restricted.egress.keys().collect::<Vec<_>>(), ["service-a"]);
+    assert_eq!(restricted.ingress.get("service-a"), full.ingress.get("service-a"));
+    assert!(restricted.ingress.keys().chain(restricted.targets.keys()).all(|workload| workload == "service-a"));
+    assert_eq!(restricted.credentials.keys().collect::<Vec<_>>(), ["of-a"]);
+    // The restricted data must still load.
+    load_policy(&restricted);
 }

@@ -1,7 +1,6 @@
 //! Tests of the bundle and engine crates that need compiled rules.
 
 mod bundle;
-mod data;
 mod engine;
 mod properties;
 mod query;

@@ -9,12 +9,11 @@ use nova_engine::engine::{Evaluator, Policy};
 use nova_engine::explain::explain;
 use nova_engine::input::{Input, Peer, Token};
 use nova_engine::path::CanonicalPath;
-use nova_model::host::Host;
 use nova_proto::ids::SpiffeId;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use crate::testing::{data, load_policy};
+use crate::testing::{host, policy};
 
 const WORKLOADS: [&str; 4] = ["w0", "w1", "w2", "w3"];
 const PATHS: [&str; 19] = [
@@ -55,14 +54,6 @@ fn workloads() -> String {
     text
 }
 
-#[derive(Debug, Clone)]
-struct RuleText {
-    from: String,
-    to: String,
-    http: String,
-    audit: bool,
-}
-
 fn workload_side() -> impl Strategy<Value = String> {
     prop_oneof![
         select(&WORKLOADS[..]).prop_map(|name| format!("workload: {name}")),
@@ -82,7 +73,8 @@ fn http() -> impl Strategy<Value = String> {
     })
 }
 
-fn rule() -> impl Strategy<Value = RuleText> {
+/// Generates the keys of a rule, apart from its ID and tenant.
+fn rule() -> impl Strategy<Value = String> {
     // All workloads are in this range. The `explain` property also uses addresses outside it.
     let caller =
         (workload_side(), select(vec!["", ", cidr: 10.0.0.0/24"])).prop_map(|(from, cidr)| format!("{from}{cidr}"));
@@ -126,52 +118,30 @@ fn rule() -> impl Strategy<Value = RuleText> {
         let http = if port == "raw" { String::new() } else { http };
         (from.to_owned(), format!("{to}, port: {port}"), http)
     });
-    (prop_oneof![internal, egress, ingress], prop::bool::weighted(0.3)).prop_map(|((from, to, http), audit)| RuleText {
-        from,
-        to,
-        http,
-        audit,
-    })
+    (prop_oneof![internal, egress, ingress], prop::bool::weighted(0.3))
+        .prop_map(|((from, to, http), audit)| format!("from: {{{from}}}, to: {{{to}}}{http}, audit: {audit}"))
 }
 
-fn rules_text(rules: &[RuleText]) -> String {
+fn rules_text(rules: &[String]) -> String {
     let mut text = "external_cas: [{name: p, pem_file: p}, {name: q, pem_file: q}]\nrules:\n".to_owned();
     if rules.is_empty() {
         return text.replace("rules:\n", "rules: []\n");
     }
     for (index, rule) in rules.iter().enumerate() {
-        let RuleText { from, to, http, audit } = rule;
-        let _ = writeln!(text, "- {{id: r{index}, tenant: t, from: {{{from}}}, to: {{{to}}}{http}, audit: {audit}}}");
+        let _ = writeln!(text, "- {{id: r{index}, tenant: t, {rule}}}");
     }
     text
-}
-
-fn host(text: &str) -> Host {
-    Host::parse(text).expect(text)
 }
 
 /// Returns the connect inputs to test, including hostile ones.
 fn pairs() -> Vec<Input> {
     let mut inputs = Vec::new();
-    let names = [
-        "w0.t.nova",
-        "w1",
-        "w2.t.nova",
-        "w3",
-        "api.example.com",
-        "x.example.com",
-        "a.api.example.com",
-        "example.com",
-        "evilexample.com",
-        "10.1.2.3",
-        "10.9.9.9",
-        "fd00:1::1",
-        "w0.u.nova",
-        "10.1.2.3.example.com",
-        "via.example.com",
-    ];
+    let workloads = ["w0.t.nova", "w1", "w2.t.nova", "w3"];
+    let hosts = ["api.example.com", "x.example.com", "a.api.example.com", "via.example.com"];
+    let addresses = ["10.1.2.3", "10.9.9.9", "fd00:1::1"];
+    let lookalikes = ["example.com", "evilexample.com", "w0.u.nova", "10.1.2.3.example.com"];
     for source in ["w0", "w1", "unknown"] {
-        for name in names {
+        for name in [&workloads[..], &hosts, &addresses, &lookalikes].concat() {
             for port in [443, 9000, 8080] {
                 inputs.push(Input::egress_connect(source, &host(name), port));
             }
@@ -237,11 +207,8 @@ fn has_encoded_slash(input: &Input) -> bool {
     input.path().is_some_and(|path| path.contains("%2F"))
 }
 
-fn load(rules: &[RuleText], node: &str) -> Policy {
-    match data(&rules_text(rules), &workloads(), node) {
-        Ok(data) => load_policy(&data),
-        Err(report) => panic!("{}\n{report}", rules_text(rules)),
-    }
+fn load(rules: &[String], node: &str) -> Policy {
+    policy(&rules_text(rules), &workloads(), node)
 }
 
 proptest! {

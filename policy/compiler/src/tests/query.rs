@@ -6,9 +6,8 @@ use nova_engine::explain;
 use nova_engine::input::*;
 use nova_engine::method_guard::MethodError;
 use nova_engine::query::*;
-use nova_model::host::Host;
 
-use crate::testing::{CASE_RULES, CASE_WORKLOADS, policy};
+use crate::testing::{CASE_RULES, CASE_WORKLOADS, host, policy};
 
 /// An address lookup that knows no workloads.
 fn no_addresses(_: &str) -> Vec<IpAddr> {
@@ -27,28 +26,17 @@ fn evaluate(text: &str) -> Vec<(String, bool)> {
 
 #[test]
 fn rejects_invalid_queries() {
-    for bad in [
-        "",
-        "x",
-        "x ->",
-        "x@ -> y",
-        "@10.0.0.1 -> y",
-        "x@somewhere -> y",
-        "10.0.0.1@10.0.0.2 -> y",
-        "-> y",
-        "x -> y GET",
-        "x -> y GET /%00",
-        "x -> y: GET /",
-        "x y -> z",
-        "x -> y a b c",
-    ] {
+    let incomplete = ["", "x", "x ->", "-> y", "x -> y GET", "x -> y: GET /"];
+    let bad_callers = ["x@ -> y", "@10.0.0.1 -> y", "x@somewhere -> y", "10.0.0.1@10.0.0.2 -> y", "x y -> z"];
+    let bad_requests = ["x -> y GET /%00", "x -> y a b c"];
+    for bad in [&incomplete[..], &bad_callers, &bad_requests].concat() {
         let query = bad.parse::<Query>();
         assert!(query.is_err(), "{bad}: {query:?}");
     }
     for (request, expected) in [("TRACE /v1", MethodError::Forbidden), ("GET /v1?_method=TRACE", MethodError::Override)]
     {
         let query = format!("x -> service-a {request}").parse::<Query>();
-        assert!(matches!(query, Err(QueryError::Method(got)) if got == expected), "{request}: {query:?}");
+        assert!(matches!(query, Err(QueryError::Method(actual)) if actual == expected), "{request}: {query:?}");
     }
     let policy = policy(CASE_RULES, CASE_WORKLOADS, "node-1");
     let not_on_node = "unknown -> elsewhere:443".parse::<Query>().unwrap().inputs(&policy, &no_addresses);
@@ -75,7 +63,7 @@ fn suggests_similar_names() {
         let explained = explain::explain(&policy, &inputs[0]).hint;
         assert!(explained.contains(hint), "{query}: {explained}");
     }
-    let input = Input::egress_connect("servcie-a", &Host::parse("api.stripe.com").unwrap(), 443);
+    let input = Input::egress_connect("servcie-a", &host("api.stripe.com"), 443);
     assert!(explain::explain(&policy, &input).hint.contains("did you mean service-a?"));
 }
 
@@ -102,8 +90,8 @@ fn evaluates_only_local_end() {
         ("10.64.9.9 -> service-a:health", true),
         ("10.99.9.9 -> service-a:health", false),
     ] {
-        let got = evaluate(text);
-        assert_eq!(got.iter().map(|(_, allow)| *allow).collect::<Vec<_>>(), [expected], "{text}: {got:?}");
+        let actual = evaluate(text);
+        assert_eq!(actual.iter().map(|(_, allow)| *allow).collect::<Vec<_>>(), [expected], "{text}: {actual:?}");
     }
 }
 

@@ -3,11 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use nova_engine::data::NodeData;
 use nova_engine::engine::{Evaluator, Policy};
 use nova_policy::publish::EngineKind;
 
-use super::fixtures::{NOW, Signer, compile_node_data};
+use super::fixtures::{NOW, Signer, connect, node_data, unpack};
 use super::process;
 
 /// A single module for all attacks, selected by `input.source`, because compiling a module takes seconds in a debug
@@ -46,44 +45,32 @@ const ATTACKS: [&str; 6] = [
     "allows-without-grant",
 ];
 
-fn bundle_files(rego: &str, wasm: Option<Vec<u8>>) -> BTreeMap<String, Vec<u8>> {
+/// Loads the malicious policy, on the Wasm engine if `wasm` is given.
+fn load(wasm: Option<Vec<u8>>) -> Policy {
     let data = node_data();
     let mut manifest = serde_json::json!({"revision": "harm", "roots": ["nova"], "rego_version": 1, "metadata": {"serial": 1, "expires": NOW + 60}});
     let mut files = BTreeMap::from([
         ("data.json".to_owned(), serde_json::json!({ "nova": data }).to_string().into_bytes()),
-        ("nova/authz.rego".to_owned(), rego.as_bytes().to_vec()),
+        ("nova/authz.rego".to_owned(), MALICIOUS_POLICY.as_bytes().to_vec()),
     ]);
     if let Some(wasm) = wasm {
         manifest["wasm"] = serde_json::json!([{"entrypoint": "nova/authz/decision", "module": "/policy.wasm"}]);
         files.insert("policy.wasm".to_owned(), wasm);
     }
     files.insert(".manifest".to_owned(), manifest.to_string().into_bytes());
-    files
-}
-
-fn load(files: &BTreeMap<String, Vec<u8>>) -> Result<Policy, nova_engine::engine::LoadError> {
     let signer = Signer::new();
-    signer.load(&signer.sign(files, "node-1"), "node-1")
+    signer.load(&signer.sign(&files, "node-1"), "node-1").unwrap()
 }
 
 /// Asserts that every attack is denied within the budget, repeatedly, without affecting another policy on the same
 /// thread.
 fn assert_denies_attacks(policy: &Policy, healthy: &Policy) {
-    let input_from = |source: &str| {
-        let text = format!(
-            r#"{{"direction":"egress","phase":"connect","source":"{source}","dest_host":"service-a.t.nova","dest_port":443}}"#
-        );
-        serde_json::from_str(&text).unwrap()
-    };
+    let input_from = |source: &str| connect(source, "service-a.t.nova");
+    let engine = policy.engine_name();
     let mut evaluator = Evaluator::new();
     for attack in ATTACKS.iter().chain(&ATTACKS) {
         let decision = evaluator.decide(policy, &input_from(attack));
-        assert_eq!(
-            (decision.allow, decision.reason.as_str()),
-            (false, "engine_error"),
-            "{}: {attack}",
-            policy.engine_name()
-        );
+        assert_eq!((decision.allow, decision.reason.as_str()), (false, "engine_error"), "{engine}: {attack}");
         assert!(evaluator.decide(healthy, &input_from("x")).allow);
     }
 }
@@ -92,20 +79,9 @@ fn assert_denies_attacks(policy: &Policy, healthy: &Policy) {
 #[ignore = "interop: needs OPA"]
 fn malicious_policies_fail_closed() {
     let healthy = Signer::new().policy(&node_data(), EngineKind::Rego);
-    assert_denies_attacks(&load(&bundle_files(MALICIOUS_POLICY, None)).unwrap(), &healthy);
-    let program = process::find_opa();
-    assert_denies_attacks(
-        &load(&bundle_files(MALICIOUS_POLICY, Some(compile_to_wasm(&program, "a.rego", MALICIOUS_POLICY)))).unwrap(),
-        &healthy,
-    );
-}
-
-fn node_data() -> NodeData {
-    compile_node_data(
-        include_str!("../data/decision-rules.yaml"),
-        include_str!("../data/decision-workloads.yaml"),
-        "node-1",
-    )
+    assert_denies_attacks(&load(None), &healthy);
+    let wasm = compile_to_wasm(&process::find_opa(), "a.rego", MALICIOUS_POLICY);
+    assert_denies_attacks(&load(Some(wasm)), &healthy);
 }
 
 /// Compiles Rego to Wasm with OPA. The file name is embedded in the module.
@@ -114,15 +90,7 @@ pub(crate) fn compile_to_wasm(program: &std::path::Path, name: &str, rego: &str)
     std::fs::write(dir.path().join(name), rego).unwrap();
     let build = ["build", "-t", "wasm", "-e", "nova/authz/decision", "-o", "b.tar.gz", name];
     process::run(program, dir.path(), &build).unwrap();
-    let bundle = std::fs::File::open(dir.path().join("b.tar.gz")).unwrap();
-    let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(bundle));
-    for entry in archive.entries().unwrap() {
-        let mut entry = entry.unwrap();
-        if entry.path_bytes().ends_with(b"/policy.wasm") {
-            let mut wasm = Vec::new();
-            std::io::Read::read_to_end(&mut entry, &mut wasm).unwrap();
-            return wasm;
-        }
-    }
-    panic!("OPA wrote no policy.wasm");
+    unpack(&std::fs::read(dir.path().join("b.tar.gz")).unwrap())
+        .remove("policy.wasm")
+        .expect("OPA wrote no policy.wasm")
 }

@@ -5,59 +5,32 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der, PublicKeyX509Der};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use nova_bundle::{KeyPair, VerifyKeys, VerifyOptions};
-use nova_engine::data::NodeData;
 use nova_engine::engine::{Evaluator, Policy};
-use nova_engine::input::Input;
 use nova_engine::verify;
-use nova_policy::publish::EngineKind;
+use nova_policy::publish::{EngineKind, PublishOptions, build_bundle};
 
-use super::fixtures::{NOW, REGO, Signer, compile_node_data, verify_options};
+use super::fixtures::{NOW, REGO, Signer, connect, node_data, unpack, verify_options};
 use super::process::client::RemoteEngine;
 use super::process::{self, OpaServer};
 
-const RULES: &str = include_str!("../data/decision-rules.yaml");
-const WORKLOADS: &str = include_str!("../data/decision-workloads.yaml");
 const SCOPE: &str = "node-1";
 
 fn rs256() -> KeyPair {
     let pair = aws_lc_rs::rsa::KeyPair::generate(aws_lc_rs::rsa::KeySize::Rsa2048).unwrap();
     let private = AsDer::<Pkcs8V1Der<'_>>::as_der(&pair).unwrap();
     let public = AsDer::<PublicKeyX509Der<'_>>::as_der(aws_lc_rs::signature::KeyPair::public_key(&pair)).unwrap();
-    let pem = |label: &str, der: &[u8]| {
-        let text = STANDARD.encode(der);
-        let lines: Vec<&str> = text.as_bytes().chunks(64).map(|line| std::str::from_utf8(line).unwrap()).collect();
-        format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
-    };
-    KeyPair {
-        algorithm: "RS256",
-        private_pem: pem("PRIVATE KEY", private.as_ref()),
-        public_pem: pem("PUBLIC KEY", public.as_ref()),
-    }
+    KeyPair::from_der("RS256", private.as_ref(), public.as_ref())
 }
 
 fn key_pairs() -> [KeyPair; 3] {
     [KeyPair::es256().unwrap(), rs256(), KeyPair::eddsa().unwrap()]
 }
 
-fn node_data() -> NodeData {
-    compile_node_data(RULES, WORKLOADS, SCOPE)
-}
-
 /// Returns the OPA flags that enable signature verification.
-fn verification_flags<'a>(pair: &'a KeyPair, scope: &'a str) -> [&'a str; 8] {
-    [
-        "--verification-key",
-        "public.pem",
-        "--verification-key-id",
-        "k",
-        "--signing-alg",
-        pair.algorithm,
-        "--scope",
-        scope,
-    ]
+fn verification_flags<'a>(pair: &'a KeyPair, scope: &'a str) -> Vec<&'a str> {
+    let key = ["--verification-key", "public.pem", "--verification-key-id", "k"];
+    [key, ["--signing-alg", pair.algorithm, "--scope", scope]].concat()
 }
 
 #[test]
@@ -100,19 +73,6 @@ fn tamper(bundle: &[u8]) -> Vec<u8> {
     let mut files = unpack(bundle);
     files.get_mut("nova/authz.rego").unwrap().push(b'\n');
     pack(&files)
-}
-
-fn unpack(bundle: &[u8]) -> BTreeMap<String, Vec<u8>> {
-    let mut archive = tar::Archive::new(flate2::bufread::GzDecoder::new(bundle));
-    let mut files = BTreeMap::new();
-    for entry in archive.entries().unwrap() {
-        let mut entry = entry.unwrap();
-        let name = String::from_utf8(entry.path_bytes().into_owned()).unwrap();
-        let mut content = Vec::new();
-        std::io::Read::read_to_end(&mut entry, &mut content).unwrap();
-        files.insert(name.trim_start_matches('/').to_owned(), content);
-    }
-    files
 }
 
 fn pack(files: &BTreeMap<String, Vec<u8>>) -> Vec<u8> {
@@ -158,12 +118,7 @@ fn write_source_dir(root: &Path, pair: &KeyPair) {
 }
 
 fn assert_decisions(policy: &Policy) {
-    let is_allowed = |host: &str| {
-        let text =
-            format!(r#"{{"direction":"egress","phase":"connect","source":"x","dest_host":"{host}","dest_port":443}}"#);
-        let input: Input = serde_json::from_str(&text).unwrap();
-        Evaluator::new().decide(policy, &input).allow
-    };
+    let is_allowed = |host: &str| Evaluator::new().decide(policy, &connect("x", host)).allow;
     assert!(is_allowed("service-a.t.nova") && !is_allowed("service-b.t.nova"));
 }
 
@@ -223,14 +178,8 @@ fn supports_signing_key_rotation() {
     let data = node_data();
     let (old, new) = (KeyPair::es256().unwrap(), KeyPair::eddsa().unwrap());
     let sign = |pair: &KeyPair, id: &str| {
-        let publish_options = nova_policy::publish::PublishOptions {
-            key: &Signer::from_key_pair(pair, id).key,
-            key_id: id,
-            serial: 1,
-            now: NOW,
-            expires_in: 60,
-        };
-        nova_policy::publish::build_bundle(&data, &publish_options).unwrap()
+        let key = &Signer::from_key_pair(pair, id).key;
+        build_bundle(&data, &PublishOptions { key, key_id: id, serial: 1, now: NOW, expires_in: 60 }).unwrap()
     };
     let (by_old, by_new) = (sign(&old, "2026-11"), sign(&new, "2026-12"));
     let keys = |known: &[(&str, &KeyPair)]| {
@@ -244,22 +193,14 @@ fn supports_signing_key_rotation() {
         Ok(bundle) => bundle.key_id().to_owned(),
         Err(error) => error.reason().to_owned(),
     };
+    let outcomes = |keys: &VerifyKeys| [key_id_or_reason(&by_old, keys), key_id_or_reason(&by_new, keys)];
     let both = keys(&[("2026-11", &old), ("2026-12", &new)]);
-    assert_eq!(
-        (key_id_or_reason(&by_old, &both), key_id_or_reason(&by_new, &both)),
-        ("2026-11".to_owned(), "2026-12".to_owned())
-    );
+    assert_eq!(outcomes(&both), ["2026-11", "2026-12"]);
     let rotated = keys(&[("2026-12", &new)]);
-    assert_eq!(
-        (key_id_or_reason(&by_old, &rotated), key_id_or_reason(&by_new, &rotated)),
-        ("unknown_key".to_owned(), "2026-12".to_owned())
-    );
+    assert_eq!(outcomes(&rotated), ["unknown_key", "2026-12"]);
     // Keys are selected by id alone, so the right key under another id does not verify.
     let swapped = keys(&[("2026-11", &new), ("2026-12", &old)]);
-    assert_eq!(
-        (key_id_or_reason(&by_old, &swapped), key_id_or_reason(&by_new, &swapped)),
-        ("algorithm_mismatch".to_owned(), "algorithm_mismatch".to_owned())
-    );
+    assert_eq!(outcomes(&swapped), ["algorithm_mismatch", "algorithm_mismatch"]);
     let pinned = VerifyOptions { key_id: Some("2026-12"), ..verify_options(&both, SCOPE) };
     assert_eq!(verify(&by_old, &pinned).map_err(|error| error.reason()).err(), Some("algorithm_mismatch"));
 }

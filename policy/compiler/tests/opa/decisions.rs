@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use nova_engine::engine::{Evaluator, Policy};
-use nova_engine::explain::{Explanation, explain};
+use nova_engine::explain::{Explanation, RuleEvaluation, explain};
 use nova_engine::input::Input;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -64,24 +64,17 @@ fn compile(suite: &Suite) -> fixtures::TestPolicies {
     fixtures::TestPolicies::new(compile_node_data(&suite.rules.to_string(), &suite.workloads.to_string(), NODE))
 }
 
-fn assert_cases(name: &str, engine: &str, suite: &Suite, mut evaluate: impl FnMut(&Value) -> Option<Value>) {
+fn assert_cases(suite: &Suite, policy: &Policy) {
+    let (mut evaluator, engine) = (Evaluator::new(), policy.engine_name());
     let mut mismatches = Vec::new();
     for case in &suite.cases {
-        let actual = evaluate(&case.input);
-        if actual.as_ref() != Some(&case.want.to_json()) {
-            mismatches.push(format!(
-                "{name}/{}: {engine} returned {actual:?}, expected {:?}",
-                case.name,
-                case.want.to_json()
-            ));
+        let (actual, expected) = (evaluator.evaluate_raw(policy, &case.input), case.want.to_json());
+        if actual.as_ref() != Some(&expected) {
+            mismatches
+                .push(format!("{}/{}: {engine} returned {actual:?}, expected {expected:?}", suite.name, case.name));
         }
     }
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
-}
-
-fn raw_evaluator(policy: &Policy) -> impl FnMut(&Value) -> Option<Value> {
-    let mut evaluator = Evaluator::new();
-    move |input| evaluator.evaluate_raw(policy, input)
 }
 
 #[test]
@@ -89,9 +82,8 @@ fn engines_match_decision_vectors() {
     for suite in load_suites() {
         let policies = compile(&suite);
         assert_eq!((policies.rego.engine_name(), policies.wasm.engine_name()), ("regorus", "opa-wasm"));
-        assert_cases(&suite.name, "regorus", &suite, raw_evaluator(&policies.rego));
-        assert_cases(&suite.name, "opa-wasm", &suite, raw_evaluator(&policies.wasm));
         for policy in [&policies.rego, &policies.wasm] {
+            assert_cases(&suite, policy);
             assert!(policy.self_test().is_ok_and(|vectors| vectors > 0), "{}", suite.name);
         }
     }
@@ -108,7 +100,7 @@ fn opa_matches_decision_vectors() {
         server.client().put_data("nova", &policies.data).unwrap();
         let remote = policies.rego.with_engine(RemoteEngine::new(&server.socket));
         assert_eq!(remote.engine_name(), "opa-server");
-        assert_cases(&suite.name, "OPA", &suite, raw_evaluator(&remote));
+        assert_cases(&suite, &remote);
         assert!(remote.self_test().is_ok(), "{}", suite.name);
     }
 }
@@ -126,10 +118,7 @@ fn rules_at(server: &process::OpaServer, path: &str, input: &Value) -> BTreeSet<
     }
 }
 
-fn explained_rules(
-    explanation: &Explanation,
-    predicate: fn(&nova_engine::explain::RuleEvaluation) -> bool,
-) -> BTreeSet<String> {
+fn explained_rules(explanation: &Explanation, predicate: fn(&RuleEvaluation) -> bool) -> BTreeSet<String> {
     explanation.rules.iter().filter(|rule| predicate(rule)).map(|rule| rule.rule.clone()).collect()
 }
 
@@ -162,11 +151,8 @@ fn opa_agrees_with_explanations() {
                 // In the connect phase, any usable rule for the pair is acceptable.
                 _ => continue,
             };
-            assert_eq!(
-                explained_rules(&explanation, |rule| rule.matches),
-                rules_at(&server, path, &input_json),
-                "{context}"
-            );
+            let matched = rules_at(&server, path, &input_json);
+            assert_eq!(explained_rules(&explanation, |rule| rule.matches), matched, "{context}");
         }
     }
     assert!(explanations > 500, "only {explanations} explanations checked");

@@ -1,9 +1,14 @@
 //! Compiles rules and workloads into signed bundles and loads them on each engine.
 
+use std::collections::BTreeMap;
+use std::io::Read;
+
 use nova_bundle::{Claims, KeyPair, SigningKey, VerifyKeys, VerifyOptions};
 use nova_engine::data::NodeData;
 use nova_engine::engine::Policy;
+use nova_engine::input::Input;
 use nova_engine::verify;
+use nova_model::host::Host;
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
 use nova_policy::publish::{EngineKind, PublishOptions, build_bundle_with_engine};
 
@@ -15,10 +20,32 @@ pub(crate) fn compile_node_data(rules: &str, workloads: &str, node: &str) -> Nod
     let load = |_: &str| Ok(include_bytes!("../data/partner-ca.pem").to_vec());
     let options = CompileOptions { node: node.to_owned(), lab: false };
     let source = |file, text| SourceText { file, text };
-    match compile_texts(source("rules.yaml", rules), source("endpoints.yaml", workloads), &options, &load) {
-        Ok(data) => data,
-        Err(report) => panic!("{rules}\n{report}"),
+    compile_texts(source("rules.yaml", rules), source("endpoints.yaml", workloads), &options, &load)
+        .unwrap_or_else(|report| panic!("{rules}\n{report}"))
+}
+
+/// Compiles the shared decision rules for node-1.
+pub(crate) fn node_data() -> NodeData {
+    let rules = include_str!("../data/decision-rules.yaml");
+    compile_node_data(rules, include_str!("../data/decision-workloads.yaml"), "node-1")
+}
+
+/// Returns the input for a connection from `source` to port 443 of `host`.
+pub(crate) fn connect(source: &str, host: &str) -> Input {
+    Input::egress_connect(source, &Host::parse(host).unwrap(), 443)
+}
+
+pub(crate) fn unpack(bundle: &[u8]) -> BTreeMap<String, Vec<u8>> {
+    let mut archive = tar::Archive::new(flate2::bufread::GzDecoder::new(bundle));
+    let mut files = BTreeMap::new();
+    for entry in archive.entries().unwrap() {
+        let mut entry = entry.unwrap();
+        let name = String::from_utf8(entry.path_bytes().into_owned()).unwrap();
+        let mut content = Vec::new();
+        entry.read_to_end(&mut content).unwrap();
+        files.insert(name.trim_start_matches('/').to_owned(), content);
     }
+    files
 }
 
 /// One rule set loaded on both engines.
@@ -68,7 +95,7 @@ impl Signer {
     }
 
     /// Signs a bundle of arbitrary files.
-    pub(crate) fn sign(&self, files: &std::collections::BTreeMap<String, Vec<u8>>, scope: &str) -> Vec<u8> {
+    pub(crate) fn sign(&self, files: &BTreeMap<String, Vec<u8>>, scope: &str) -> Vec<u8> {
         let claims = Claims { key_id: "k", scope, issued_at: NOW, expires: Some(NOW + 60) };
         nova_bundle::build(files, &self.key, &claims).unwrap()
     }

@@ -42,13 +42,13 @@ impl Random {
     }
 }
 
-/// Compares the engines on `inputs` random inputs. `other` is an additional engine that decides each rule set's batch.
-fn compare(mut other: impl FnMut(&TestPolicies, &[Input]) -> Vec<Decision>, inputs: usize, seed: u64) {
+/// Compares the engines on random inputs. `other` is an additional engine that decides each rule set's batch.
+fn compare(mut other: impl FnMut(&TestPolicies, &[Input]) -> Vec<Decision>, seed: u64) {
     let mut random = Random(seed);
     let workloads = workloads();
     let start = Instant::now();
     let (mut evaluated, mut allowed) = (0, 0);
-    while evaluated < inputs {
+    while evaluated < INPUT_COUNT {
         assert!(start.elapsed() < TEST_TIMEOUT, "only {evaluated} inputs evaluated after {TEST_TIMEOUT:?}");
         let rules = rules(&mut random);
         let policies = TestPolicies::new(compile_node_data(&rules, &workloads, "node-1"));
@@ -57,28 +57,16 @@ fn compare(mut other: impl FnMut(&TestPolicies, &[Input]) -> Vec<Decision>, inpu
         for (input, other) in batch.iter().zip(other(&policies, &batch)) {
             let context = || format!("{}\n{rules}", serde_json::to_string(input).unwrap_or_default());
             let reference = explain(&policies.rego, input).decision;
-            assert_eq!(
-                rego.decide(&policies.rego, input),
-                reference,
-                "regorus differs from the reference evaluator: {}",
-                context()
-            );
-            assert_eq!(
-                wasm.decide(&policies.wasm, input),
-                reference,
-                "opa-wasm differs from the reference evaluator: {}",
-                context()
-            );
-            assert_eq!(other, reference, "additional engine differs from the reference evaluator: {}", context());
+            assert_eq!(rego.decide(&policies.rego, input), reference, "regorus differs: {}", context());
+            assert_eq!(wasm.decide(&policies.wasm, input), reference, "opa-wasm differs: {}", context());
+            assert_eq!(other, reference, "the additional engine differs: {}", context());
             allowed += usize::from(reference.allow);
         }
         evaluated += batch.len();
     }
     println!("{evaluated} inputs, {allowed} allowed, {:.0} s", start.elapsed().as_secs_f64());
-    assert!(
-        allowed * 33 > evaluated && allowed * 2 < evaluated,
-        "{allowed} of {evaluated} inputs allowed: the generator is skewed"
-    );
+    let is_balanced = allowed * 33 > evaluated && allowed * 2 < evaluated;
+    assert!(is_balanced, "{allowed} of {evaluated} inputs allowed: the generator is skewed");
 }
 
 #[test]
@@ -86,7 +74,7 @@ fn engines_agree_on_random_inputs() {
     let reference = |policies: &TestPolicies, batch: &[Input]| {
         batch.iter().map(|input| explain(&policies.wasm, input).decision).collect::<Vec<_>>()
     };
-    compare(reference, INPUT_COUNT, 0x6e6f_7661);
+    compare(reference, 0x6e6f_7661);
 }
 
 #[test]
@@ -101,5 +89,5 @@ fn opa_agrees_on_random_inputs() {
         let mut evaluator = Evaluator::new();
         batch.iter().map(|input| evaluator.decide(&remote, input)).collect::<Vec<_>>()
     };
-    compare(opa, INPUT_COUNT, 0x6f70_6121);
+    compare(opa, 0x6f70_6121);
 }

@@ -4,7 +4,7 @@ use aws_lc_rs::digest;
 use nova_engine::{REGO, WASM};
 use nova_policy::publish::EngineKind;
 
-use super::fixtures::{Signer, compile_node_data};
+use super::fixtures::{Signer, node_data};
 use super::{budget, process};
 
 #[test]
@@ -25,8 +25,7 @@ fn opa_reproduces_committed_wasm() {
 
 #[test]
 fn bundle_selects_engine() {
-    let rules = include_str!("../data/decision-rules.yaml");
-    let data = compile_node_data(rules, include_str!("../data/decision-workloads.yaml"), "node-1");
+    let data = node_data();
     let signer = Signer::new();
     for (engine_kind, name) in [(EngineKind::Rego, "regorus"), (EngineKind::Wasm, "opa-wasm")] {
         assert_eq!(signer.policy(&data, engine_kind).engine_name(), name);

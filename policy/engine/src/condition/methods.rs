@@ -5,9 +5,8 @@ use serde_json::json;
 
 use super::{Block, Check, Condition, ConditionScope, Key, RuleEntry, StringSet, join, parse_string_set, set_contains};
 use crate::input::Input;
+use crate::method_guard::FORBIDDEN_METHODS;
 
-/// Methods that no rule may allow: they echo credentials or do not target a path.
-const FORBIDDEN_METHODS: [&str; 3] = ["CONNECT", "TRACE", "TRACK"];
 const MAX_METHODS: usize = 64;
 
 const KEYS: [Key; 1] = [Key {

@@ -242,17 +242,17 @@ pub struct Check {
     /// Name of the compared property, such as `method`.
     pub test: &'static str,
     /// Value required by the rule.
-    pub wanted: String,
+    pub expected: String,
     /// Value in the input, or `(none)`.
-    pub got: String,
+    pub actual: String,
     /// Whether the comparison succeeded.
     pub ok: bool,
 }
 
 impl Check {
     /// Records the expected and actual value of one test, and whether it passed.
-    pub fn new(test: &'static str, wanted: impl Into<String>, got: Option<&str>, ok: bool) -> Self {
-        Self { test, wanted: wanted.into(), got: got.unwrap_or("(none)").to_owned(), ok }
+    pub fn new(test: &'static str, expected: impl Into<String>, actual: Option<&str>, ok: bool) -> Self {
+        Self { test, expected: expected.into(), actual: actual.unwrap_or("(none)").to_owned(), ok }
     }
 }
 

@@ -16,8 +16,8 @@ impl Condition for RequiredFeatures {
     }
 
     fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
-        let got = Some(join(input.features(), ", ")).filter(|got| !got.is_empty());
-        let check = || Check::new("supported", rule.needs.join(", "), got.as_deref(), self.holds(rule, input));
+        let actual = Some(join(input.features(), ", ")).filter(|actual| !actual.is_empty());
+        let check = || Check::new("supported", rule.needs.join(", "), actual.as_deref(), self.holds(rule, input));
         (!rule.needs.is_empty()).then(check).into_iter().collect()
     }
 
@@ -26,10 +26,7 @@ impl Condition for RequiredFeatures {
     }
 
     fn satisfy(&self, rule: &RuleEntry, input: Input) -> Input {
-        if rule.needs.is_empty() {
-            input
-        } else {
-            input.with_features(rule.needs.iter().map(|required| required.as_str().into()))
-        }
+        let features = rule.needs.iter().map(|required| required.as_str().into());
+        if rule.needs.is_empty() { input } else { input.with_features(features) }
     }
 }

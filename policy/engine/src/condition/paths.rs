@@ -24,38 +24,18 @@ const KEYS: [Key; 5] = [
             json!({"type": "array", "minItems": 1, "maxItems": MAX_PATHS, "items": path})
         },
     },
-    Key {
-        name: "encoded_slash",
-        schema: || flag_schema("Also match paths that contain %2F. It stays encoded and is part of its segment."),
-    },
-    Key {
-        name: "encoded_percent",
-        schema: || {
-            flag_schema(
-                "Also match paths with %25 before two hex digits, if they still match when decoded again. \
-                 They are forwarded unchanged.",
-            )
-        },
-    },
-    Key {
-        name: "empty_segments",
-        schema: || {
-            flag_schema(
-                "Also match paths that contain //, if they still match with the slashes merged. They are \
-                 forwarded unchanged.",
-            )
-        },
-    },
-    Key {
-        name: "literal_paths",
-        schema: || {
-            flag_schema(
-                "For object stores: match and forward paths verbatim, even with dot segments. Implies the \
-                 other three options.",
-            )
-        },
-    },
+    Key { name: "encoded_slash", schema: || flag_schema(ENCODED_SLASH_HELP) },
+    Key { name: "encoded_percent", schema: || flag_schema(ENCODED_PERCENT_HELP) },
+    Key { name: "empty_segments", schema: || flag_schema(EMPTY_SEGMENTS_HELP) },
+    Key { name: "literal_paths", schema: || flag_schema(LITERAL_PATHS_HELP) },
 ];
+const ENCODED_SLASH_HELP: &str = "Also match paths that contain %2F. It stays encoded and is part of its segment.";
+const ENCODED_PERCENT_HELP: &str = "Also match paths with %25 before two hex digits, if they still match when decoded \
+    again. They are forwarded unchanged.";
+const EMPTY_SEGMENTS_HELP: &str =
+    "Also match paths that contain //, if they still match with the slashes merged. They are forwarded unchanged.";
+const LITERAL_PATHS_HELP: &str =
+    "For object stores: match and forward paths verbatim, even with dot segments. Implies the other three options.";
 
 fn flag_schema(description: &str) -> serde_json::Value {
     json!({"type": "boolean", "description": description})
@@ -230,11 +210,8 @@ impl RuleEntry {
 fn read_paths(reader: &mut Reader<'_>, list: &Node, encoded_slash: bool, rule: &mut RuleEntry) -> bool {
     let mut valid = !list.value.is_empty_list();
     if !valid {
-        reader.fail(
-            list.position,
-            "paths is empty: the rule allows nothing",
-            "list paths, or omit the key to allow all",
-        );
+        let remedy = "list paths, or omit the key to allow all";
+        reader.fail(list.position, "paths is empty: the rule allows nothing", remedy);
     }
     let nodes = reader.list(list, "paths", MAX_PATHS);
     for node in nodes {
@@ -267,11 +244,8 @@ fn sample_path(rule: &RuleEntry, sample: &str) -> Option<CanonicalPath> {
         let parts: Vec<&str> = pattern.iter().map(|part| if part == "*" { sample } else { part }).collect();
         format!("/{}{tail}", parts.join("/"))
     };
-    let text = rule
-        .exact
-        .keys()
-        .find(|path| *path != "*")
-        .cloned()
+    let exact = rule.exact.keys().find(|path| *path != "*").cloned();
+    let text = exact
         .or_else(|| rule.prefix.first().map(|prefix| format!("{prefix}{sample}")))
         .or_else(|| rule.segs.first().map(|pattern| fill(pattern, "")))
         .or_else(|| rule.segs_prefix.first().map(|pattern| fill(pattern, &format!("/{sample}"))))?;

@@ -87,10 +87,10 @@ impl Condition for BearerToken {
         }
         if !required.claims.is_empty() {
             let expected = required.claims.iter().map(|(name, values)| format!("{name}={}", join(values.keys(), "|")));
-            let got = token.map(|token| {
+            let actual = token.map(|token| {
                 join(token.claims.iter().map(|(name, values)| format!("{name}={}", values.join("|"))), ", ")
             });
-            checks.push(Check::new("claims", join(expected, ", "), got.as_deref(), ok(TokenEntry::matches_claims)));
+            checks.push(Check::new("claims", join(expected, ", "), actual.as_deref(), ok(TokenEntry::matches_claims)));
         }
         checks
     }

@@ -60,9 +60,6 @@ pub trait Engine: Send + Sync {
     fn name(&self) -> &'static str;
 
     /// Creates an instance for use by one thread.
-    ///
-    /// # Errors
-    /// Fails if the policy cannot be initialized.
     fn instantiate(&self) -> Result<Box<dyn EngineInstance>, LoadError>;
 }
 
@@ -127,14 +124,14 @@ pub enum LoadError {
     #[error("invalid {VECTORS_FILE}: {0}")]
     Vectors(String),
     /// The engine's decision differs from a test vector.
-    #[error("self-test failed: {input} evaluated to {got}, expected {want}")]
+    #[error("self-test failed: {input} evaluated to {actual}, expected {expected}")]
     SelfTest {
         /// The input as JSON.
         input: String,
         /// The expected decision as JSON.
-        want: String,
+        expected: String,
         /// The actual decision as JSON.
-        got: String,
+        actual: String,
     },
     /// The engine failed or exceeded its budget on a test vector.
     #[error(
@@ -218,9 +215,6 @@ impl Policy {
     /// one.
     ///
     /// Each Wasm instance holds a copy of the data, and takes about 100 ms to create for 6 MB.
-    ///
-    /// # Errors
-    /// Fails if the engine cannot create an instance.
     pub fn warm(&self, threads: usize) -> Result<(), LoadError> {
         let missing = threads.min(MAX_IDLE_INSTANCES).saturating_sub(self.pool.idle().len());
         for _ in 0..missing {
@@ -248,14 +242,15 @@ impl Policy {
     pub fn self_test(&self) -> Result<usize, LoadError> {
         let mut evaluator = Evaluator::new();
         for vector in &self.loaded.vectors {
-            let got = evaluator.decide(self, &vector.input);
-            if got != vector.want {
+            let actual = evaluator.decide(self, &vector.input);
+            if actual != vector.want {
                 let input = serde_json::to_string(&vector.input).unwrap_or_default();
-                if got.reason == DecisionReason::EngineError {
+                if actual.reason == DecisionReason::EngineError {
                     return Err(LoadError::SelfTestEngineError { input });
                 }
-                let want = serde_json::to_string(&vector.want).unwrap_or_default();
-                return Err(LoadError::SelfTest { input, want, got: serde_json::to_string(&got).unwrap_or_default() });
+                let [expected, actual] =
+                    [&vector.want, &actual].map(|decision| serde_json::to_string(decision).unwrap_or_default());
+                return Err(LoadError::SelfTest { input, expected, actual });
             }
         }
         evaluator.release_instance();
@@ -357,17 +352,12 @@ impl std::fmt::Debug for Policy {
     }
 }
 
-#[derive(serde::Deserialize)]
-struct Root {
-    nova: NodeData,
+#[derive(Deserialize)]
+struct Root<T> {
+    nova: T,
 }
 
-#[derive(serde::Deserialize)]
-struct SchemaRoot {
-    nova: SchemaOnly,
-}
-
-#[derive(serde::Deserialize)]
+#[derive(Deserialize)]
 struct SchemaOnly {
     schema: u32,
 }
@@ -375,11 +365,11 @@ struct SchemaOnly {
 fn read_data(text: &str) -> Result<NodeData, LoadError> {
     let to_error = |error: serde_json::Error| LoadError::Data(error.to_string());
     // Check the version first, since a newer schema would otherwise fail with a confusing unknown field error.
-    let schema = serde_json::from_str::<SchemaRoot>(text).map_err(to_error)?.nova.schema;
+    let schema = serde_json::from_str::<Root<SchemaOnly>>(text).map_err(to_error)?.nova.schema;
     if schema != SCHEMA {
         return Err(LoadError::Schema(schema));
     }
-    serde_json::from_str::<Root>(text).map(|root| root.nova).map_err(to_error)
+    serde_json::from_str::<Root<NodeData>>(text).map(|root| root.nova).map_err(to_error)
 }
 
 fn decode_cas(data: &NodeData) -> Result<BTreeMap<String, Vec<Vec<u8>>>, LoadError> {
@@ -402,10 +392,9 @@ fn substitute_trust_domain(json: String, trust_domain: &str) -> String {
 
 fn read_vectors(bundle: &VerifiedBundle, trust_domain: &str) -> Result<Vec<TestVector>, LoadError> {
     let Some(content) = bundle.files().get(VECTORS_FILE) else { return Ok(Vec::new()) };
-    let to_error = |error: String| LoadError::Vectors(error);
-    let text = String::from_utf8(content.to_vec()).map_err(|error| to_error(error.to_string()))?;
+    let text = String::from_utf8(content.to_vec()).map_err(|error| LoadError::Vectors(error.to_string()))?;
     let vectors: Vec<TestVector> = serde_json::from_str(&substitute_trust_domain(text, trust_domain))
-        .map_err(|error| to_error(error.to_string()))?;
+        .map_err(|error| LoadError::Vectors(error.to_string()))?;
     if vectors.len() > MAX_VECTORS {
         return Err(LoadError::Vectors(format!("more than {MAX_VECTORS} vectors")));
     }

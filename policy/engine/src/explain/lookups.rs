@@ -16,8 +16,11 @@ pub(super) struct RuleLookups<'d> {
     pub(super) paths: Vec<Vec<Check>>,
 }
 
-/// Returns the lookups for all rules of the input's workload, keyed by rank.
-pub(super) fn collect<'d>(data: &'d NodeData, input: &Input) -> BTreeMap<u32, RuleLookups<'d>> {
+/// Rule lookups by rank.
+type Lookups<'d> = BTreeMap<u32, RuleLookups<'d>>;
+
+/// Returns the lookups for all rules of the input's workload.
+pub(super) fn collect<'d>(data: &'d NodeData, input: &Input) -> Lookups<'d> {
     let mut lookups = BTreeMap::new();
     match input.direction() {
         Direction::Egress => add_egress_lookups(data, input, &mut lookups),
@@ -26,44 +29,37 @@ pub(super) fn collect<'d>(data: &'d NodeData, input: &Input) -> BTreeMap<u32, Ru
     lookups
 }
 
-fn add_lookup<'d>(
-    lookups: &mut BTreeMap<u32, RuleLookups<'d>>,
-    rules: &'d [RuleEntry],
-    input: &Input,
-    mut path: Vec<Check>,
-) {
+fn add_lookup<'d>(lookups: &mut Lookups<'d>, rules: &'d [RuleEntry], input: &Input, path: Vec<Check>) {
     for rule in rules {
-        let length = path.len();
-        path.extend(condition::checks(ConditionScope::Pair, rule, input));
-        lookups.entry(rule.rank).or_insert_with(|| RuleLookups { rule, paths: Vec::new() }).paths.push(path.clone());
-        path.truncate(length);
+        let path = path.iter().cloned().chain(condition::checks(ConditionScope::Pair, rule, input)).collect();
+        lookups.entry(rule.rank).or_insert_with(|| RuleLookups { rule, paths: Vec::new() }).paths.push(path);
     }
 }
 
-fn add_egress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut BTreeMap<u32, RuleLookups<'d>>) {
+fn add_egress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut Lookups<'d>) {
     let Some(egress) = data.egress.get(input.workload()) else { return };
-    let got = format_destination(input);
-    let check = |wanted: String, ok| vec![Check::new("destination", wanted, Some(&got), ok)];
+    let actual = format_destination(input);
+    let check = |expected: String, ok| vec![Check::new("destination", expected, Some(&actual), ok)];
     let (host, port) = (input.dest_host().unwrap_or_default(), input.dest_port());
     let address: Option<IpAddr> = host.parse().ok();
     let in_range = |range: &IpNet| address.is_some_and(|address| range.contains(&address));
     for (key, rules) in &egress.exact {
-        add_lookup(lookups, rules, input, check(key.clone(), *key == got));
+        add_lookup(lookups, rules, input, check(key.clone(), *key == actual));
     }
     for entry in &egress.suffix {
         let ok = Some(entry.port) == port && host.ends_with(&entry.suffix);
         add_lookup(lookups, &entry.rules, input, check(format!("*{}:{}", entry.suffix, entry.port), ok));
     }
     for entry in &egress.cidr {
-        let wanted = format!("an address in {}, port {}", entry.cidr, entry.port);
-        add_lookup(lookups, &entry.rules, input, check(wanted, in_range(&entry.cidr) && Some(entry.port) == port));
+        let expected = format!("an address in {}, port {}", entry.cidr, entry.port);
+        add_lookup(lookups, &entry.rules, input, check(expected, in_range(&entry.cidr) && Some(entry.port) == port));
     }
     for entry in &egress.icmp {
         add_lookup(lookups, &entry.rules, input, check(format!("an address in {}", entry.cidr), in_range(&entry.cidr)));
     }
 }
 
-fn add_ingress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut BTreeMap<u32, RuleLookups<'d>>) {
+fn add_ingress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut Lookups<'d>) {
     let Some(ports) = data.ingress.get(input.workload()) else { return };
     let (peer, ca) = (input.peer().unwrap_or_default(), input.peer_ca());
     let address = input.src_ip().and_then(|text| text.parse::<IpAddr>().ok());
@@ -94,9 +90,9 @@ fn add_ingress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut BTre
 /// Returns the rule lists of an external CA, each with its peer name check.
 fn peer_name_checks<'d>(peers: &'d ExternalPeers, input: &Input) -> Vec<(Check, &'d [RuleEntry])> {
     let (peer, cn) = (input.peer(), input.peer_cn());
-    let got = Some(input.peer_dns().join(", ")).filter(|got| !got.is_empty());
-    let dns = |wanted: String, ok: &dyn Fn(&str) -> bool| {
-        Check::new("peer_dns", wanted, got.as_deref(), input.peer_dns().iter().any(|name| ok(name)))
+    let actual = Some(input.peer_dns().join(", ")).filter(|actual| !actual.is_empty());
+    let dns = |expected: String, ok: &dyn Fn(&str) -> bool| {
+        Check::new("peer_dns", expected, actual.as_deref(), input.peer_dns().iter().any(|name| ok(name)))
     };
     let mut checks: Vec<(Check, &[RuleEntry])> = Vec::new();
     for (id, rules) in &peers.exact {
@@ -107,10 +103,10 @@ fn peer_name_checks<'d>(peers: &'d ExternalPeers, input: &Input) -> Vec<(Check, 
         checks.push((Check::new("peer", format!("{}*", entry.prefix), peer, ok), &entry.rules));
     }
     for (name, rules) in &peers.dns {
-        checks.push((dns(name.clone(), &|got| got == name), rules));
+        checks.push((dns(name.clone(), &|actual| actual == name), rules));
     }
     for entry in &peers.dns_suffix {
-        checks.push((dns(format!("*{}", entry.suffix), &|got| got.ends_with(&entry.suffix)), &entry.rules));
+        checks.push((dns(format!("*{}", entry.suffix), &|actual| actual.ends_with(&entry.suffix)), &entry.rules));
     }
     for (name, rules) in &peers.cn {
         checks.push((Check::new("peer_cn", name.as_str(), cn, Some(name.as_str()) == cn), rules));

@@ -70,15 +70,8 @@ pub fn explain(policy: &Policy, input: &Input) -> Explanation {
     } else {
         missing_feature_hint(&rules).unwrap_or_else(|| denial_hint(data, input, &decision))
     };
-    Explanation {
-        input: input.clone(),
-        revision: policy.revision().to_owned(),
-        serial: policy.serial(),
-        decision,
-        rules,
-        omitted,
-        hint,
-    }
+    let (revision, serial) = (policy.revision().to_owned(), policy.serial());
+    Explanation { input: input.clone(), revision, serial, decision, rules, omitted, hint }
 }
 
 impl fmt::Display for Explanation {
@@ -108,7 +101,7 @@ impl fmt::Display for Explanation {
             writeln!(f, "rule {} ({status}{})", rule.rule, if rule.audit { ", audit" } else { "" })?;
             for check in &rule.tests {
                 let mark = if check.ok { "ok  " } else { "FAIL" };
-                writeln!(f, "  {mark} {:<14} wanted {}  got {}", check.test, check.wanted, check.got)?;
+                writeln!(f, "  {mark} {:<14} expected {}  actual {}", check.test, check.expected, check.actual)?;
             }
         }
         if self.omitted > 0 {
@@ -129,8 +122,8 @@ fn evaluate_rule(lookups: &RuleLookups<'_>, input: &Input) -> RuleEvaluation {
     let candidate = best.is_some();
     let mut checks = best.or_else(|| lookups.paths.iter().max_by_key(passed)).cloned().unwrap_or_default();
     if input.phase() == Phase::Opaque {
-        let got = if rule.l4 { "no http block" } else { "an http block" };
-        checks.push(Check::new("opaque", "a rule without an http block", Some(got), rule.l4));
+        let actual = if rule.l4 { "no http block" } else { "an http block" };
+        checks.push(Check::new("opaque", "a rule without an http block", Some(actual), rule.l4));
     }
     if input.phase() == Phase::Request {
         checks.extend(condition::checks(ConditionScope::Request, rule, input));
@@ -144,7 +137,7 @@ fn evaluate_rule(lookups: &RuleLookups<'_>, input: &Input) -> RuleEvaluation {
 fn missing_feature_hint(rules: &[RuleEvaluation]) -> Option<String> {
     rules.iter().filter(|rule| rule.candidate).find_map(|rule| {
         let check = rule.tests.iter().find(|check| !check.ok).filter(|check| check.test == "supported")?;
-        let (id, needs) = (&rule.rule, &check.wanted);
+        let (id, needs) = (&rule.rule, &check.expected);
         Some(format!("rule {id} needs a supervisor that supports {needs}: see [[proxies]] in its configuration"))
     })
 }
@@ -185,24 +178,20 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
                 suggestion.map(|suggestion| format!(", or did you mean {suggestion}?")).unwrap_or_default();
             format!("no rule from {caller} to port {port} of {workload}: add one{suggestion}")
         }
-        (Reason::L7Mismatch, _) => format!(
-            "a rule for this pair must list {} {}{}",
-            input.method().unwrap_or("the method"),
-            input.path().unwrap_or("the path"),
-            condition::ALL
-                .iter()
-                .filter_map(|condition| condition.remedy(input))
-                .fold(String::new(), |text, remedy| format!("{text}, with {remedy}"))
-        ),
+        (Reason::L7Mismatch, _) => {
+            let (method, path) = (input.method().unwrap_or("the method"), input.path().unwrap_or("the path"));
+            let remedies = condition::ALL.iter().filter_map(|condition| condition.remedy(input));
+            let hint = format!("a rule for this pair must list {method} {path}");
+            remedies.fold(hint, |hint, remedy| format!("{hint}, with {remedy}"))
+        }
         (Reason::EscapedSlash | Reason::EscapedPercent | Reason::EmptySegment, _) => {
             let ambiguities = Ambiguity::all_in(input.path().unwrap_or_default());
             let (options, descriptions): (Vec<_>, Vec<_>) = ambiguities
                 .map(|ambiguity| (format!("`{}: true`", ambiguity.option()), ambiguity.description()))
                 .unzip();
+            let (options, descriptions) = (options.join(" and "), descriptions.join(" and "));
             format!(
-                "a rule for this pair must have an http block with {}; all others deny {} in paths",
-                options.join(" and "),
-                descriptions.join(" and ")
+                "a rule for this pair must have an http block with {options}; all others deny {descriptions} in paths"
             )
         }
         (Reason::BadPath, _) => {

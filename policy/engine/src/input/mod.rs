@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use nova_proto::ids::SpiffeId;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 pub use check::InputError;
 use recorded::CachedHash;
@@ -30,8 +31,9 @@ pub(crate) fn is_local_ca(name: &str) -> bool {
 }
 
 /// The direction of a connection, relative to the workload.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, strum::IntoStaticStr)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum Direction {
     /// Initiated by the workload.
     Egress,
@@ -42,10 +44,7 @@ pub enum Direction {
 impl Direction {
     /// Returns the name used in inputs, audit records and metrics.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Egress => "egress",
-            Self::Ingress => "ingress",
-        }
+        self.into()
     }
 }
 
@@ -196,16 +195,6 @@ impl Input {
         })
     }
 
-    /// Creates an input for an opaque stream from `peer` to the named `port` of `target`.
-    pub fn ingress_opaque(
-        target: impl Into<Arc<str>>,
-        port: impl Into<Arc<str>>,
-        peer: &Peer,
-        source_ip: IpAddr,
-    ) -> Self {
-        Self::ingress_connect(target, port, peer, source_ip).opaque()
-    }
-
     /// Creates an input for an HTTP request from `peer` to the named `port` of `target`.
     pub fn ingress_request(
         target: impl Into<Arc<str>>,
@@ -240,17 +229,8 @@ impl Input {
 
     /// Returns the connect-phase input for the same pair.
     pub fn connect(&self) -> Self {
-        let (method, method_override, path, readings) = (None, None, None, None);
-        Self(Fields {
-            phase: Phase::Connect,
-            method,
-            method_override,
-            path,
-            readings,
-            jwt: None,
-            upgrade: None,
-            ..self.0.clone()
-        })
+        let (method, method_override, path, readings, jwt, upgrade) = (None, None, None, None, None, None);
+        Self(Fields { phase: Phase::Connect, method, method_override, path, readings, jwt, upgrade, ..self.0.clone() })
     }
 
     /// Returns the same request without token, upgrade, method override or supervisor features.
@@ -382,16 +362,15 @@ impl Input {
 
     /// Returns the list and object fields as JSON. Most inputs have none.
     pub(crate) fn structured_fields(&self) -> impl Iterator<Item = (&'static str, serde_json::Value)> {
-        let list = |list: &Arc<[Arc<str>]>| list.iter().map(|text| serde_json::Value::from(&**text)).collect();
-        let token = self.0.jwt.as_ref().map(|token| token.to_json());
-        // Serializing strings and lists of strings cannot fail.
-        let readings = self.0.readings.as_ref().map(|readings| serde_json::json!(readings));
-        let lists = [("peer_dns", &self.0.peer_dns), ("can", &self.0.can)]
-            .map(|(name, names)| (name, names.as_ref().map(list)));
-        lists
-            .into_iter()
-            .chain([("jwt", token), ("readings", readings)])
-            .filter_map(|(name, value)| Some((name, value?)))
+        let Fields { peer_dns, can, jwt, readings, .. } = &self.0;
+        // Serializing strings, and lists and maps of them, cannot fail.
+        let fields = [
+            ("peer_dns", peer_dns.as_ref().map(|names| json!(names))),
+            ("can", can.as_ref().map(|features| json!(features))),
+            ("jwt", jwt.as_ref().map(|token| json!(token))),
+            ("readings", readings.as_ref().map(|readings| json!(readings))),
+        ];
+        fields.into_iter().filter_map(|(name, value)| Some((name, value?)))
     }
 
     /// Returns the port name of an ingress input.

@@ -26,19 +26,4 @@ impl Token {
     pub fn claim(&self, name: &str) -> &[Arc<str>] {
         self.claims.get(name).map(Vec::as_slice).unwrap_or_default()
     }
-
-    /// Converts the token to JSON infallibly.
-    pub(super) fn to_json(&self) -> serde_json::Value {
-        let mut map = serde_json::Map::new();
-        map.insert("issuer".to_owned(), (&*self.issuer).into());
-        if let Some(subject) = &self.subject {
-            map.insert("subject".to_owned(), (&**subject).into());
-        }
-        if !self.claims.is_empty() {
-            let values = |list: &Vec<Arc<str>>| list.iter().map(|text| serde_json::Value::from(&**text)).collect();
-            let claims = self.claims.iter().map(|(name, list)| (name.to_string(), values(list)));
-            map.insert("claims".to_owned(), serde_json::Value::Object(claims.collect()));
-        }
-        serde_json::Value::Object(map)
-    }
 }

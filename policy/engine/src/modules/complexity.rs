@@ -189,29 +189,25 @@ mod tests {
         ComplexityBudget::default().charge(text)
     }
 
-    fn repeat(text: &str, count: usize) -> String {
-        text.repeat(count)
-    }
-
     #[test]
     fn rejects_overly_complex_rego() {
         for bad in [
-            repeat("[", 20),
-            format!("x := {}", repeat("{", 60)),
-            format!("x := {}", repeat("([{", 10)),
-            repeat("[[[[[[[[[[[[1]]]]]]]]]]]]\n", 1_000),
-            format!("x := {}1", repeat("-", 9)),
-            format!("x := {}1", repeat("- # a sign\n", 9)),
-            format!("x := 1{}", repeat("+1", 70)),
-            format!("x := 1{}", repeat("+\n1", 70)),
-            format!("x := 1{}", repeat("\n+ 1", 70)),
-            format!("x := 1{}", repeat("+ # and\n1", 70)),
-            format!("x := {{1}}{}", repeat("|{1}", 70)),
-            format!("x if 1{}", repeat(" in\na", 70)),
-            format!("x := a{}", repeat("[\n0]", 70)),
-            format!("x := data{}", repeat(".a", 70)),
-            format!("x := {}", repeat("(1+1+1+1+1+", 12)),
-            repeat("a", MAX_BYTES + 1),
+            "[".repeat(20),
+            format!("x := {}", "{".repeat(60)),
+            format!("x := {}", "([{".repeat(10)),
+            "[[[[[[[[[[[[1]]]]]]]]]]]]\n".repeat(1_000),
+            format!("x := {}1", "-".repeat(9)),
+            format!("x := {}1", "- # a sign\n".repeat(9)),
+            format!("x := 1{}", "+1".repeat(70)),
+            format!("x := 1{}", "+\n1".repeat(70)),
+            format!("x := 1{}", "\n+ 1".repeat(70)),
+            format!("x := 1{}", "+ # and\n1".repeat(70)),
+            format!("x := {{1}}{}", "|{1}".repeat(70)),
+            format!("x if 1{}", " in\na".repeat(70)),
+            format!("x := a{}", "[\n0]".repeat(70)),
+            format!("x := data{}", ".a".repeat(70)),
+            format!("x := {}", "(1+1+1+1+1+".repeat(12)),
+            "a".repeat(MAX_BYTES + 1),
         ] {
             assert!(check(&bad).is_err(), "{}", &bad[..bad.len().min(60)]);
         }
@@ -222,16 +218,16 @@ mod tests {
         let rule = "x if {\n\tsome y in input.z[_].a\n\ty == {\"a\": [1, 2, {\"b\": f(y)}]}\n}\n\n";
         for good in [
             crate::REGO.to_owned(),
-            format!("x := \"{}\"\ny := `{}`\n# {}\n", repeat("[", 100), repeat("[", 100), repeat("-", 100)),
-            format!("x := \"\\\"{}\"", repeat("[", 100)),
-            repeat(rule, 300),
-            repeat("x := a.b.c + 1\n", 1_000),
-            format!("x := [{}]", repeat("a.b + 1, ", 1_000)),
-            format!("x if {{\n{}}}\n", repeat("\ta.b == 1\n", 1_000)),
+            format!("x := \"{}\"\ny := `{}`\n# {}\n", "[".repeat(100), "[".repeat(100), "-".repeat(100)),
+            format!("x := \"\\\"{}\"", "[".repeat(100)),
+            rule.repeat(300),
+            "x := a.b.c + 1\n".repeat(1_000),
+            format!("x := [{}]", "a.b + 1, ".repeat(1_000)),
+            format!("x if {{\n{}}}\n", "\ta.b == 1\n".repeat(1_000)),
         ] {
             assert_eq!(check(&good), Ok(()), "{}", &good[..good.len().min(60)]);
         }
         let mut budget = ComplexityBudget::default();
-        assert!((0..100).any(|_| budget.charge(&repeat(rule, 300)).is_err()), "all modules share one budget");
+        assert!((0..100).any(|_| budget.charge(&rule.repeat(300)).is_err()), "all modules share one budget");
     }
 }

@@ -3,13 +3,12 @@
 //! To keep all engines in agreement there are only three forms: an exact path, a trailing `/**`, and `*` for one whole
 //! segment.
 
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::{Ambiguity, CanonicalPath, PathError};
 
 /// A compiled path pattern.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PathPattern {
     /// Matches exactly this path.
     Exact(String),
@@ -94,7 +93,10 @@ pub fn segments_match(pattern: &[String], path: &str, is_prefix: bool) -> bool {
     let parts: Vec<&str> = inner.split('/').collect();
     let length_matches = if is_prefix { parts.len() > pattern.len() } else { parts.len() == pattern.len() };
     length_matches
-        && pattern.iter().zip(&parts).all(|(want, got)| want == got || (want == "*" && is_plain_segment(got)))
+        && pattern
+            .iter()
+            .zip(&parts)
+            .all(|(expected, part)| expected == part || (expected == "*" && is_plain_segment(part)))
 }
 
 /// Returns whether `*` may match `segment`. It never matches path parameters, which some servers strip.
@@ -126,43 +128,19 @@ mod tests {
 
     #[test]
     fn rejects_unsupported_or_unmatchable_patterns() {
-        for bad in [
-            "",
-            "v1",
-            "/v1/a*",
-            "/v1/**/items",
-            "/**/x",
-            "/v1**",
-            "/v1/[ab]",
-            "/v1/{a,b}",
-            "/v1/?",
-            "/v1?x=1",
-            "/v1/***",
-            "/v1/../admin",
-            "/v1//x",
-            "/v1/%6f",
-            "/v1/%2f",
-            "/v1/a%2fb",
-            "/v1/a%2F/**",
-            "/v1/%2Fb/**",
-            "/v1/a%2F*",
-            "/v1/a%2F..",
-            "/v1 x",
-            "/v1/%c3",
-            "**",
-            "*/x",
-            "//**",
-            "/v1//**",
-            "/v1/a%253Ab",
-            "/v1/./**",
-        ] {
+        let relative = ["", "v1", "**", "*/x"];
+        let globs = ["/v1/a*", "/v1/**/items", "/**/x", "/v1**", "/v1/[ab]", "/v1/{a,b}", "/v1/?", "/v1/***"];
+        let not_canonical = ["/v1?x=1", "/v1/../admin", "/v1/%6f", "/v1 x", "/v1/%c3", "/v1/./**"];
+        let encoded_slashes = ["/v1/%2f", "/v1/a%2fb", "/v1/a%2F/**", "/v1/%2Fb/**", "/v1/a%2F*", "/v1/a%2F.."];
+        let ambiguous = ["/v1//x", "//**", "/v1//**", "/v1/a%253Ab"];
+        for bad in [&relative[..], &globs, &not_canonical, &encoded_slashes, &ambiguous].concat() {
             assert!(PathPattern::parse(bad).is_err(), "{bad:?}");
         }
     }
 
     #[test]
     fn matches_patterns() {
-        for (pattern, path, want) in [
+        for (pattern, path, expected) in [
             ("/v1/orders/**", "/v1/orders/42", true),
             ("/v1/orders/**", "/v1/orders/", true),
             ("/v1/orders/**", "/v1/orders", false),
@@ -192,7 +170,7 @@ mod tests {
             ("/V1", "/v1", false),
         ] {
             let parsed = PathPattern::parse(pattern).expect(pattern);
-            assert_eq!(parsed.matches(path), want, "{pattern} {path}");
+            assert_eq!(parsed.matches(path), expected, "{pattern} {path}");
         }
     }
 }

@@ -93,11 +93,8 @@ fn rejects_unsafe_targets_with_code() {
         assert_eq!(parse(target).map_err(PathError::code), Err(code), "{target:?}");
     }
     assert_eq!(CanonicalPath::parse(&[b'/'; MAX_PATH_LEN + 1]), Err(PathError::TooLong));
-    assert_eq!(
-        parse(&format!("/{}", "|".repeat(MAX_PATH_LEN / 2))),
-        Err(PathError::TooLong),
-        "the limit also applies after encoding"
-    );
+    let expands = format!("/{}", "|".repeat(MAX_PATH_LEN / 2));
+    assert_eq!(parse(&expands), Err(PathError::TooLong), "the limit also applies after encoding");
     let long = format!("/?{}", "q".repeat(MAX_QUERY_LEN + 1));
     assert_eq!(parse(&long), Err(PathError::QueryTooLong));
 }
@@ -136,7 +133,7 @@ fn normalizes_only_encoding() {
 
 #[test]
 fn reports_error_position() {
-    for (target, want) in [
+    for (target, expected) in [
         ("/v1/a/../b", "the path has a dot segment (character 7)"),
         ("/v1/a%2f/b", "the path has an empty segment (character 5)"),
         ("/v1/a\\b", "the path has a character that is not allowed in a path (\\, character 6)"),
@@ -149,7 +146,7 @@ fn reports_error_position() {
         ("/a//b/%2F", "the path has an empty segment (character 7)"),
         ("v1", "the target does not start with '/'"),
     ] {
-        assert_eq!(parse(target).expect_err(target).describe_with_position(target.as_bytes()), want);
+        assert_eq!(parse(target).expect_err(target).describe_with_position(target.as_bytes()), expected);
     }
 }
 
@@ -174,21 +171,7 @@ fn lists_alternates_of_ambiguous_paths() {
 fn naive_backend(path: &str, decodes: usize, strip: bool, backslash: bool, merge: bool) -> String {
     let mut bytes = path.as_bytes().to_vec();
     for _ in 0..decodes {
-        let mut out = Vec::new();
-        let mut rest = &bytes[..];
-        while let Some((&byte, after)) = rest.split_first() {
-            match (byte, hex_pair(after)) {
-                (b'%', Some(value)) => {
-                    out.push(value);
-                    rest = &after[2..];
-                }
-                _ => {
-                    out.push(byte);
-                    rest = after;
-                }
-            }
-        }
-        bytes = out;
+        bytes = percent_encoding::percent_decode(&bytes).collect();
     }
     let text = String::from_utf8_lossy(&bytes).into_owned();
     let text = if backslash { text.replace('\\', "/") } else { text };

@@ -1,7 +1,6 @@
 //! Exports seccomp profiles for container runtimes. Runtimes do not enforce the [`mod@never`] list, so the exported
 //! rules must encode it.
 
-use nova_daemon::report::InvalidFieldError;
 use nova_proto::syscalls::never::{self, ArgumentCondition, GUARDS};
 use serde_json::{Value as Json, json};
 
@@ -24,16 +23,11 @@ pub fn export_oci(profile: &Profile) -> Result<String, ProfileError> {
 /// Fails like [`export_oci`], and also if a condition's value does not fit in an `i64`.
 pub fn export_spo(profile: &Profile) -> Result<String, ProfileError> {
     let conditions = profile.seccomp.syscalls.iter().flat_map(|rule| &rule.args);
-    if let Some(large) =
-        conditions.flat_map(|args| [args.value, args.value_two]).find(|value| i64::try_from(*value).is_err())
-    {
+    let mut values = conditions.flat_map(|args| [args.value, args.value_two]);
+    if let Some(large) = values.find(|value| i64::try_from(*value).is_err()) {
         let message = format!("{large} is too large for a SeccompProfile");
         let remedy = "compare the lower bits only, with SCMP_CMP_MASKED_EQ";
-        return Err(ProfileError::Diagnostics(vec![InvalidFieldError::new(
-            "seccomp.syscalls.args.value",
-            message,
-            remedy,
-        )]));
+        return Err(ProfileError::invalid_field("seccomp.syscalls.args.value", message, remedy));
     }
     let document: Json = json!({
         "apiVersion": "security-profiles-operator.x-k8s.io/v1",
@@ -49,11 +43,9 @@ fn to_oci_json(seccomp: &Seccomp) -> Result<Json, ProfileError> {
     for rule in &seccomp.syscalls {
         for name in rule.names.iter().filter(|name| !tables::is_always_denied(name)) {
             let args = apply_guard(name, &rule.args)?;
-            if let Some(condition) = args.iter().find(|condition| condition.ignores_high_bits()) {
-                let message = format!(
-                    "runtimes compare all 64 bits of argument {} of {name}, which an app can bypass",
-                    condition.index
-                );
+            if let Some(Condition { index, .. }) = args.iter().find(|condition| condition.ignores_high_bits()) {
+                let message =
+                    format!("runtimes compare all 64 bits of argument {index} of {name}, which an app can bypass");
                 return Err(inexpressible_error(message));
             }
             allowed.add(name, args);
@@ -73,8 +65,7 @@ fn apply_guard(call: &str, args: &[Condition]) -> Result<Vec<Condition>, Profile
     let mut conditions = args.to_vec();
     let Some(guard) = guard_condition(call) else { return Ok(conditions) };
     // Runtimes OR two conditions on the same argument, so they must be merged into one.
-    let existing = conditions.iter_mut().find(|existing| existing.index == guard.index);
-    match existing {
+    match conditions.iter_mut().find(|existing| existing.index == guard.index) {
         Some(existing) => {
             *existing = intersect(call, *existing, guard).ok_or_else(|| guard_conflict_error(call, guard.index))?
         }
@@ -110,11 +101,8 @@ fn intersect(call: &str, existing: Condition, guard: Condition) -> Option<Condit
         (Operator::Less, Operator::Less) => Some(Condition { value: existing.value.min(guard.value), ..existing }),
         (Operator::NotEqual, Operator::Less) if existing.value == guard.value => Some(guard),
         (Operator::MaskedEqual, Operator::MaskedEqual) if existing.value & existing.value_two & guard.value == 0 => {
-            Some(Condition {
-                value: existing.value | guard.value,
-                value_two: existing.value & existing.value_two,
-                ..existing
-            })
+            let (value, value_two) = (existing.value | guard.value, existing.value & existing.value_two);
+            Some(Condition { value, value_two, ..existing })
         }
         _ => None,
     }
@@ -127,7 +115,7 @@ fn guard_conflict_error(call: &str, register: u8) -> ProfileError {
 
 fn inexpressible_error(message: String) -> ProfileError {
     let remedy = "add a rule with SCMP_CMP_EQ for each value that the app needs";
-    ProfileError::Diagnostics(vec![InvalidFieldError::new("seccomp.syscalls.args", message, remedy)])
+    ProfileError::invalid_field("seccomp.syscalls.args", message, remedy)
 }
 
 /// Returns whether `condition` merely repeats a guard that applies to every profile.

@@ -20,7 +20,6 @@ const EPERM: u64 = 1;
 #[serde(rename_all = "camelCase")]
 pub(super) struct ForeignSeccomp {
     pub(super) default_action: String,
-    #[serde(default)]
     pub(super) default_errno_ret: Option<u64>,
     #[serde(default)]
     pub(super) architectures: Vec<String>,
@@ -47,13 +46,10 @@ pub(super) struct ForeignRule {
     #[serde(default)]
     name: String,
     pub(super) action: String,
-    #[serde(default, rename = "errnoRet")]
+    #[serde(rename = "errnoRet")]
     errno_ret: Option<u64>,
-    #[serde(default)]
     args: Option<Vec<ForeignCondition>>,
-    #[serde(default)]
     includes: Option<RuleFilter>,
-    #[serde(default)]
     excludes: Option<RuleFilter>,
 }
 
@@ -94,10 +90,10 @@ pub(super) fn effect(action: &str) -> Option<Effect> {
 }
 
 /// Returns the architecture's name in the OCI specification.
-pub(super) fn oci_arch_name(arch: Arch) -> String {
+pub(super) fn oci_arch_name(arch: Arch) -> &'static str {
     match arch {
-        Arch::X86_64 => "SCMP_ARCH_X86_64".to_owned(),
-        Arch::Aarch64 => "SCMP_ARCH_AARCH64".to_owned(),
+        Arch::X86_64 => "SCMP_ARCH_X86_64",
+        Arch::Aarch64 => "SCMP_ARCH_AARCH64",
     }
 }
 
@@ -133,21 +129,15 @@ impl ForeignRule {
 
     /// Returns whether both rules may match the same arguments.
     pub(super) fn may_overlap(&self, other: &Self) -> bool {
-        let other_alternatives = other.alternatives();
-        self.alternatives()
-            .iter()
-            .any(|left| other_alternatives.iter().any(|right| conditions_may_overlap(left, right)))
+        let (ours, theirs) = (self.alternatives(), other.alternatives());
+        ours.iter().any(|left| theirs.iter().any(|right| conditions_may_overlap(left, right)))
     }
 }
 
 impl ForeignCondition {
     fn to_condition(&self) -> Condition {
-        Condition {
-            index: self.index,
-            value: parse_value(&self.value),
-            value_two: parse_value(&self.value_two),
-            op: self.op,
-        }
+        let (value, value_two) = (parse_value(&self.value), parse_value(&self.value_two));
+        Condition { index: self.index, value, value_two, op: self.op }
     }
 }
 
@@ -184,12 +174,9 @@ pub(super) fn parse(file: &str, text: &str, name: Option<&str>) -> Result<Foreig
         let message = format!("expected one seccomp profile in {file}, which has {names:?}");
         return Err(ProfileError::Mismatch(format!("{message}: choose one with --name")));
     };
-    let found = seccomp_part(document);
-    ForeignSeccomp::deserialize(found).map_err(|error| {
-        ProfileError::Structure(format!(
-            "{error}, in a seccomp profile of OCI, Docker or the Security Profiles Operator"
-        ))
-    })
+    let context = "in a seccomp profile of OCI, Docker or the Security Profiles Operator";
+    let seccomp = ForeignSeccomp::deserialize(seccomp_part(document));
+    seccomp.map_err(|error| ProfileError::Structure(format!("{error}, {context}")))
 }
 
 fn seccomp_part(document: &Json) -> &Json {

@@ -6,8 +6,6 @@ mod foreign;
 
 use std::collections::BTreeSet;
 
-use nova_daemon::report::InvalidFieldError;
-
 use super::arch::{Arch, is_syscall};
 use super::error::ProfileError;
 use super::seccomp::Seccomp;
@@ -39,18 +37,15 @@ pub fn import(file: &str, text: &str, name: Option<&str>) -> Result<ImportedSecc
     if foreign::effect(&default_action) != Some(Effect::Deny) {
         let message = format!("{default_action} allows unlisted syscalls");
         let remedy = "a denylist cannot be converted to an allowlist: record the app instead";
-        return Err(ProfileError::Diagnostics(vec![InvalidFieldError::new("defaultAction", message, remedy)]));
+        return Err(ProfileError::invalid_field("defaultAction", message, remedy));
     }
     let mut skipped = BTreeSet::new();
     if !base_profile_name.is_empty() {
         skipped.insert(format!("base profile {base_profile_name}: import and merge it too"));
     }
-    let listed_arches =
-        architectures.into_iter().chain(arch_map.into_iter().map(|row| row.architecture)).collect::<Vec<_>>();
-    let arches = Arch::ALL
-        .into_iter()
-        .filter(|arch| listed_arches.is_empty() || listed_arches.contains(&foreign::oci_arch_name(*arch)));
-    let mut seccomp = Seccomp::empty(arches.collect());
+    let listed: Vec<_> = architectures.into_iter().chain(arch_map.into_iter().map(|row| row.architecture)).collect();
+    let is_listed = |arch: &Arch| listed.is_empty() || listed.iter().any(|name| name == foreign::oci_arch_name(*arch));
+    let mut seccomp = Seccomp::empty(Arch::ALL.into_iter().filter(is_listed).collect());
     let rules = syscalls.into_iter().filter(ForeignRule::is_applicable);
     let (allow_rules, other_rules): (Vec<_>, Vec<_>) =
         rules.partition(|rule| foreign::effect(&rule.action) == Some(Effect::Allow));

@@ -89,10 +89,8 @@ fn requires_security_approval_for_risks() {
     let shared_keys = ApproverKeys { owners: &signers.owner.keys, security: &signers.owner.keys };
     let both_roles =
         [Role::Owner, Role::Security].map(|role| approve(&low_risk, role, &signers.owner.key, "olga").unwrap());
-    assert_eq!(
-        reason(sign(&low_risk, None, &both_roles, shared_keys, &signers.release.key, "release")),
-        "same_approver"
-    );
+    let result = sign(&low_risk, None, &both_roles, shared_keys, &signers.release.key, "release");
+    assert_eq!(reason(result), "same_approver");
 }
 
 #[test]
@@ -172,7 +170,7 @@ fn ignores_paths_under_allowed_dir() {
     let (live, next) = (with_execute(&["/usr"]), with_execute(&["/usr/bin", "/usr/lib/app", "/usrs"]));
     let added = |from, to| {
         let changes = compare(Some(from), to).into_iter().filter(|change| change.added);
-        changes.map(|change| change.what).collect::<Vec<_>>()
+        changes.map(|change| change.description).collect::<Vec<_>>()
     };
     assert_eq!((added(&live, &next), added(&next, &live)), (vec!["/usrs".to_owned()], vec!["/usr".to_owned()]));
 }
@@ -184,19 +182,17 @@ fn reports_added_and_removed_permissions() {
         p["seccomp"]["syscalls"][0]["names"] = json!(["read", "write", "execve", "listen"]);
         p["nova"]["execute"] = json!(["/app/web", "/tmp"]);
     });
-    let changes: Vec<_> = compare(Some(&live), &next)
-        .into_iter()
-        .map(|change| (change.added, change.what.clone(), change.role()))
-        .collect();
-    let text = str::to_owned;
+    let changes = compare(Some(&live), &next);
+    let changes: Vec<_> =
+        changes.iter().map(|change| (change.added, change.description.as_str(), change.role())).collect();
     assert_eq!(
         changes,
         [
-            (true, text("listen"), Some(Role::Owner)),
-            (true, text("/tmp"), Some(Role::Security)),
-            (false, text("newfstatat"), None),
-            (false, text("socket"), None),
-            (false, text("/lib"), None),
+            (true, "listen", Some(Role::Owner)),
+            (true, "/tmp", Some(Role::Security)),
+            (false, "newfstatat", None),
+            (false, "socket", None),
+            (false, "/lib", None),
         ]
     );
 }

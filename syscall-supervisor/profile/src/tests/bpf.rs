@@ -42,27 +42,23 @@ fn expected(seccomp: &Seccomp, guest: Arch, arch: u32, number: u32, registers: &
         "clone" if registers[0] & 0x7e02_0000 != 0 => return 0x7fc0_0000,
         _ => {}
     }
-    let is_listed = seccomp.architectures.contains(&guest)
-        && seccomp
-            .syscalls
-            .iter()
-            .any(|rule| rule.names.contains(&name) && rule.args.iter().all(|condition| condition.holds(registers)));
+    let allows = |rule: &Rule| rule.names.contains(&name) && rule.args.iter().all(|arg| arg.holds(registers));
+    let is_listed = seccomp.architectures.contains(&guest) && seccomp.syscalls.iter().any(allows);
     let notifies = name == "execve" || ALWAYS_DENIED.iter().any(|call| call.name == name);
     if is_listed && !notifies { 0x7fff_0000 } else { 0x7fc0_0000 }
 }
 
 fn any_number() -> impl Strategy<Value = (Arch, u32)> {
     let arch = prop::sample::select(Arch::ALL.to_vec());
-    (arch, prop::sample::select(SAMPLE_SYSCALLS.to_vec()), any::<u32>(), 0..10u8).prop_map(
-        |(arch, name, other, choice)| {
-            let number = arch.syscall_number(name).unwrap_or(other);
-            match choice {
-                0 => (arch, other),
-                1 => (arch, number | 0x4000_0000),
-                _ => (arch, number),
-            }
-        },
-    )
+    let name = prop::sample::select(SAMPLE_SYSCALLS.to_vec());
+    (arch, name, any::<u32>(), 0..10u8).prop_map(|(arch, name, other, choice)| {
+        let number = arch.syscall_number(name).unwrap_or(other);
+        match choice {
+            0 => (arch, other),
+            1 => (arch, number | 0x4000_0000),
+            _ => (arch, number),
+        }
+    })
 }
 
 proptest! {
@@ -97,18 +93,10 @@ proptest! {
         let registers = [flags, flags, 0, 0, 0, 0];
         let plan = plan_for_recording(guest);
         let action = run(&plan.filters[0], guest.audit_arch(), number, &registers);
-        let baseline = Rule {
-            names: tables::BASELINE_SYSCALLS.iter().map(|name| (*name).to_owned()).collect(),
-            action: Action::Allow,
-            args: Vec::new(),
-        };
+        let baseline = allow_rule(&tables::BASELINE_SYSCALLS, Vec::new());
         let seccomp = Seccomp { syscalls: vec![baseline], ..Seccomp::empty(vec![guest]) };
         prop_assert_eq!(action, expected(&seccomp, guest, guest.audit_arch(), number, &registers));
     }
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
     fn vmm_filter_denies_only_denylist(
@@ -141,14 +129,9 @@ fn vmm_filter_denies_af_vsock() {
 #[test]
 fn compares_boundary_values() {
     let values = [0, 1, u64::from(u32::MAX), 1 << 32, (1 << 32) + 1, 5 << 32, u64::MAX];
-    let operators =
-        [("NE", Operator::NotEqual), ("LT", Operator::Less), ("LE", Operator::AtMost), ("EQ", Operator::Equal)];
-    let more_operators = [("GE", Operator::AtLeast), ("GT", Operator::Greater), ("MASKED_EQ", Operator::MaskedEqual)];
-    for (name, op) in operators.into_iter().chain(more_operators) {
-        for (value, register) in values.iter().flat_map(|value| values.iter().map(move |register| (*value, *register)))
-        {
-            let args = vec![Condition { index: 5, value, value_two: value & 3, op }];
-            let rule = Rule { names: vec!["read".to_owned()], action: Action::Allow, args };
+    for op in OPERATORS {
+        for (value, register) in values.into_iter().flat_map(|value| values.map(|register| (value, register))) {
+            let rule = allow_rule(&["read"], vec![Condition { index: 5, value, value_two: value & 3, op }]);
             let seccomp = Seccomp { syscalls: vec![rule], ..Seccomp::empty(vec![Arch::X86_64]) };
             let profile = Profile { seccomp, ..profile(|_| {}) };
             let registers = [0, 0, 0, 0, 0, register];
@@ -164,7 +147,7 @@ fn compares_boundary_values() {
                 Operator::MaskedEqual => register & value == value & 3,
             };
             let action = run(&profile.plan(Arch::X86_64).filters[0], Arch::X86_64.audit_arch(), 0, &registers);
-            assert_eq!(action == 0x7fff_0000, holds, "{register:#x} {name} {value:#x}");
+            assert_eq!(action == 0x7fff_0000, holds, "{register:#x} {op:?} {value:#x}");
         }
     }
 }
@@ -181,11 +164,8 @@ fn high_bits_do_not_bypass_imported_rules() {
             let registers = [family, 0, 0, 0, 0, 0];
             let action = run(&profile.plan(Arch::X86_64).filters[0], Arch::X86_64.audit_arch(), socket, &registers);
             assert_eq!(action == 0x7fff_0000, is_allowed, "filter: {op} with {family:#x}");
-            assert_eq!(
-                profile.decide(&call("socket", registers, None)).is_allowed(),
-                is_allowed,
-                "{op} with {family:#x}"
-            );
+            let decision = profile.decide(&call("socket", registers, None));
+            assert_eq!(decision.is_allowed(), is_allowed, "{op} with {family:#x}");
         }
     }
 }

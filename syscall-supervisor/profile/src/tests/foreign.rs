@@ -14,11 +14,8 @@ fn allowed(seccomp: &Seccomp, arch: Arch) -> Vec<String> {
 fn round_trips_export_and_import() {
     let profile = profile(|p| p["seccomp"]["syscalls"][0]["names"] = json!(["clone", "execve", "read"]));
     for text in [export_oci(&profile), export_spo(&profile)].map(|text| text.unwrap()) {
-        assert_eq!(
-            imported(&text),
-            ImportedSeccomp { seccomp: profile.seccomp.clone(), skipped: BTreeSet::new() },
-            "{text}"
-        );
+        let expected = ImportedSeccomp { seccomp: profile.seccomp.clone(), skipped: BTreeSet::new() };
+        assert_eq!(imported(&text), expected, "{text}");
     }
     let config = json!({"ociVersion": "1.2.0", "linux": {"seccomp": profile.seccomp}}).to_string();
     assert_eq!(imported(&config).seccomp, profile.seccomp, "a container's config.json");

@@ -12,8 +12,12 @@ use nova_proto::syscalls::{ExecFile, ExecTarget, PendingCall};
 use proptest::prelude::*;
 use serde_json::{Value as Json, json};
 
+use super::seccomp::Operator::{AtLeast, AtMost, Equal, Greater, Less, MaskedEqual, NotEqual};
 use super::seccomp::SYSCALL_ARG_COUNT;
 use super::*;
+
+const NO_ARGS: [u64; SYSCALL_ARG_COUNT] = [0; SYSCALL_ARG_COUNT];
+const OPERATORS: [Operator; 7] = [NotEqual, Less, AtMost, Equal, AtLeast, Greater, MaskedEqual];
 
 /// A valid profile for tests to modify.
 fn document() -> Json {
@@ -45,6 +49,10 @@ fn parse_error(change: impl FnOnce(&mut Json)) -> String {
     let mut document = document();
     change(&mut document);
     Profile::parse(document.to_string().as_bytes()).unwrap_err().to_string()
+}
+
+fn allow_rule(names: &[&str], args: Vec<Condition>) -> Rule {
+    Rule { names: names.iter().map(|name| (*name).to_owned()).collect(), action: Action::Allow, args }
 }
 
 /// Builds a pending x86-64 syscall.
@@ -99,23 +107,16 @@ fn rejects_invalid_profiles_with_remedy() {
 
 #[test]
 fn could_allow_needs_name_and_hashes() {
-    let could_allow_exec =
-        |files: &[(&str, Option<u8>)]| could_allow(&call("execve", [0; SYSCALL_ARG_COUNT], exec_target(files)));
+    let could_allow_exec = |files: &[(&str, Option<u8>)]| could_allow(&call("execve", NO_ARGS, exec_target(files)));
     assert!(could_allow_exec(&[("/bin/sh", Some(1))]));
     assert!(!could_allow_exec(&[]) && !could_allow_exec(&[("", Some(1))]) && !could_allow_exec(&[("/bin/sh", None)]));
     assert!(!could_allow_exec(&[("/script", Some(1)), ("/interpreter", None)]), "every file must have a hash");
     for c in ['\u{1b}', '\u{ad}', '\u{200b}', '\u{202e}', '\u{2060}', '\u{feff}', '\u{e0041}'] {
         assert!(!could_allow_exec(&[(format!("/bin/{c}hs").as_str(), Some(1))]), "profiles cannot contain {c:?}");
     }
-    assert!(!could_allow(&call("execve", [0; SYSCALL_ARG_COUNT], None)));
-    assert!(
-        could_allow(&call("syslog", [0; SYSCALL_ARG_COUNT], None))
-            && !could_allow(&call("mount", [0; SYSCALL_ARG_COUNT], None))
-    );
-    assert!(
-        !could_allow(&PendingCall { number: 9999, ..call("read", [0; SYSCALL_ARG_COUNT], None) }),
-        "unknown syscall"
-    );
+    assert!(!could_allow(&call("execve", NO_ARGS, None)));
+    assert!(could_allow(&call("syslog", NO_ARGS, None)) && !could_allow(&call("mount", NO_ARGS, None)));
+    assert!(!could_allow(&PendingCall { number: 9999, ..call("read", NO_ARGS, None) }), "unknown syscall");
 }
 
 #[test]
@@ -143,10 +144,8 @@ fn schema_matches_profile_and_docs() {
         assert_eq!(keys(properties), keys(original.pointer(profile_path).expect(profile_path)), "{schema_path}");
     }
     let document: Json = serde_json::from_str(include_str!("../../../../docs/profiles.schema.json")).unwrap();
-    assert!(
-        document == schema,
-        "schema is out of date: cargo run -p nova-policy -- profile schema > docs/profiles.schema.json"
-    );
+    let remedy = "cargo run -p nova-policy -- profile schema > docs/profiles.schema.json";
+    assert!(document == schema, "schema is out of date: {remedy}");
 }
 
 #[test]
@@ -156,14 +155,13 @@ fn denies_forbidden_syscalls_even_if_listed() {
         let names: Vec<&str> = denied_names.chain(["clone", "clone3", "seccomp", "socket", "execve"]).collect();
         p["seccomp"]["syscalls"] = json!([{"names": names, "action": "SCMP_ACT_ALLOW"}]);
     });
-    let no_args = [0; SYSCALL_ARG_COUNT];
     let denied = |errno| SyscallDecision { errno, reason: SyscallReason::NeverAllowed };
     for name in ALWAYS_DENIED.map(|call| call.name) {
-        let call = call(name, no_args, None);
+        let call = call(name, NO_ARGS, None);
         assert_eq!((permissive.decide(&call), decide_while_recording(&call)), (denied(1), denied(1)), "{name}");
     }
     for (name, registers, errno) in [
-        ("clone3", no_args, 38),
+        ("clone3", NO_ARGS, 38),
         ("clone", [0x1000_0000, 0, 0, 0, 0, 0], 1),
         ("seccomp", [1, 8, 0, 0, 0, 0], 1),
         // The kernel only uses the low 32 bits.
@@ -173,11 +171,8 @@ fn denies_forbidden_syscalls_even_if_listed() {
         let call = call(name, registers, None);
         assert_eq!((permissive.decide(&call), decide_while_recording(&call)), (denied(errno), denied(errno)), "{name}");
     }
-    assert_eq!(
-        permissive.decide(&call("clone", [0x11, 0, 0, 0, 0, 0], None)).reason,
-        SyscallReason::Listed,
-        "clone without namespace flags is allowed"
-    );
+    let without_namespaces = call("clone", [0x11, 0, 0, 0, 0, 0], None);
+    assert_eq!(permissive.decide(&without_namespaces).reason, SyscallReason::Listed);
     let arch_count = |name: &str| Arch::ALL.iter().filter_map(|arch| arch.syscall_number(name)).count();
     assert!(tables::BASELINE_SYSCALLS.iter().all(|name| arch_count(name) > 0), "baseline contains an unknown syscall");
     assert!(tables::RISKY_SYSCALLS.iter().all(|(name, _)| arch_count(name) > 0 && !is_always_denied(name)));
@@ -202,14 +197,12 @@ fn checks_program_and_interpreter_hashes() {
             {"path": "/bin/sh", "sha256": "03".repeat(32)},
         ]);
     });
-    let decide = |target| profile.decide(&call("execve", [0; SYSCALL_ARG_COUNT], target));
+    let decide = |target| profile.decide(&call("execve", NO_ARGS, target));
+    let listed = SyscallDecision { errno: 0, reason: SyscallReason::Listed };
     let denied = |reason| SyscallDecision { errno: 1, reason };
     for (files, want) in [
-        (&[("/app/web", Some(1))][..], SyscallDecision { errno: 0, reason: SyscallReason::Listed }),
-        (
-            &[("/app/run.sh", Some(2)), ("/bin/sh", Some(3))],
-            SyscallDecision { errno: 0, reason: SyscallReason::Listed },
-        ),
+        (&[("/app/web", Some(1))][..], listed),
+        (&[("/app/run.sh", Some(2)), ("/bin/sh", Some(3))], listed),
         (&[("/app/run.sh", Some(2)), ("/tmp/sh", Some(3))], denied(SyscallReason::ProgramNotListed)),
         (&[("/app/web", Some(9))], denied(SyscallReason::ProgramNotListed)),
         (&[("/app/web", None)], denied(SyscallReason::Unreadable)),
@@ -219,24 +212,17 @@ fn checks_program_and_interpreter_hashes() {
         assert_eq!(decide(exec_target(files)), want, "{files:?}");
     }
     assert_eq!(decide(None), denied(SyscallReason::Unreadable), "exec without a reported target");
-    let without_execve = profile_without_execve();
-    assert_eq!(
-        without_execve.decide(&call("execve", [0; SYSCALL_ARG_COUNT], exec_target(&[]))).reason,
-        SyscallReason::CallNotListed
-    );
-}
-
-fn profile_without_execve() -> Profile {
-    profile(|p| {
+    let without_execve = self::profile(|p| {
         p["seccomp"]["syscalls"][0]["names"] = json!(["read"]);
         p["nova"]["programs"] = json!([]);
-    })
+    });
+    assert_eq!(without_execve.decide(&call("execve", NO_ARGS, exec_target(&[]))).reason, SyscallReason::CallNotListed);
 }
 
 #[test]
 fn checks_architecture_and_arguments() {
     let only_arm = profile(|p| p["seccomp"]["architectures"] = json!(["SCMP_ARCH_AARCH64"]));
-    let read = call("read", [0; SYSCALL_ARG_COUNT], None);
+    let read = call("read", NO_ARGS, None);
     assert_eq!(only_arm.decide(&read).reason, SyscallReason::ForeignArch);
     let both = profile(|_| {});
     assert_eq!(both.decide(&read).reason, SyscallReason::Listed);
@@ -257,41 +243,27 @@ fn checks_architecture_and_arguments() {
 
 #[test]
 fn unknown_syscall_gets_enosys() {
-    let unknown = PendingCall { number: 999, ..call("read", [0; SYSCALL_ARG_COUNT], None) };
+    let unknown = PendingCall { number: 999, ..call("read", NO_ARGS, None) };
     let enosys = SyscallDecision { errno: 38, reason: SyscallReason::UnknownCall };
     assert_eq!((profile(|_| {}).decide(&unknown), decide_while_recording(&unknown)), (enosys, enosys));
 }
 
 #[test]
 fn recording_denies_uninspected_exec() {
-    assert_eq!(decide_while_recording(&call("execve", [0; SYSCALL_ARG_COUNT], None)).reason, SyscallReason::Unreadable);
+    assert_eq!(decide_while_recording(&call("execve", NO_ARGS, None)).reason, SyscallReason::Unreadable);
 }
 
 /// Generates arbitrary seccomp sections over a small set of syscalls, so that rules and calls often coincide.
 fn any_seccomp() -> impl Strategy<Value = Seccomp> {
-    use Operator::{AtLeast, AtMost, Equal, Greater, Less, MaskedEqual, NotEqual};
-    let op = prop::sample::select(vec![NotEqual, Less, AtMost, Equal, AtLeast, Greater, MaskedEqual]);
-    let condition = (0..6u8, any_value(), any_value(), op).prop_map(|(index, value, value_two, op)| Condition {
-        index,
-        value,
-        value_two,
-        op,
-    });
-    let args = prop::collection::btree_map(0..6u8, condition, 0..4).prop_map(|conditions| {
-        conditions.into_iter().map(|(index, condition)| Condition { index, ..condition }).collect::<Vec<_>>()
-    });
+    let op = prop::sample::select(OPERATORS.to_vec());
+    let comparisons = prop::collection::btree_map(0..6u8, (any_value(), any_value(), op), 0..4);
+    let condition = |(index, (value, value_two, op))| Condition { index, value, value_two, op };
+    let args = comparisons.prop_map(move |by_index| by_index.into_iter().map(condition).collect::<Vec<_>>());
     let names = prop::collection::vec(prop::sample::select(SAMPLE_SYSCALLS.to_vec()), 1..6);
-    let rule = (names, args).prop_map(|(names, args)| Rule {
-        names: names.into_iter().map(str::to_owned).collect(),
-        action: Action::Allow,
-        args,
-    });
+    let rule = (names, args).prop_map(|(names, args)| allow_rule(&names, args));
     let architectures = prop::sample::subsequence(Arch::ALL.to_vec(), 0..=2);
-    (architectures, prop::collection::vec(rule, 0..8)).prop_map(|(architectures, syscalls)| Seccomp {
-        default_action: DefaultAction::Errno,
-        architectures,
-        syscalls,
-    })
+    let rules = prop::collection::vec(rule, 0..8);
+    (architectures, rules).prop_map(|(architectures, syscalls)| Seccomp { syscalls, ..Seccomp::empty(architectures) })
 }
 
 /// Syscalls used in generated profiles and calls.

@@ -13,18 +13,20 @@ fn record(name: &str, change: impl FnOnce(&mut Json)) -> String {
     record.to_string() + "\n"
 }
 
-fn options(from: Option<Profile>) -> ProposalOptions {
-    ProposalOptions { tenant: None, workload: WorkloadId::new("web").unwrap(), image: None, from }
+fn exec_record(tenant: &str, path: &str) -> String {
+    record("execve", |l| {
+        (l["tenant"], l["program"], l["sha256"]) = (json!(tenant), json!(path), json!("01".repeat(32)))
+    })
 }
 
-fn exec_of(path: &str, byte: u8) -> Option<ExecTarget> {
-    exec_target(&[(path, Some(byte))])
+fn options(from: Option<Profile>) -> ProposalOptions {
+    ProposalOptions { tenant: None, workload: WorkloadId::new("web").unwrap(), image: None, from }
 }
 
 #[test]
 fn allows_only_recorded_behaviour() {
     let log = [
-        record("execve", |l| (l["program"], l["sha256"]) = (json!("/app/web"), json!("01".repeat(32)))),
+        exec_record("t", "/app/web"),
         record("execve", |l| {
             (l["program"], l["sha256"]) = (json!("/app/run.sh"), json!("02".repeat(32)));
             l["interpreters"] = json!([{"path": "/bin/sh", "sha256": "03".repeat(32)}]);
@@ -39,17 +41,16 @@ fn allows_only_recorded_behaviour() {
     let Proposal { profile, skipped, .. } = propose(&log.concat(), options(None)).unwrap();
     assert_eq!((profile.serial, profile.image.as_str()), (1, document()["image"].as_str().unwrap()));
     let reason = |name, registers, target| profile.decide(&call(name, registers, target)).reason;
-    let no_args = [0; SYSCALL_ARG_COUNT];
     for name in ["read", "listen"] {
-        assert_eq!(reason(name, no_args, None), SyscallReason::Listed, "{name}");
+        assert_eq!(reason(name, NO_ARGS, None), SyscallReason::Listed, "{name}");
     }
-    assert_eq!(reason("bind", no_args, None), SyscallReason::CallNotListed);
+    assert_eq!(reason("bind", NO_ARGS, None), SyscallReason::CallNotListed);
     assert_eq!(reason("socket", [2, 1, 0, 0, 0, 0], None), SyscallReason::Listed);
     assert_eq!(reason("socket", [2, 3, 0, 0, 0, 0], None), SyscallReason::CallNotListed, "a raw socket");
     assert_eq!(reason("socket", [2, 1, 262, 0, 0, 0], None), SyscallReason::CallNotListed, "MPTCP");
-    assert_eq!(reason("execve", no_args, exec_of("/app/web", 1)), SyscallReason::Listed);
-    assert_eq!(reason("execve", no_args, exec_of("/bin/sh", 3)), SyscallReason::Listed);
-    assert_eq!(reason("execve", no_args, exec_of("/bin/sh", 4)), SyscallReason::ProgramNotListed);
+    assert_eq!(reason("execve", NO_ARGS, exec_target(&[("/app/web", Some(1))])), SyscallReason::Listed);
+    assert_eq!(reason("execve", NO_ARGS, exec_target(&[("/bin/sh", Some(3))])), SyscallReason::Listed);
+    assert_eq!(reason("execve", NO_ARGS, exec_target(&[("/bin/sh", Some(4))])), SyscallReason::ProgramNotListed);
     assert!(skipped.iter().any(|note| note.starts_with("mount")) && skipped.len() == 1, "{skipped:?}");
     assert_eq!(profile.nova.execute, ["/app/web", "/app/run.sh", "/bin/sh"]);
 }
@@ -71,9 +72,8 @@ fn reports_dropped_records() {
 
 #[test]
 fn skips_program_with_unprintable_name() {
-    let exec = |path: &str| record("execve", |l| (l["program"], l["sha256"]) = (json!(path), json!("01".repeat(32))));
     // The log's escaped form of a terminal control sequence.
-    let log = exec("/app/web") + &exec(r"/app/x\x1b[2K");
+    let log = exec_record("t", "/app/web") + &exec_record("t", r"/app/x\x1b[2K");
     let Proposal { profile, skipped, .. } = propose(&log, options(None)).unwrap();
     assert_eq!(profile.nova.programs.iter().map(|program| program.path.as_str()).collect::<Vec<_>>(), ["/app/web"]);
     assert!(skipped.len() == 1 && skipped.iter().all(|note| note.contains("printable characters")), "{skipped:?}");
@@ -81,11 +81,11 @@ fn skips_program_with_unprintable_name() {
 
 #[test]
 fn flags_writable_exec_dir_as_risk() {
-    let log = record("execve", |l| (l["program"], l["sha256"]) = (json!("/tmp/build/tool"), json!("01".repeat(32))));
+    let log = exec_record("t", "/tmp/build/tool");
     let profile = propose(&log, options(None)).unwrap().profile;
     assert!(profile.nova.execute.contains(&"/tmp/build".to_owned()), "{:?}", profile.nova.execute);
     let changes = compare(None, &profile);
-    let dir = changes.iter().find(|change| change.what == "/tmp/build").unwrap();
+    let dir = changes.iter().find(|change| change.description == "/tmp/build").unwrap();
     assert_eq!(dir.role(), Some(Role::Security));
 }
 
@@ -109,10 +109,10 @@ fn adds_baseline_to_imported_profile() {
         p["seccomp"]["syscalls"] = json!([{"names": ["read", "listen"], "action": "SCMP_ACT_ALLOW"}]);
         p["nova"] = json!({"programs": [], "execute": []});
     });
-    let log = record("execve", |l| (l["program"], l["sha256"]) = (json!("/app/web"), json!("01".repeat(32))));
+    let log = exec_record("t", "/app/web");
     let next = propose(&log, options(Some(imported))).unwrap().profile;
     for name in ["read", "listen", "mmap", "exit_group"] {
-        assert_eq!(next.decide(&call(name, [0; SYSCALL_ARG_COUNT], None)).reason, SyscallReason::Listed, "{name}");
+        assert_eq!(next.decide(&call(name, NO_ARGS, None)).reason, SyscallReason::Listed, "{name}");
     }
     assert_eq!(next.nova.execute, ["/app/web"]);
 }
@@ -123,27 +123,25 @@ fn extends_live_profile_from_denial() {
     let log = record("listen", |l| (l["verdict"], l["reason"]) = (json!("deny"), json!("call_not_listed")));
     let next = propose(&log, options(Some(live.clone()))).unwrap().profile;
     let changes = compare(Some(&live), &next);
-    assert_eq!(changes.iter().map(|change| change.what.as_str()).collect::<Vec<_>>(), ["listen"]);
+    assert_eq!(changes.iter().map(|change| change.description.as_str()).collect::<Vec<_>>(), ["listen"]);
     assert_eq!(next.serial, live.serial + 1);
 }
 
 #[test]
 fn reuses_executable_dir_of_live_profile() {
     let live = profile(|p| p["nova"]["execute"] = json!(["/lib", "/usr/bin"]));
-    let log = record("execve", |l| (l["program"], l["sha256"]) = (json!("/usr/bin/tool"), json!("01".repeat(32))));
+    let log = exec_record("t", "/usr/bin/tool");
     let next = propose(&log, options(Some(live.clone()))).unwrap().profile;
     assert_eq!(next.nova.execute, live.nova.execute);
-    assert_eq!(
-        next.decide(&call("execve", [0; SYSCALL_ARG_COUNT], exec_of("/usr/bin/tool", 1))).reason,
-        SyscallReason::Listed
-    );
+    let exec = call("execve", NO_ARGS, exec_target(&[("/usr/bin/tool", Some(1))]));
+    assert_eq!(next.decide(&exec).reason, SyscallReason::Listed);
 }
 
 #[test]
 fn collapses_excess_paths_into_dirs() {
     let exec = |number: u32| {
         let path = if number == 0 { "/usr/lib/helper".to_owned() } else { format!("/usr/bin/tool-{number}") };
-        record("execve", |l| (l["program"], l["sha256"]) = (json!(path), json!("01".repeat(32))))
+        exec_record("t", &path)
     };
     let log: String = (0..300).map(exec).collect();
     let profile = propose(&log, options(None)).unwrap().profile;
@@ -161,12 +159,6 @@ fn rejects_empty_log_or_multiple_images() {
     let image = ImageDigest::new(format!("sha256:{}", "cd".repeat(32))).unwrap();
     let chosen = propose(&both, ProposalOptions { image: Some(image.clone()), ..options(None) }).unwrap();
     assert_eq!(chosen.profile.image, image);
-}
-
-fn exec_record(tenant: &str, path: &str) -> String {
-    record("execve", |l| {
-        (l["tenant"], l["program"], l["sha256"]) = (json!(tenant), json!(path), json!("01".repeat(32)))
-    })
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use clap::Subcommand;
 use nova_profile::{Change, ProfileError, Role};
 
-use super::{EXIT_HELD, EXIT_REJECTED, files};
+use super::{EXIT_HELD, files, print_rejection};
 
 #[derive(Subcommand)]
 pub(super) enum ProfileCommand {
@@ -68,12 +68,10 @@ pub(super) fn run(command: ProfileCommand) -> anyhow::Result<ExitCode> {
     };
     result.or_else(|error| match error.downcast::<ProfileError>() {
         Ok(rejection) => {
-            let (reason, message) = (rejection.reason(), rejection.to_string());
             if prints_profile {
-                eprintln!("nova-policy: {message}");
+                eprintln!("nova-policy: {rejection}");
             }
-            println!("{}", serde_json::json!({ "accepted": false, "reason": reason, "message": message }));
-            Ok(ExitCode::from(EXIT_REJECTED))
+            Ok(print_rejection(rejection.reason(), &rejection))
         }
         Err(error) => Err(error),
     })
@@ -103,21 +101,20 @@ fn diff(file: &Path, from: Option<&Path>, json: bool) -> anyhow::Result<ExitCode
 /// Prints risky additions with their reasons first, then other additions, then removals.
 fn print_changes(next: &nova_profile::Profile, changes: &[Change]) {
     let with_role = |role| changes.iter().filter(move |change| change.role() == role);
-    let (risks, plain, removed) = (Some(Role::Security), Some(Role::Owner), None);
     println!("{} of tenant {}, {}, serial {}", next.workload, next.tenant, next.image, next.serial);
     for (role, title) in [
-        (risks, "risky additions: security must approve"),
-        (plain, "additions: the app's owner must approve"),
-        (removed, "no longer allowed"),
+        (Some(Role::Security), "risky additions: security must approve"),
+        (Some(Role::Owner), "additions: the app's owner must approve"),
+        (None, "no longer allowed"),
     ] {
         if with_role(role).next().is_some() {
             println!("\n{title}");
         }
         let calls: Vec<&str> =
-            with_role(role).filter(|change| is_plain_call(change)).map(|change| change.what.as_str()).collect();
+            with_role(role).filter(|change| is_plain_call(change)).map(|change| change.description.as_str()).collect();
         print_wrapped(&calls);
         for change in with_role(role).filter(|change| !is_plain_call(change)) {
-            println!("  {:<8} {}", change.kind.as_str(), change.what);
+            println!("  {:<8} {}", change.kind.as_str(), change.description);
             if change.added && !change.risk.is_empty() {
                 println!("           {}", change.risk);
             }

@@ -119,7 +119,7 @@ fn check_not_revoked(live: Option<&VerifiedProfile>, revoked: &[String]) -> Resu
 
 pub(super) fn verify(file: &Path, keys: &Path) -> anyhow::Result<ExitCode> {
     let VerifiedProfile { profile, sha256, approvals, ancestors } =
-        nova_profile::verify(&files::read(file)?, &self::read_keys(Some(keys))?)?;
+        nova_profile::verify(&files::read(file)?, &files::read_keys(keys)?)?;
     let report = serde_json::json!({
         "accepted": true, "sha256": sha256, "tenant": profile.tenant, "workload": profile.workload,
         "image": profile.image, "serial": profile.serial, "approvals": approvals, "from": ancestors,
@@ -135,5 +135,5 @@ fn read_approval(path: &Path) -> anyhow::Result<Approval> {
 
 /// Reads a keys file. Without one, no key is trusted.
 fn read_keys(path: Option<&Path>) -> anyhow::Result<VerifyKeys> {
-    path.map_or_else(|| Ok(VerifyKeys::default()), |path| Ok(VerifyKeys::from_json(&files::read_text(path)?)?))
+    path.map_or_else(|| Ok(VerifyKeys::default()), files::read_keys)
 }

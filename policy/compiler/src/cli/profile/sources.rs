@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, ValueEnum};
-use nova_profile::{ImportedSeccomp, NovaExtension, Proposal, ProposalOptions, VERSION};
+use nova_profile::{ImportedSeccomp, NovaExtension, Profile, Proposal, ProposalOptions, VERSION};
 use nova_proto::ids::{ImageDigest, TenantId, WorkloadId};
 
 use super::read_profile;
@@ -100,7 +100,7 @@ pub(super) fn import(args: ImportArgs) -> anyhow::Result<ExitCode> {
         nova_profile::import(&name, &files::read_text(&args.file)?, args.name.as_deref())?;
     let ImportArgs { tenant, workload, image, .. } = args;
     let nova = NovaExtension::default();
-    let profile = nova_profile::Profile { version: VERSION, tenant, workload, image, serial: 1, seccomp, nova };
+    let profile = Profile { version: VERSION, tenant, workload, image, serial: 1, seccomp, nova };
     eprintln!(
         "nova-policy: the profile allows no programs yet: record the app, then add them with `profile \
          propose --from`"
@@ -123,11 +123,7 @@ pub(super) fn export(args: &ExportArgs) -> anyhow::Result<ExitCode> {
 
 /// Writes the profile and lists skipped entries on stderr. Their names are untrusted, so unprintable characters are
 /// replaced.
-fn write_profile(
-    output: &Path,
-    profile: &nova_profile::Profile,
-    skipped: &BTreeSet<String>,
-) -> anyhow::Result<ExitCode> {
+fn write_profile(output: &Path, profile: &Profile, skipped: &BTreeSet<String>) -> anyhow::Result<ExitCode> {
     for entry in skipped {
         let sanitized = entry.replace(|c: char| !nova_profile::is_printable_char(c), "?");
         eprintln!("nova-policy: skipped: {sanitized}");

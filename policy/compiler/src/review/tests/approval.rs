@@ -38,7 +38,6 @@ fn rejects_self_approval() {
     let public: BTreeMap<String, Value> = serde_json::from_str(&change.author.keys.to_json()).unwrap();
     let relabeled = VerifyKeys::from_json(&json!({"other": public["author"]}).to_string()).unwrap();
     assert!(matches!(check(&approval, &comparison, &change.next, &relabeled), Err(ApprovalError::SelfApproval(_))));
-    assert!(!change.author.pem.is_empty());
 }
 
 #[test]
@@ -46,11 +45,10 @@ fn binds_approval_to_one_change() {
     let change = RiskyChange::new();
     let (comparison, other) = (change.comparison(), signer("other"));
     let approval = approve(&comparison, &change.next, &other.key, "other").unwrap();
-    let approved = check(&approval, &comparison, &change.next, &other.keys).unwrap();
-    assert_eq!(approved.by, "other");
+    assert_eq!(check(&approval, &comparison, &change.next, &other.keys).unwrap(), "other");
 
     let reason = |approval: &Approval, comparison: &Comparison, keys: &VerifyKeys| {
-        check(approval, comparison, &change.next, keys).map(|approved| approved.by).map_err(|error| error.reason())
+        check(approval, comparison, &change.next, keys).map_err(|error| error.reason())
     };
     let mut moved = comparison.clone();
     moved.live.serial = 7;
@@ -67,11 +65,8 @@ fn binds_approval_to_one_change() {
     let edited = Approval { live_serial: 7, ..approval.clone() };
     assert_eq!(reason(&edited, &moved, &other.keys), Err("bad_signature"));
     for jws in ["", "..", "e30..AAAA", "a.b.c"] {
-        assert_eq!(
-            reason(&Approval { jws: jws.to_owned(), ..approval.clone() }, &comparison, &other.keys),
-            Err("bad_form"),
-            "{jws}"
-        );
+        let malformed = Approval { jws: jws.to_owned(), ..approval.clone() };
+        assert_eq!(reason(&malformed, &comparison, &other.keys), Err("bad_form"), "{jws}");
     }
     let mut risk_free = comparison.clone();
     risk_free.risks.clear();

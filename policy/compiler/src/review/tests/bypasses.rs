@@ -12,10 +12,8 @@ fn ignores_rule_order_and_ids() {
     assert!(kinds(&unchanged(), &unchanged()).is_empty());
     assert!(kinds(&unchanged(), &edit("id: x-out,", "id: x-outside,")).is_empty(), "same grant under a new ID");
     let line = BASE.lines().find(|line| line.contains("x-to-a")).unwrap().trim_start_matches("  - ");
-    assert!(
-        kinds(&unchanged(), &unchanged().without_rule("x-to-a").with_rule(line)).is_empty(),
-        "equivalent rules in a different order"
-    );
+    let reordered = unchanged().without_rule("x-to-a").with_rule(line);
+    assert!(kinds(&unchanged(), &reordered).is_empty(), "equivalent rules in a different order");
 }
 
 #[test]
@@ -77,10 +75,8 @@ fn flags_audit_pair_exposed_by_removed_rule() {
     // The reverse case: the exact rule is enforced.
     let exact = external_rule("www.example.org", "http: {methods: [GET], paths: [/a]}");
     let wildcard = external_rule("*.example.org", "http: {methods: [GET], paths: [/b]}, audit: true");
-    assert_eq!(
-        kind_names(&risks(&with_rule(&exact).with_rule(&wildcard), &with_rule(&wildcard), Some(""))),
-        ["audit_on"]
-    );
+    let (both, one) = (with_rule(&exact).with_rule(&wildcard), with_rule(&wildcard));
+    assert_eq!(kind_names(&risks(&both, &one, Some(""))), ["audit_on"]);
 }
 
 #[test]
@@ -101,22 +97,15 @@ fn compares_credentials_of_overlapping_hosts() {
     assert_eq!(kinds(&rules("/status, /v1/x"), &rules("/status")), ["credential_changed"]);
     assert!(kinds(&rules("/status"), &rules("/status, /other")).is_empty());
     // A host covered by a wildcard gains a credential.
-    let with_subdomain = |extra: &str| {
-        unchanged().with_first_rule(&wildcard("/status")).with_first_rule(&external_rule(
-            "api.example.com",
-            &format!("http: {{methods: [GET], paths: [/v1/x]}}{extra}"),
-        ))
-    };
-    assert_eq!(
-        kinds(&unchanged().with_first_rule(&wildcard("/status")), &with_subdomain(", credential: stripe-live")),
-        ["credential_changed"]
-    );
-    assert!(kinds(&unchanged().with_first_rule(&wildcard("/status")), &with_subdomain("")).is_empty());
+    let live = unchanged().with_first_rule(&wildcard("/status"));
+    assert_eq!(kinds(&live, &live.clone().with_first_rule(&charge)), ["credential_changed"]);
+    let plain = charge.replace(", credential: stripe-live", "");
+    assert!(kinds(&live, &live.clone().with_first_rule(&plain)).is_empty());
 }
 
 #[test]
 fn compares_targets_of_overlapping_hosts() {
-    let wildcard = external_rule("*.example.org", "http: {methods: [GET], paths: [/a]}");
+    let live = with_rule(&external_rule("*.example.org", "http: {methods: [GET], paths: [/a]}"));
     let exact = |to: &str, extra: &str| {
         format!(
             "{{id: new, tenant: t, from: {{workload: x}}, to: {{external: www.example.org, port: 443{to}}}, http: {{methods: [GET], paths: [/b]}}{extra}}}"
@@ -128,13 +117,9 @@ fn compares_targets_of_overlapping_hosts() {
         (", via: corp", "", "route_changed"),
         (", addresses: [10.1.0.0/16]", "", "wider_range"),
     ] {
-        assert_eq!(
-            kinds(&with_rule(&wildcard), &with_rule(&wildcard).with_first_rule(&exact(to, after))),
-            [expected],
-            "{to}{after}"
-        );
+        assert_eq!(kinds(&live, &live.clone().with_first_rule(&exact(to, after))), [expected], "{to}{after}");
     }
-    assert!(kinds(&with_rule(&wildcard), &with_rule(&wildcard).with_first_rule(&exact("", ""))).is_empty());
+    assert!(kinds(&live, &live.clone().with_first_rule(&exact("", ""))).is_empty());
 }
 
 #[test]
@@ -144,17 +129,9 @@ fn flags_newly_accepted_encoded_slash() {
     let slash = |rule: String| rule.replace("]}}", "], encoded_slash: true}}");
     let added = ["encoded_slash_added"];
     // Under a wildcard host that accepts no encoded slash, and above an exact host that does.
-    assert_eq!(
-        kinds(
-            &with_rule(&wildcard("'/**'")),
-            &with_rule(&wildcard("'/**'")).with_rule(&slash(exact("/a%2Fb").replace("www", "w2")))
-        ),
-        added
-    );
-    assert_eq!(
-        kinds(&with_rule(&wildcard("'/**'")), &with_rule(&wildcard("'/**'")).with_first_rule(&slash(exact("'/**'")))),
-        added
-    );
+    let strict = with_rule(&wildcard("'/**'"));
+    assert_eq!(kinds(&strict, &strict.clone().with_rule(&slash(exact("/a%2Fb").replace("www", "w2")))), added);
+    assert_eq!(kinds(&strict, &strict.clone().with_first_rule(&slash(exact("'/**'")))), added);
     let below = with_rule(&wildcard("/a")).with_rule(&slash(exact("/b")));
     assert_eq!(kinds(&below, &with_rule(&slash(wildcard("/a"))).with_rule(&slash(exact("/b")))), added);
     // Under a new ID, and next to an opaque TCP rule, which never granted such a request.
@@ -173,24 +150,18 @@ fn flags_newly_accepted_encoded_slash() {
     let wide = with_rule(&slash(wildcard("'/**'")));
     assert!(kinds(&wide, &with_rule(&slash(wildcard("'/**'"))).with_rule(&slash(exact("/a%2Fb")))).is_empty());
     assert!(kinds(&all, &some).is_empty());
-    assert!(kinds(&wide, &with_rule(&wildcard("'/**'"))).is_empty());
+    assert!(kinds(&wide, &strict).is_empty());
 }
 
 #[test]
 fn flags_credential_change_via_encoded_slash() {
-    let charge = |extra: &str| {
-        external_rule(
-            "api.example.com",
-            &format!("http: {{methods: [GET], paths: ['/s/*']{extra}}}, credential: stripe-live"),
-        )
-    };
-    let plain = |extra: &str| {
-        let rule = external_rule("api.example.com", &format!("http: {{methods: [GET], paths: ['/s/*']{extra}}}"));
-        rule.replace("id: r-", "id: first-")
+    let rule = |http: &str, extra: &str| {
+        external_rule("api.example.com", &format!("http: {{methods: [GET], paths: ['/s/*']{http}}}{extra}"))
     };
     let slash = ", encoded_slash: true";
     let base = |first: &str, second: &str| {
-        unchanged().without_rule("x-out").with_rule(&plain(first)).with_rule(&charge(second))
+        let plain = rule(first, "").replace("id: r-", "id: first-");
+        unchanged().without_rule("x-out").with_rule(&plain).with_rule(&rule(second, ", credential: stripe-live"))
     };
     // The first rule initially wins every path without an encoded slash, then wins those too.
     assert_eq!(kinds(&base("", slash), &base(slash, slash)), ["credential_changed"]);
@@ -292,7 +263,7 @@ fn flags_unknown_members() {
             flat::flatten(&nova_bundle::canonical::Json::parse(text.as_bytes()).unwrap())
         };
         let (before, after) = (flatten_data(&base_data()), flatten_data(&changed));
-        let mut findings = nova_engine::risk::RiskSet::default();
+        let mut findings = RiskSet::default();
         compare_data(&before, &after, None, &mut findings);
         let kinds: Vec<_> = findings.into_risks().into_iter().map(|risk| risk.kind).collect();
         assert_eq!(kinds, [RiskKind::UnknownDifference], "{pointer}");

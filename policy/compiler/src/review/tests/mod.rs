@@ -1,13 +1,11 @@
 //! Fixtures for reviewing two bundles that differ in one respect.
 
-use std::collections::BTreeMap;
-
-use nova_bundle::{Claims, KeyPair, SigningKey, VerifyKeys, build};
+use nova_bundle::{Claims, KeyPair, VerifyKeys, build};
 use nova_engine::{REGO, dangerous_unverified};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::testing;
+use crate::testing::{self, Signer};
 
 mod approval;
 mod bypasses;
@@ -124,18 +122,8 @@ fn base_data() -> Value {
     unchanged().data()
 }
 
-struct Signer {
-    key: SigningKey,
-    keys: VerifyKeys,
-    pem: String,
-    id: &'static str,
-}
-
 fn signer(id: &'static str) -> Signer {
-    let pair = KeyPair::es256().unwrap();
-    let mut keys = VerifyKeys::default();
-    keys.insert(id, pair.algorithm, &pair.public_pem);
-    Signer { key: SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap(), keys, pem: pair.private_pem, id }
+    Signer::new(id, &KeyPair::es256().unwrap())
 }
 
 fn pack_bundle(data: &Value, rego: &str, serial: u64, signer: &Signer) -> Vec<u8> {

@@ -74,12 +74,13 @@ fn ambiguous_paths() -> BundleSpec {
 const OTHER_HOST_RULE: &str = "{id: new, tenant: t, from: {workload: x}, to: {external: www.example.org, port: 443";
 const TOKEN_RULE: &str = "{id: token, tenant: t, from: {jwt: {issuer: i, subject: s}}, to: {workload: service-a, port: health}, http: {methods: [GET], paths: [/t]}}";
 
+/// Returns the base bundle with `paths` in the rule from `x` to service-a, followed by any further `http` keys.
+fn with_paths(paths: &str) -> BundleSpec {
+    edit(ORDERS, &format!("paths: {paths}}}}}"))
+}
+
 fn cases() -> Vec<Case> {
-    let mut all = requests();
-    all.extend(audit_and_credentials());
-    all.extend(destinations());
-    all.extend(workloads_and_callers());
-    all
+    [requests(), audit_and_credentials(), destinations(), workloads_and_callers()].into_iter().flatten().collect()
 }
 
 fn requests() -> Vec<Case> {
@@ -89,29 +90,30 @@ fn requests() -> Vec<Case> {
             "{{id: new, tenant: t, from: {{workload: x}}, to: {{workload: service-a, port: https}}, http: {{{http}}}}}"
         )
     };
+    let option = |name: &str, value: bool| with_paths(&format!("[/v1/orders], {name}: {value}"));
     let open = || edit(", http: {methods: [GET], paths: [/v1/orders]}}", "}");
     vec![
         case(RiskKind::WildcardHost, "an exact host under the wildcard", with_rule(&x_to(wildcard, STATUS)), with_rule(&x_to("www.example.org", STATUS))),
         case(
             RiskKind::WildcardPath,
             "one more path",
-            edit(ORDERS, "paths: [/v1/orders, '/v1/orders/**']}}"),
-            edit(ORDERS, "paths: [/v1/orders, /v1/items]}}"),
+            with_paths("[/v1/orders, '/v1/orders/**']"),
+            with_paths("[/v1/orders, /v1/items]"),
         ),
         case(
             RiskKind::WildcardPath,
             "a wildcard covered by an existing one",
-            edit(ORDERS, "paths: ['/v1/*/detail', '/v2/**']}}"),
-            edit(ORDERS, "paths: ['/v1/*/detail', '/v1/**']}}"),
+            with_paths("['/v1/*/detail', '/v2/**']"),
+            with_paths("['/v1/*/detail', '/v1/**']"),
         )
-        .with_live(edit(ORDERS, "paths: ['/v1/**']}}")),
+        .with_live(with_paths("['/v1/**']")),
         case(
             RiskKind::WildcardPath,
             "an existing wildcard extended to a read method",
-            edit(ORDERS, "paths: ['/v1/**']}}").with_rule(&x_to_a("methods: [POST], paths: [/v1/a, '/v1/**']")),
-            edit(ORDERS, "paths: ['/v1/**']}}").with_rule(&x_to_a("methods: [HEAD], paths: ['/v1/**']")),
+            with_paths("['/v1/**']").with_rule(&x_to_a("methods: [POST], paths: [/v1/a, '/v1/**']")),
+            with_paths("['/v1/**']").with_rule(&x_to_a("methods: [HEAD], paths: ['/v1/**']")),
         )
-        .with_live(edit(ORDERS, "paths: ['/v1/**']}}").with_rule(&x_to_a("methods: [POST], paths: [/v1/a]"))),
+        .with_live(with_paths("['/v1/**']").with_rule(&x_to_a("methods: [POST], paths: [/v1/a]"))),
         case(
             RiskKind::NewWriteMethod,
             "an additional read method",
@@ -135,8 +137,8 @@ fn requests() -> Vec<Case> {
         case(
             RiskKind::EncodedSlashAdded,
             "another path instead",
-            edit(ORDERS, "paths: [/v1/orders], encoded_slash: true}}"),
-            edit(ORDERS, "paths: [/v1/orders, /v1/items], encoded_slash: false}}"),
+            with_paths("[/v1/orders], encoded_slash: true"),
+            with_paths("[/v1/orders, /v1/items], encoded_slash: false"),
         ),
         case(
             RiskKind::EncodedSlashAdded,
@@ -144,18 +146,18 @@ fn requests() -> Vec<Case> {
             with_rule(&y_to("https", ENCODED_SLASH)),
             unchanged(),
         )
-        .with_near_miss_live(edit(ORDERS, "paths: [/v1/orders], encoded_slash: true}}")),
+        .with_near_miss_live(with_paths("[/v1/orders], encoded_slash: true")),
         case(
             RiskKind::EncodedPercentAdded,
             "the option set to false",
-            edit(ORDERS, "paths: [/v1/orders], encoded_percent: true}}"),
-            edit(ORDERS, "paths: [/v1/orders], encoded_percent: false}}"),
+            option("encoded_percent", true),
+            option("encoded_percent", false),
         ),
         case(
             RiskKind::EmptySegmentsAdded,
             "the option set to false",
-            edit(ORDERS, "paths: [/v1/orders], empty_segments: true}}"),
-            edit(ORDERS, "paths: [/v1/orders], empty_segments: false}}"),
+            option("empty_segments", true),
+            option("empty_segments", false),
         ),
         case(
             RiskKind::LiteralPathsAdded,
@@ -197,7 +199,7 @@ fn audit_and_credentials() -> Vec<Case> {
             with_rule(&x_to("api.stripe.com", &format!("{CHARGES}, credential: stripe-live"))),
             with_rule(&x_to("api.stripe.com", CHARGES)),
         ),
-        case(RiskKind::AuditOn, "one more rule, enforced", audit(), edit(ORDERS, "paths: [/v1/orders, /a]}}")),
+        case(RiskKind::AuditOn, "one more rule, enforced", audit(), with_paths("[/v1/orders, /a]")),
         case(RiskKind::AuditOff, "still audit", unchanged(), audit().edit("/v1/orders]", "/v1/orders, /a]")).with_live(audit()),
         case(
             RiskKind::NewAuditPair,

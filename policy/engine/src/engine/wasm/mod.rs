@@ -83,10 +83,8 @@ static MODULE_CACHE: Mutex<Option<(Vec<u8>, Module)>> = Mutex::new(None);
 fn compile(wasm: &[u8]) -> Result<Module, LoadError> {
     static ENGINE: OnceLock<Result<wasmtime::Engine, String>> = OnceLock::new();
     if wasm.len() > MAX_MODULE_BYTES {
-        return Err(LoadError::Compile(format!(
-            "{WASM_FILE} is {} bytes, over the limit of {MAX_MODULE_BYTES}",
-            wasm.len()
-        )));
+        let message = format!("{WASM_FILE} is {} bytes, over the limit of {MAX_MODULE_BYTES}", wasm.len());
+        return Err(LoadError::Compile(message));
     }
     let engine = ENGINE.get_or_init(|| {
         let mut config = Config::new();

@@ -28,18 +28,12 @@ fn load(rules: &str, evaluation: EngineKind) -> crate::Policy {
 fn largest_rule() -> String {
     let paths: Vec<String> = (0..MAX_PATHS).map(|number| format!("'/repos/*/*/op{number}/*'")).collect();
     let route = "from: {workload: x}, to: {external: a.test, port: 443}";
-    format!(
-        "- {{id: large, tenant: t, {route}, http: {{paths: [{}]}}}}
-",
-        paths.join(", ")
-    )
+    format!("- {{id: large, tenant: t, {route}, http: {{paths: [{}]}}}}\n", paths.join(", "))
 }
 
 fn manifest(entrypoint: &str, module: &str) -> Manifest {
     let wasm = vec![WasmModule { entrypoint: entrypoint.to_owned(), module: module.to_owned() }];
-    let mut manifest: Manifest = serde_json::from_str("{}").unwrap();
-    manifest.wasm = wasm;
-    manifest
+    Manifest { wasm, ..serde_json::from_str("{}").unwrap() }
 }
 
 fn load_error(wasm: &[u8], manifest: &Manifest) -> String {
@@ -61,8 +55,8 @@ fn rejects_invalid_modules() {
         (b"\0asm\x01\0\0\0", valid.clone(), "env.memory"),
         (&[0; MAX_MODULE_BYTES + 1], valid, "over the limit"),
     ] {
-        let got = load_error(wasm, &manifest);
-        assert!(got.contains(expected), "{got}");
+        let error = load_error(wasm, &manifest);
+        assert!(error.contains(expected), "{error}");
     }
 }
 
@@ -106,30 +100,15 @@ fn denies_over_budget_then_recovers() {
         Box::new(crate::engine::rego::RegoEngine::new(&rego, &text).unwrap()),
         Box::new(WasmEngine::new(WASM, &manifest(WASM_ENTRY_POINT, WASM_FILE), text).unwrap()),
     ];
-    let input_from = |source: &str| {
-        let text = format!(
-            r#"{{"direction":"egress","phase":"connect","source":"{source}","dest_host":"a.test","dest_port":443}}"#
-        );
-        serde_json::from_str(&text).unwrap()
-    };
+    let input_from = |source: &str| Input::egress_connect(source, &"a.test".parse().unwrap(), 443);
     for engine in engines {
         let pool = std::sync::Arc::new(crate::engine::InstancePool::new(engine));
         let policy = crate::engine::Policy { loaded: std::sync::Arc::clone(&small.loaded), pool };
-        let mut evaluator = Evaluator::new();
+        let (mut evaluator, name) = (Evaluator::new(), policy.engine_name());
         for _ in 0..2 {
             let over_budget = evaluator.decide(&policy, &input_from("service-a"));
-            assert_eq!(
-                (over_budget.allow, over_budget.reason.as_str()),
-                (false, "engine_error"),
-                "{}",
-                policy.engine_name()
-            );
-            assert_eq!(
-                evaluator.decide(&policy, &input_from("x")).reason.as_str(),
-                "no_grant",
-                "{}",
-                policy.engine_name()
-            );
+            assert_eq!((over_budget.allow, over_budget.reason.as_str()), (false, "engine_error"), "{name}");
+            assert_eq!(evaluator.decide(&policy, &input_from("x")).reason.as_str(), "no_grant", "{name}");
         }
     }
 }

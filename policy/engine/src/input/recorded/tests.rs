@@ -63,22 +63,19 @@ fn cases() -> Vec<(Input, AuditFields<'static>, Value)> {
     let token = |subject: Option<&str>, claims: &[(&str, &str)]| {
         let claims: BTreeMap<Arc<str>, Vec<Arc<str>>> =
             claims.iter().map(|(name, value)| ((*name).into(), vec![(*value).into()])).collect();
-        ingress(&Peer::Anonymous).with_token(Arc::new(Token {
-            issuer: "https://i".into(),
-            subject: subject.map(Into::into),
-            claims,
-        }))
+        let token = Token { issuer: "https://i".into(), subject: subject.map(Into::into), claims };
+        ingress(&Peer::Anonymous).with_token(Arc::new(token))
     };
     let token_peer = AuditFields { peer: "token:alice", peer_ca: "https://i", ..ingress_fields };
+    let partner = |peer| AuditFields { peer, peer_ca: "partner", ..ingress_fields };
+    let egress = |port| Input::egress_request("a", &host, port, "GET", &path());
     let port = json!({"port": "https"});
     vec![
-        (Input::egress_request("a", &host, 443, "GET", &path()), FIELDS, Value::Null),
+        (egress(443), FIELDS, Value::Null),
         (Input::egress_opaque("a", &host, 443), AuditFields { method: "CONNECT", path: "", ..FIELDS }, Value::Null),
         (Input::egress_connect("a", &host, 443), FIELDS, Value::Null),
         (
-            Input::egress_request("a", &host, 443, "GET", &path())
-                .with_upgrade("websocket")
-                .with_features(["via".into()]),
+            egress(443).with_upgrade("websocket").with_features(["via".into()]),
             FIELDS,
             json!({"upgrade": "websocket", "can": ["via"]}),
         ),
@@ -88,7 +85,7 @@ fn cases() -> Vec<(Input, AuditFields<'static>, Value)> {
             json!({"icmp": "echo"}),
         ),
         // The record's destination differs from the input's, as after a denied upgrade to port 443.
-        (Input::egress_request("a", &host, 80, "GET", &path()), FIELDS, json!({"dest_port": 80})),
+        (egress(80), FIELDS, json!({"dest_port": 80})),
         (ingress(&Peer::Local(id())), local_peer, port.clone()),
         (
             Input::ingress_connect("a", "https", &Peer::Local(id()), src_ip),
@@ -96,24 +93,12 @@ fn cases() -> Vec<(Input, AuditFields<'static>, Value)> {
             Value::Null,
         ),
         (ingress(&Peer::Anonymous), ingress_fields, port.clone()),
-        (
-            ingress(&Peer::External { ca: "partner".into(), id: id() }),
-            AuditFields { peer_ca: "partner", ..local_peer },
-            port.clone(),
-        ),
-        (
-            ingress(&named_peer(&["p.test"], None, None)),
-            AuditFields { peer: "dns:p.test", peer_ca: "partner", ..ingress_fields },
-            port.clone(),
-        ),
-        (
-            ingress(&named_peer(&[], Some("gw"), None)),
-            AuditFields { peer: "cn:gw", peer_ca: "partner", ..ingress_fields },
-            port.clone(),
-        ),
+        (ingress(&Peer::External { ca: "partner".into(), id: id() }), partner(local_peer.peer), port.clone()),
+        (ingress(&named_peer(&["p.test"], None, None)), partner("dns:p.test"), port.clone()),
+        (ingress(&named_peer(&[], Some("gw"), None)), partner("cn:gw"), port.clone()),
         (
             ingress(&named_peer(&["p.test", "q.test"], Some("gw"), Some(id()))),
-            AuditFields { peer_ca: "partner", ..local_peer },
+            partner(local_peer.peer),
             json!({"port": "https", "peer_cn": "gw", "peer_dns": ["p.test", "q.test"]}),
         ),
         (token(Some("alice"), &[]), token_peer, port.clone()),
@@ -158,10 +143,8 @@ fn rejects_modified_or_unsupported_record() {
         let hash = valid["input_hash"].as_str().unwrap().replacen("2-", "3-", 1);
         let mut newer_version = valid.clone();
         newer_version["input_hash"] = hash.into();
-        assert!(
-            matches!(Input::from_audit_record(&newer_version), Err(AuditInputError::UnsupportedVersion)),
-            "{newer_version}"
-        );
+        let result = Input::from_audit_record(&newer_version);
+        assert!(matches!(result, Err(AuditInputError::UnsupportedVersion)), "{newer_version}");
         let mut incomplete = valid;
         incomplete["direction"] = Value::Null;
         assert!(matches!(Input::from_audit_record(&incomplete), Err(AuditInputError::Input(_))), "{incomplete}");
