@@ -23,6 +23,7 @@ pub mod policy;
 pub mod protocol;
 pub mod proxy;
 pub mod reason;
+mod sync;
 pub mod tls;
 
 /// Unit tests use the production allocator, which tracks the memory of each connection.

@@ -12,8 +12,8 @@ use super::protocol::{
 };
 use super::{AdminState, replay, socket};
 use crate::conn::ConnectionInfo;
+use crate::endpoint::Endpoint;
 use crate::endpoint::rejections::EndpointRejection;
-use crate::endpoint::{Endpoint, EndpointStage};
 
 /// Handles one request. May block while it evaluates the policy or searches the audit log.
 pub(super) fn handle(state: &AdminState, request: Request) -> Result<Value, AdminError> {
@@ -33,10 +33,9 @@ pub(super) fn handle(state: &AdminState, request: Request) -> Result<Value, Admi
 }
 
 fn to_json(response: &impl Serialize) -> Result<Value, AdminError> {
-    let to_failure = |error| {
+    serde_json::to_value(response).map_err(|error| {
         AdminError::new(ErrorCode::Failed, format!("failed to serialize the response: {error}"), "report this as a bug")
-    };
-    serde_json::to_value(response).map_err(to_failure)
+    })
 }
 
 fn endpoints(state: &AdminState) -> Vec<EndpointView> {
@@ -64,7 +63,7 @@ fn endpoint_view(state: &AdminState, endpoint: &Endpoint) -> EndpointView {
             Backend::Hybrid { file, half_close: false, .. } => format!("hybrid {file} framed"),
             Backend::Uds { file } => format!("uds {}", file.as_str()),
         },
-        stage: stage(endpoint.stage()).to_owned(),
+        stage: endpoint.stage().to_string(),
         phase: phase.to_owned(),
         reason: reason.to_owned(),
         message: message.to_owned(),
@@ -88,32 +87,13 @@ fn missing_resources(state: &AdminState, endpoint: &Endpoint) -> Vec<String> {
 fn rejected_view(rejection: EndpointRejection) -> EndpointView {
     let EndpointRejection { pod, generation, phase, reason, message } = rejection;
     EndpointView {
-        workload: String::new(),
-        tenant: String::new(),
         pod_uid: pod,
         generation,
-        ip: String::new(),
-        backend: String::new(),
         stage: if phase == EndpointRejection::REJECTED { "refused" } else { "waiting" }.to_owned(),
         phase: phase.to_owned(),
         reason: reason.to_owned(),
         message,
-        ports: Vec::new(),
-        connections: 0,
-        max_connections: 0,
-        memory: 0,
-        svid_ttl_seconds: None,
-        lacks: Vec::new(),
-    }
-}
-
-fn stage(stage: EndpointStage) -> &'static str {
-    match stage {
-        EndpointStage::Waiting => "waiting",
-        EndpointStage::EgressOnly => "egress only",
-        EndpointStage::Serving => "serving",
-        EndpointStage::Draining => "draining",
-        EndpointStage::Closed => "closed",
+        ..EndpointView::default()
     }
 }
 
@@ -128,7 +108,7 @@ fn connections(state: &AdminState) -> Vec<ConnectionView> {
         direction: info.direction.as_str().to_owned(),
         workload: info.workload,
         peer: info.peer,
-        what: info.target,
+        target: info.target,
         age_ms: u64::try_from(now.saturating_duration_since(info.opened_at).as_millis()).unwrap_or(u64::MAX),
     };
     state.connections.list().into_iter().map(view).collect()

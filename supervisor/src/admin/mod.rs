@@ -12,8 +12,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use nova_daemon::admin;
-use nova_daemon::admin::AdminSocket;
+use nova_daemon::admin::{self, AdminSocket};
 use nova_daemon::component::ComponentRegistry;
 
 use crate::conn::ConnectionRegistry;
@@ -25,9 +24,6 @@ use crate::policy::active::PolicyCell;
 use crate::policy::bundles::BundleFeed;
 
 /// Serves admin requests on `socket` until `stop` resolves.
-///
-/// # Errors
-/// Fails if the socket cannot be registered with the runtime.
 pub async fn serve(socket: &AdminSocket, state: AdminState, stop: impl Future<Output = ()>) -> io::Result<()> {
     admin::serve(socket, move |request| handlers::handle(&state, request), stop).await
 }
@@ -46,7 +42,6 @@ pub struct AdminState {
     /// The sockets of apps that run on the node.
     pub sockets: Arc<AppSockets>,
     pub credentials: Arc<Credentials>,
-    /// The source of SVIDs and trust bundles.
     pub identity: Arc<dyn IdentitySource>,
     /// The configured value of `[identity] source`.
     pub identity_source: &'static str,

@@ -33,10 +33,7 @@ pub enum Request {
         revision: Option<String>,
     },
     /// Inspects the Unix socket of a pod's app, and tries to connect to it.
-    ExplainSocket {
-        /// The pod's UID.
-        pod: String,
-    },
+    ExplainSocket { pod: String },
     /// Evaluates an input against the active policy.
     Decide {
         /// A canonical decision input.
@@ -50,7 +47,7 @@ pub enum Request {
 }
 
 /// An entry in the response to [`Request::Endpoints`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointView {
     /// The workload ID. Empty for a rejected update.
     pub workload: String,
@@ -71,7 +68,6 @@ pub struct EndpointView {
     pub message: String,
     /// Each port as `name:port/mode/protocol`.
     pub ports: Vec<String>,
-    /// Number of open connections.
     pub connections: usize,
     pub max_connections: usize,
     /// Memory held by the connections, in bytes.
@@ -114,12 +110,10 @@ pub struct ConnectionView {
     pub decision_id: String,
     /// `ingress` or `egress`.
     pub direction: String,
-    /// The endpoint's workload.
     pub workload: String,
-    /// The remote peer.
     pub peer: String,
     /// Port name or destination.
-    pub what: String,
+    pub target: String,
     pub age_ms: u64,
 }
 
@@ -127,7 +121,6 @@ pub struct ConnectionView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadyView {
     pub node: String,
-    /// Whether all checks pass.
     pub ready: bool,
     pub checks: Vec<CheckView>,
     pub connections: BudgetView,
@@ -142,7 +135,6 @@ pub struct ReadyView {
 pub struct IdentityView {
     /// The configured value of `[identity] source`.
     pub source: String,
-    /// The node's trust domain.
     pub trust_domain: String,
     /// Seconds since the source last confirmed the trust bundles.
     pub roots_age_seconds: u64,
@@ -159,7 +151,6 @@ pub struct BudgetView {
     pub guaranteed: usize,
     /// Size of the pool that endpoints share beyond their reservations.
     pub shared: usize,
-    /// Shared connections in use.
     pub shared_open: usize,
 }
 
@@ -188,7 +179,6 @@ pub struct DecisionView {
     pub revision: String,
     /// `allow`, `deny` or `would_deny`.
     pub verdict: String,
-    /// The reason code.
     pub reason: String,
     /// ID of the deciding rule. Empty if there is none.
     pub rule: String,
@@ -212,7 +202,6 @@ pub struct ExplanationView {
 /// The explanation for one end of a call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndView {
-    /// The decision input at this end.
     pub input: Value,
     pub explanation: ExplanationView,
 }
@@ -220,11 +209,9 @@ pub struct EndView {
 /// The evaluation of one rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RuleView {
-    /// The rule ID.
     pub rule: String,
     /// Whether the rule applies to this caller and destination.
     pub candidate: bool,
-    /// Whether the rule is in audit mode.
     pub audit: bool,
     /// The rule's checks, in evaluation order.
     pub tests: Vec<TestView>,
@@ -235,10 +222,8 @@ pub struct RuleView {
 pub struct TestView {
     /// The attribute checked, such as `peer`, `method` or `path`.
     pub test: String,
-    /// The value that the rule requires.
-    pub wanted: String,
-    /// The value in the input.
-    pub got: String,
+    pub expected: String,
+    pub actual: String,
     pub ok: bool,
 }
 
@@ -246,11 +231,8 @@ pub struct TestView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplayView {
     pub decision_id: String,
-    /// Timestamp of the audit record.
     pub time: String,
-    /// The decision as the audit log recorded it.
     pub recorded: DecisionView,
-    /// The recorded input.
     pub input: Value,
     /// The decision under the original revision. `None` if the node no longer has it; see `notes`.
     pub then: Option<ExplanationView>,

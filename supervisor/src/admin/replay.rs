@@ -18,7 +18,6 @@ use crate::policy::bundles::MAX_STORED_BUNDLES;
 
 const MAX_DECISION_ID_LEN: usize = 64;
 
-/// Explains the active policy's decision for `input`.
 pub(super) fn explain(state: &AdminState, input: Value) -> Result<ExplanationView, AdminError> {
     let input = prepare_input(state, input)?;
     Ok(view::effective_explanation(state, &*active_policy(state)?, &input))
@@ -35,11 +34,8 @@ pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str
         None => active_policy(state)?,
         Some(revision) => state.feed.by_revision(revision, SystemTime::now()).ok_or_else(|| {
             let message = format!("revision {revision} is not in the store, which keeps the last {MAX_STORED_BUNDLES}");
-            AdminError::new(
-                ErrorCode::NotFound,
-                message,
-                "use a revision from an audit record, or omit it to query the active policy",
-            )
+            let remedy = "use a revision from an audit record, or omit it to query the active policy";
+            AdminError::new(ErrorCode::NotFound, message, remedy)
         })?,
     };
     let endpoints = state.endpoints.load();
@@ -57,7 +53,6 @@ pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str
     Ok(inputs.map(|input| explain_end(&input)).collect())
 }
 
-/// Returns the active policy's decision for `input`.
 pub(super) fn decide(state: &AdminState, input: Value) -> Result<DecisionView, AdminError> {
     let input = prepare_input(state, input)?;
     let policy = active_policy(state)?;
@@ -72,19 +67,13 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
     let recorded = view::recorded(&record);
     let input = Input::from_audit_record(&record).map_err(|error| {
         let message = format!("failed to replay the audit record of decision {decision_id}: {error}");
-        AdminError::new(
-            ErrorCode::Failed,
-            message,
-            "use the release that wrote the record; if that is this release, the record was modified",
-        )
+        let remedy = "use the release that wrote the record; if that is this release, the record was modified";
+        AdminError::new(ErrorCode::Failed, message, remedy)
     })?;
     let Some(input) = input else {
         let message = format!("decision {decision_id} ended as {} before the policy was evaluated", recorded.reason);
-        return Err(AdminError::new(
-            ErrorCode::NoDecision,
-            message,
-            "see the record's reason; there is no decision to replay",
-        ));
+        let remedy = "see the record's reason; there is no decision to replay";
+        return Err(AdminError::new(ErrorCode::NoDecision, message, remedy));
     };
     let mut notes = Vec::new();
     let then = recorded_policy(state, &recorded.revision, &mut notes).map(|policy| view::explanation(&policy, &input));
@@ -96,10 +85,9 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
     if let Some(original) = &then {
         notes.extend(explain_mismatch(&original.decision, &recorded, record["detail"].as_str().unwrap_or_default()));
     }
-    let time = record["time"].as_str().unwrap_or_default().to_owned();
     Ok(ReplayView {
         decision_id: decision_id.to_owned(),
-        time,
+        time: record["time"].as_str().unwrap_or_default().to_owned(),
         recorded,
         input: serde_json::to_value(&input).unwrap_or_default(),
         then,
@@ -120,12 +108,9 @@ fn prepare_input(state: &AdminState, input: Value) -> Result<Input, AdminError> 
 
 fn parse_input(input: Value) -> Result<Input, AdminError> {
     serde_json::from_value(input).map_err(|error| {
-        AdminError::new(
-            ErrorCode::BadInput,
-            format!("not a decision input: {error}"),
-            "specify direction and phase, then source, dest_host and dest_port (egress) or target, port and \
-             src_ip (ingress), and method and path for phase request",
-        )
+        let remedy = "specify direction and phase, then source, dest_host and dest_port (egress) or target, port and \
+                      src_ip (ingress), and method and path for phase request";
+        AdminError::new(ErrorCode::BadInput, format!("not a decision input: {error}"), remedy)
     })
 }
 
@@ -163,16 +148,14 @@ fn recorded_policy(state: &AdminState, revision: &str, notes: &mut Vec<String>) 
 /// Explains a mismatch between the recorded and the replayed verdict. The engine is deterministic, so a later stage
 /// must have denied the call.
 fn explain_mismatch(replayed: &DecisionView, recorded: &DecisionView, detail: &str) -> Option<String> {
-    let detail = if detail.is_empty() { String::new() } else { format!(" ({detail})") };
+    let cause = if detail.is_empty() { recorded.reason.clone() } else { format!("{} ({detail})", recorded.reason) };
     match (replayed.verdict.as_str(), recorded.verdict.as_str()) {
-        (policy, "deny") if policy != "deny" => Some(format!(
-            "the policy allowed the call, but it was later denied for another reason: {}{detail}",
-            recorded.reason
-        )),
-        (policy, "error") if policy != "deny" => Some(format!(
-            "the policy allowed the call, but it later failed for another reason: {}{detail}",
-            recorded.reason
-        )),
+        (policy, "deny") if policy != "deny" => {
+            Some(format!("the policy allowed the call, but it was later denied for another reason: {cause}"))
+        }
+        (policy, "error") if policy != "deny" => {
+            Some(format!("the policy allowed the call, but it later failed for another reason: {cause}"))
+        }
         ("deny", recorded) if recorded != "deny" => Some(
             "the audit record shows an allow, but the replay denies it: report this with the bundle and the record"
                 .into(),

@@ -32,11 +32,8 @@ pub(super) fn explain(state: &AdminState, pod: &str) -> Result<SocketView, Admin
         }
         Backend::Vsock { .. } | Backend::Hybrid { .. } => {
             let remedy = "choose a pod whose backend is uds; `endpoints` lists them";
-            return Err(AdminError::new(
-                ErrorCode::BadInput,
-                format!("pod {pod} runs in a guest and has no socket on the node"),
-                remedy,
-            ));
+            let message = format!("pod {pod} runs in a guest and has no socket on the node");
+            return Err(AdminError::new(ErrorCode::BadInput, message, remedy));
         }
     };
     let Some(status) = endpoint.status.load_full() else { return Ok(view) };

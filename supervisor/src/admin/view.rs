@@ -2,8 +2,7 @@
 
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
-use nova_engine::explain;
-use nova_engine::explain::{Check, RuleEvaluation};
+use nova_engine::explain::{self, Check, RuleEvaluation};
 use nova_engine::input::Input;
 use serde_json::Value;
 
@@ -91,11 +90,10 @@ pub(super) fn explanation(policy: &Policy, input: &Input) -> ExplanationView {
 
 fn rule_view(evaluation: RuleEvaluation) -> RuleView {
     let RuleEvaluation { rule, candidate, audit, tests, .. } = evaluation;
-    let to_view = |Check { test, wanted, got, ok }| TestView { test: test.to_owned(), wanted, got, ok };
+    let to_view = |Check { test, expected, actual, ok }| TestView { test: test.to_owned(), expected, actual, ok };
     RuleView { rule, candidate, audit, tests: tests.into_iter().map(to_view).collect() }
 }
 
-/// Extracts the decision from an audit record.
 pub(super) fn recorded(record: &Value) -> DecisionView {
     let text = |field: &str| record[field].as_str().unwrap_or_default().to_owned();
     DecisionView {

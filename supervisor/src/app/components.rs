@@ -9,10 +9,7 @@ use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::metrics_server::MetricsServer;
 
-use super::ca_expiry::PodCaExpiryMonitor;
-use super::identities::SvidMonitor;
-use super::migration::TcpMigrationCheck;
-use super::sockets::AppSocketMonitor;
+use super::monitors::{AppSocketMonitor, PodCaExpiryMonitor, SvidMonitor, TcpMigrationCheck};
 use super::worker::SharedState;
 use crate::audit::AuditSink;
 use crate::config::{Config, Mode};
@@ -26,24 +23,18 @@ pub(super) fn all(
     shared: &SharedState,
     running: impl IntoIterator<Item = Arc<dyn Component>>,
 ) -> Vec<Arc<dyn Component>> {
+    let (inputs, endpoints) = (&shared.inputs, || Arc::clone(&shared.endpoints));
     let mut components: Vec<Arc<dyn Component>> = running.into_iter().collect();
     components.push(Arc::clone(&shared.audit) as _);
     components.push(Arc::new(ConfigWarnings::from_config(config)));
     components.push(Arc::new(TcpMigrationCheck));
-    components
-        .push(Arc::new(TrafficMetrics { audit: Arc::clone(&shared.audit), endpoints: Arc::clone(&shared.endpoints) }));
-    components.push(Arc::new(AppSocketMonitor {
-        sockets: Arc::clone(&shared.links.sockets),
-        endpoints: Arc::clone(&shared.endpoints),
-    }));
-    components.extend(shared.inputs.components());
-    components.push(Arc::new(SvidMonitor {
-        source: Arc::clone(&shared.inputs.identity),
-        endpoints: Arc::clone(&shared.endpoints),
-        max_ttl: config.trust.max_ttl,
-    }));
-    components.push(Arc::new(PodCaExpiryMonitor::new(&shared.inputs.pod_cas, &shared.endpoints)));
-    components.push(Arc::clone(&shared.endpoints) as _);
+    components.push(Arc::new(TrafficMetrics { audit: Arc::clone(&shared.audit), endpoints: endpoints() }));
+    components.push(Arc::new(AppSocketMonitor { sockets: Arc::clone(&shared.links.sockets), endpoints: endpoints() }));
+    components.extend(inputs.components());
+    let source = Arc::clone(&inputs.identity);
+    components.push(Arc::new(SvidMonitor { source, endpoints: endpoints(), max_ttl: config.trust.max_ttl }));
+    components.push(Arc::new(PodCaExpiryMonitor { pod_cas: Arc::clone(&inputs.pod_cas), endpoints: endpoints() }));
+    components.push(endpoints());
     components
 }
 

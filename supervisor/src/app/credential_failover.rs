@@ -36,9 +36,8 @@ pub(super) async fn watch(
                 .get_or_insert_with(|| ScopedTask::spawn(pair.clone().advertise_credentials(spec.ip).map(drop)));
         }
         let only_on_peer = is_stale && pair.peer_has_credentials(spec.ip).await;
-        endpoint
-            .peer_has_credentials
-            .send_if_modified(|current| std::mem::replace(current, only_on_peer) != only_on_peer);
+        let update = |current: &mut bool| std::mem::replace(current, only_on_peer) != only_on_peer;
+        endpoint.peer_has_credentials.send_if_modified(update);
         let _ = tokio::time::timeout(POLL_INTERVAL, stage.changed()).await;
     }
 }

@@ -3,7 +3,8 @@
 use std::collections::HashMap;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -13,11 +14,10 @@ use nova_model::{Backend, Port};
 use socket2::Socket;
 use tokio::sync::watch;
 
-use super::credential_failover;
-use super::egress_sockets::EgressListeners;
 use super::guests::{self, EgressAcceptor, HybridGuest, VsockGuest, VsockRegistry};
 use super::task::ScopedTask;
 use super::worker::SharedState;
+use super::{credential_failover, egress_sockets};
 use crate::audit::AuditSink;
 use crate::config::{Config, CredentialConfig};
 use crate::control::DataPlane;
@@ -30,6 +30,7 @@ use crate::net::listen;
 use crate::net::pair::InstancePair;
 use crate::policy::active::PolicyCell;
 use crate::proxy::accept::Workers;
+use crate::sync::lock;
 use crate::tls::Certificates;
 
 /// Upper bound on a health check. The control service applies its own timeout as well.
@@ -78,7 +79,12 @@ impl NodeDataPlane {
     /// Accepts the endpoint's outbound connections on the current runtime, until the returned guard is dropped.
     fn start_acceptor(&self, endpoint: &Arc<Endpoint>) -> io::Result<Box<dyn Send>> {
         let spec = endpoint.spec();
-        let acceptor = EgressAcceptor::new(&self.workers, endpoint, &self.audit, &self.policy);
+        let acceptor = EgressAcceptor {
+            workers: self.workers.clone(),
+            endpoint: Arc::clone(endpoint),
+            audit: Arc::clone(&self.audit),
+            policy: Arc::clone(&self.policy),
+        };
         match &spec.guest.backend {
             Backend::Vsock { cid } => Ok(Box::new(VsockGuest::register(&self.vsock_registry, *cid, acceptor))),
             Backend::Hybrid { file, vmm_uid, .. } => {
@@ -90,10 +96,11 @@ impl NodeDataPlane {
                 Ok(Box::new(HybridGuest::listen(listener, acceptor)))
             }
             // Only the broker can share a socket between both instances. Without one, the app has no egress socket.
-            Backend::Uds { .. } => match self.links.sockets.broker() {
-                Some(broker) => Ok(Box::new(EgressListeners::open(broker.to_owned(), acceptor, self.pair.clone()))),
-                None => Ok(Box::new(())),
-            },
+            Backend::Uds { .. } => {
+                let serve =
+                    |broker: &Path| egress_sockets::serve(broker.to_owned(), Arc::new(acceptor), self.pair.clone());
+                Ok(Box::new(self.links.sockets.broker().map(serve).map(ScopedTask::spawn)))
+            }
         }
     }
 
@@ -172,12 +179,8 @@ impl DataPlane for NodeDataPlane {
 
     fn supersede(&self, endpoint: &Arc<Endpoint>, port: &Port) {
         let draining_ports = lock(&self.draining_ports);
-        for draining in draining_ports
-            .get(&endpoint_key(endpoint))
-            .into_iter()
-            .flatten()
-            .filter(|draining| is_incompatible_replacement(port, &draining.spec))
-        {
+        let ports = draining_ports.get(&endpoint_key(endpoint)).into_iter().flatten();
+        for draining in ports.filter(|draining| is_incompatible_replacement(port, &draining.spec)) {
             draining.stage_tx.send_replace(PortStage::Closed);
         }
     }
@@ -185,12 +188,8 @@ impl DataPlane for NodeDataPlane {
     fn accept_guest(&self, endpoint: &Arc<Endpoint>) -> io::Result<Box<dyn Send>> {
         let _context = self.runtime.enter();
         let spawn_watcher = |store| {
-            ScopedTask::spawn(credential_failover::watch(
-                Arc::clone(endpoint),
-                store,
-                Arc::clone(&self.policy),
-                self.pair.clone(),
-            ))
+            let (policy, pair) = (Arc::clone(&self.policy), self.pair.clone());
+            ScopedTask::spawn(credential_failover::watch(Arc::clone(endpoint), store, policy, pair))
         };
         Ok(Box::new((self.start_acceptor(endpoint)?, self.remote_credentials.clone().map(spawn_watcher))))
     }
@@ -218,9 +217,4 @@ fn port_key(endpoint: &Arc<Endpoint>, port: &Port) -> PortKey {
 
 fn endpoint_key(endpoint: &Arc<Endpoint>) -> usize {
     Arc::as_ptr(endpoint) as usize
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    // Every critical section is a single map operation, so a poisoned lock still holds a consistent map.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -37,21 +37,13 @@ const MAX_DEPENDENCY_SOCKETS: usize = 16;
 /// Interval at which to check for changed dependencies and for the death of the peer instance.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Accepts on all of an endpoint's egress sockets until dropped.
-pub(super) struct EgressListeners(#[allow(dead_code, reason = "held for its Drop")] ScopedTask);
-
-impl EgressListeners {
-    /// Starts accepting on the current runtime. `broker` is the path of the socket broker.
-    pub(super) fn open(broker: PathBuf, acceptor: EgressAcceptor, pair: InstancePair) -> Self {
-        Self(ScopedTask::spawn(reconcile_loop(broker, Arc::new(acceptor), pair)))
-    }
-}
-
-async fn reconcile_loop(broker: PathBuf, acceptor: Arc<EgressAcceptor>, pair: InstancePair) {
+/// Accepts on all of an endpoint's egress sockets until dropped. `broker` is the path of the socket broker.
+pub(super) async fn serve(broker: PathBuf, acceptor: Arc<EgressAcceptor>, pair: InstancePair) {
+    let endpoint = &acceptor.endpoint;
     let mut open: BTreeMap<SocketFile, ScopedTask> = BTreeMap::new();
     let (mut warned, mut advertisement) = (BTreeSet::new(), None);
     loop {
-        let (spec, mut stage, serves) = (acceptor.spec(), acceptor.watch_stage(), acceptor.serves_calls());
+        let (spec, mut stage, serves) = (endpoint.spec(), endpoint.watch_stage(), acceptor.serves_calls());
         if !serves {
             // Stop advertising before querying the peer, or both instances could defer to each other.
             advertisement = None;
@@ -99,10 +91,8 @@ fn spawn_listener(
     let request = BrokerRequest { operation: BrokerOperation::Listen, pod: pod.clone(), file: file.clone() };
     let (broker, acceptor) = (broker.to_owned(), Arc::clone(acceptor));
     ScopedTask::spawn(async move {
-        serve_brokered_listener(&broker, &request, |listener| {
-            Arc::clone(&acceptor).accept_egress_socket(listener, socket.clone())
-        })
-        .await;
+        let accept = |listener| Arc::clone(&acceptor).accept_egress_socket(listener, socket.clone());
+        serve_brokered_listener(&broker, &request, accept).await;
     })
 }
 
@@ -115,15 +105,13 @@ mod tests {
 
     #[test]
     fn lists_proxy_and_dependency_sockets() {
-        let mut spec = EndpointSpec::clone(&crate::endpoint::table::tests::endpoint("a", "10.0.0.1", 3).spec());
+        let mut spec = crate::endpoint::table::tests::spec();
         let dependency = |host: &str| Dependency { host: Host::parse(host).unwrap(), port: 443, guest_ip: None };
         spec.dependencies = vec![dependency("db.t.nova"), dependency(&"h".repeat(60))];
         let mut warned = BTreeSet::new();
         let desired = |spec: &EndpointSpec, warned: &mut _| {
-            super::desired_sockets(spec, warned)
-                .into_iter()
-                .map(|(file, socket)| (file.as_str().to_owned(), socket))
-                .collect::<Vec<_>>()
+            let sockets = desired_sockets(spec, warned).into_iter();
+            sockets.map(|(file, socket)| (file.as_str().to_owned(), socket)).collect::<Vec<_>>()
         };
         let to_db = ("mesh.db.t.nova_443.sock".to_owned(), EgressSocket::Dependency("db.t.nova:443".to_owned()));
         assert_eq!(desired(&spec, &mut warned), [to_db, (EGRESS_SOCKET.to_owned(), EgressSocket::Proxy)]);

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -13,47 +13,28 @@ use nova_daemon::guest::{AcceptOutcome, GuestSocket, HybridListener, UnknownGues
 use nova_daemon::pressure::AcceptBackoff;
 use nova_daemon::unix::UnixListener;
 use nova_engine::input::Direction;
-use tokio::sync::{mpsc, watch};
-use tokio::task::AbortHandle;
+use tokio::sync::mpsc;
 
+use super::task::ScopedTask;
 use crate::audit::{AuditSink, Record, RecordKind};
-use crate::endpoint::{Admission, Endpoint, EndpointSpec, EndpointStage};
+use crate::endpoint::{Admission, Endpoint};
 use crate::policy::active::PolicyCell;
 use crate::proxy::accept::{EgressSocket, GuestConnection, Workers};
 use crate::reason::Reason;
+use crate::sync::lock;
 
 /// Maximum time that the endpoint's rate limit may delay a connection before it is rejected.
 const MAX_RATE_LIMIT_DELAY: Duration = Duration::from_secs(10);
 
 /// Admits the outbound connections of one endpoint and dispatches them to the data-plane threads.
 pub(super) struct EgressAcceptor {
-    workers: Workers,
-    endpoint: Arc<Endpoint>,
-    audit: Arc<AuditSink>,
-    policy: Arc<PolicyCell>,
+    pub(super) workers: Workers,
+    pub(super) endpoint: Arc<Endpoint>,
+    pub(super) audit: Arc<AuditSink>,
+    pub(super) policy: Arc<PolicyCell>,
 }
 
 impl EgressAcceptor {
-    pub(super) fn new(
-        workers: &Workers,
-        endpoint: &Arc<Endpoint>,
-        audit: &Arc<AuditSink>,
-        policy: &Arc<PolicyCell>,
-    ) -> Self {
-        let (endpoint, audit, policy) = (Arc::clone(endpoint), Arc::clone(audit), Arc::clone(policy));
-        Self { workers: workers.clone(), endpoint, audit, policy }
-    }
-
-    /// Returns the endpoint's current spec.
-    pub(super) fn spec(&self) -> Arc<EndpointSpec> {
-        self.endpoint.spec()
-    }
-
-    /// Subscribes to changes of the endpoint's stage.
-    pub(super) fn watch_stage(&self) -> watch::Receiver<EndpointStage> {
-        self.endpoint.watch_stage()
-    }
-
     /// Returns whether this instance can serve a new call to completion, and no worse than its peer could.
     pub(super) fn serves_calls(&self) -> bool {
         self.policy.serves_new_calls(&self.endpoint)
@@ -155,14 +136,14 @@ impl EgressAcceptor {
 /// The listener for one hybrid vsock guest. Dropping it removes the socket file.
 pub(super) struct HybridGuest {
     socket: PathBuf,
-    accept_task: AbortHandle,
+    _accept_task: ScopedTask,
 }
 
 impl HybridGuest {
     /// Starts accepting on the current runtime.
     pub(super) fn listen(listener: HybridListener, acceptor: EgressAcceptor) -> Self {
         let socket = listener.path().to_owned();
-        Self { socket, accept_task: tokio::spawn(Arc::new(acceptor).accept_hybrid(listener)).abort_handle() }
+        Self { socket, _accept_task: ScopedTask::spawn(Arc::new(acceptor).accept_hybrid(listener)) }
     }
 }
 
@@ -170,7 +151,6 @@ impl Drop for HybridGuest {
     fn drop(&mut self) {
         // Remove the file now. By the time the aborted task ends, the path may belong to the next generation.
         let _ = std::fs::remove_file(&self.socket);
-        self.accept_task.abort();
     }
 }
 
@@ -182,15 +162,7 @@ type AdmittedStream = (GuestSocket, Admitted);
 #[derive(Default)]
 pub(super) struct VsockRegistry {
     entries: Mutex<HashMap<u32, VsockEntry>>,
-    /// Tracks connections from unregistered CIDs.
     pub(super) unknown_cids: Arc<UnknownGuests>,
-}
-
-impl VsockRegistry {
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<u32, VsockEntry>> {
-        // Every critical section is a single map operation, so a poisoned lock still holds a consistent map.
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 #[derive(Clone)]
@@ -200,11 +172,10 @@ struct VsockEntry {
     admitted_tx: mpsc::UnboundedSender<AdmittedStream>,
 }
 
-/// Runs the accept loop of the shared `AF_VSOCK` listener.
 pub(super) async fn accept_vsock(listener: VsockListener, registry: Arc<VsockRegistry>, mut backoff: AcceptBackoff) {
     loop {
         let (cid, stream) = backoff.next("vsock guests", || listener.accept()).await;
-        let entry = registry.lock().get(&cid).cloned();
+        let entry = lock(&registry.entries).get(&cid).cloned();
         let Some(guest) = entry else {
             registry.unknown_cids.record(cid);
             continue;
@@ -234,14 +205,14 @@ impl VsockGuest {
         let acceptor = Arc::new(acceptor);
         let (admitted_tx, queue) = mpsc::unbounded_channel();
         tokio::spawn(Arc::clone(&acceptor).forward(queue));
-        registry.lock().insert(cid, VsockEntry { acceptor: Arc::clone(&acceptor), admitted_tx });
+        lock(&registry.entries).insert(cid, VsockEntry { acceptor: Arc::clone(&acceptor), admitted_tx });
         Self { cid, registry: Arc::clone(registry), acceptor }
     }
 }
 
 impl Drop for VsockGuest {
     fn drop(&mut self) {
-        let mut entries = self.registry.lock();
+        let mut entries = lock(&self.registry.entries);
         if entries.get(&self.cid).is_some_and(|entry| Arc::ptr_eq(&entry.acceptor, &self.acceptor)) {
             entries.remove(&self.cid);
         }

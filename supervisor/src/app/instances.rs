@@ -42,7 +42,6 @@ fn normalize_lexically(file: &Path) -> PathBuf {
     normalized
 }
 
-/// Reports to `policy` whether the audit log is writable.
 pub(super) async fn watch_audit_log(audit: Arc<AuditSink>, policy: Arc<PolicyCell>) {
     let mut writable = Debounce { value: audit.is_writable(), differs_since: None };
     loop {
@@ -54,7 +53,6 @@ pub(super) async fn watch_audit_log(audit: Arc<AuditSink>, policy: Arc<PolicyCel
 /// A boolean that changes only after its input has differed for [`DEBOUNCE_PERIOD`].
 struct Debounce {
     value: bool,
-    /// When the input started to differ from `value`.
     differs_since: Option<Instant>,
 }
 

@@ -8,19 +8,16 @@
 //! The route helper must be spawned before privileges are dropped, and privileges must be dropped before any thread
 //! starts or any untrusted input is read.
 
-mod ca_expiry;
 mod components;
 mod credential_failover;
 mod data_plane;
 mod egress_sockets;
 mod guests;
-mod identities;
 mod inputs;
 mod instances;
-mod migration;
+mod monitors;
 pub mod preflight;
 mod sandbox;
-mod sockets;
 mod startup_time;
 mod task;
 mod trust;
@@ -42,6 +39,7 @@ use nova_proto::ids::PodUid;
 use tokio::sync::mpsc;
 
 use self::components::ShutdownFlag;
+use self::data_plane::NodeDataPlane;
 use self::inputs::Inputs;
 use self::worker::{SharedState, WorkerService};
 use crate::admin::{self, AdminState};
@@ -62,14 +60,12 @@ use crate::proxy::accept::Workers;
 /// A fatal error during startup or shutdown.
 #[derive(Debug, thiserror::Error)]
 pub enum AppError {
-    /// The route helper failed.
     #[error("failed to set up managed routes")]
     Routes(#[from] crate::net::routes::RouteError),
     #[error("failed to drop privileges")]
     Privileges(#[from] privileges::PrivilegeError),
     #[error("failed to enter the sandbox")]
     Sandbox(#[from] SandboxError),
-    /// The run directory is unusable.
     #[error(transparent)]
     RunDir(#[from] RunDirError),
     /// Preflight checks failed, before the supervisor changed anything.
@@ -83,18 +79,10 @@ pub enum AppError {
     #[error("failed to open the admin socket")]
     AdminSocket(#[from] AdminSocketError),
     #[error("failed to open the audit log {path}; create its directory, or correct [audit] file")]
-    Audit {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Audit { path: PathBuf, source: io::Error },
     /// The supervisor stopped with audit records that could not be written.
     #[error("{lines} records could not be written to the audit log {path}; free space on its disk")]
-    AuditRecordsLost {
-        /// Number of lost records.
-        lines: u64,
-        path: PathBuf,
-    },
+    AuditRecordsLost { lines: u64, path: PathBuf },
     /// The supervisor stopped while a write to the audit log was blocked.
     #[error("the last records of the audit log {0} may be missing: a write to it did not return")]
     AuditStuck(PathBuf),
@@ -140,12 +128,8 @@ pub fn run(config: Config) -> Result<(), AppError> {
         .enable_all()
         .build()
         .map_err(system_error("failed to start the control runtime"))?;
-    let result = runtime.block_on(serve(
-        &config,
-        inputs,
-        certificate,
-        ProcessState { started, budget, routes, pair, confinement },
-    ));
+    let process = ProcessState { started, budget, routes, pair, confinement };
+    let result = runtime.block_on(serve(&config, inputs, certificate, process));
     runtime.shutdown_background();
     result
 }
@@ -218,8 +202,9 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
     let serve_result = admin::serve(&admin_socket, admin_state, stopped).await;
     // Stop the workers last, so that their buffered audit records reach the file.
     workers.stop().await;
-    // A panic in this task is logged, and does not affect the audit records of other threads.
-    let _ = tokio::spawn(flush_audit(Arc::clone(&shared.audit))).await;
+    // Flush the control thread's records. A panic in this task is logged, and does not affect those of other threads.
+    let audit = Arc::clone(&shared.audit);
+    let _ = tokio::spawn(async move { audit.flush() }).await;
     let audit_result =
         ensure_audit_flushed(&shared.audit, &config.audit.file).inspect_err(|error| tracing::error!("{error}"));
     serve_result.map_err(system_error("failed to serve the admin socket"))?;
@@ -267,11 +252,6 @@ async fn tick_audit_sink(audit: Arc<AuditSink>) {
     }
 }
 
-/// Flushes the audit records of the thread that this task runs on.
-async fn flush_audit(audit: Arc<AuditSink>) {
-    let _ = audit.flush();
-}
-
 fn open_feed(config: &Config, shared: &SharedState) -> Result<Arc<BundleFeed>, AppError> {
     let (policy, trust) = (Arc::clone(&shared.policy), Arc::clone(&shared.inputs.trust));
     let on_activate = Box::new(move |policy: &_| trust.apply_policy(policy));
@@ -287,17 +267,16 @@ fn start_data_plane(
     config: &Config,
     shared: &SharedState,
     pair: InstancePair,
-) -> Result<(data_plane::NodeDataPlane, Workers), AppError> {
+) -> Result<(NodeDataPlane, Workers), AppError> {
     let worker_state = shared.clone();
     let workers = Workers::start(config.node.workers, move || WorkerService::new(worker_state.clone()))
         .map_err(system_error("failed to start the data plane"))?;
-    let plane = data_plane::NodeDataPlane::new(workers.clone(), shared, config, pair);
+    let plane = NodeDataPlane::new(workers.clone(), shared, config, pair);
     if config.guests.vsock {
         plane.listen_vsock().map_err(system_error("failed to listen on AF_VSOCK"))?;
     }
-    if let Some(watchdog) =
-        Watchdog::from_environment().map_err(system_error("failed to read NOTIFY_SOCKET and WATCHDOG_USEC"))?
-    {
+    let watchdog = Watchdog::from_environment();
+    if let Some(watchdog) = watchdog.map_err(system_error("failed to read NOTIFY_SOCKET and WATCHDOG_USEC"))? {
         tokio::spawn(feed_watchdog(watchdog, workers.clone()));
     }
     Ok((plane, workers))
@@ -314,7 +293,7 @@ fn start_control(
     config: &Config,
     shared: &SharedState,
     routes: Arc<Routes>,
-    plane: data_plane::NodeDataPlane,
+    plane: NodeDataPlane,
     pair: InstancePair,
     presence_rx: mpsc::UnboundedReceiver<(PodUid, u64, bool)>,
 ) -> ControlHandle {

@@ -13,7 +13,7 @@ use super::inputs::Inputs;
 pub use super::inputs::{SectionError, error_chain};
 use crate::config::{BundleSource, Config, EndpointSource, KeySource, Mode, RouteConfig};
 use crate::control::delivery;
-use crate::control::file::{EndpointsFileError, FileSource};
+use crate::control::file::FileSource;
 use crate::control::update::{EndpointResult, Update};
 use crate::identity::{DevCa, IdentityConfig, IdentityRequest, SvidState};
 use crate::net::apps::AppSockets;
@@ -35,7 +35,7 @@ pub(super) fn check_files(config: &Config) -> Vec<String> {
         diagnostics.extend(result.err().map(|message| format!("{section}: {message}")));
     };
     if let EndpointSource::File { path } = &config.endpoints {
-        record("[endpoints]", load_endpoints(config, path).map(drop).map_err(error_chain));
+        record("[endpoints]", endpoints_file(config, path).load().map(drop).map_err(error_chain));
     }
     record("[policy] store", BundleStore::check(&config.policy.store).map_err(error_chain));
     if let IdentityConfig::Dev { bundle_out: Some(path), .. } = &config.identity {
@@ -78,7 +78,7 @@ pub fn check_network_namespace(config: &Config) -> Result<(), SectionError> {
 pub fn unserved_endpoints(config: &Config) -> Vec<String> {
     let EndpointSource::File { path } = &config.endpoints else { return Vec::new() };
     // An unusable file or identity source is an error, which `diagnostics` reports.
-    let Ok(Update::Snapshot { rows, .. }) = load_endpoints(config, path) else { return Vec::new() };
+    let Ok(Update::Snapshot { rows, .. }) = endpoints_file(config, path).load() else { return Vec::new() };
     let Ok(inputs) = Inputs::open(config, DevCa::generate) else { return Vec::new() };
     let sockets = AppSockets::new(config.sockets.clone());
     let unserved_reason = |row: EndpointResult| match delivery::check(row, &sockets) {
@@ -111,12 +111,8 @@ fn missing_svid<G>(inputs: &Inputs, endpoint: &Endpoint<G>) -> Option<String> {
 /// Returns whether the placement would be assigned to this instance.
 fn is_assigned_here(config: &Config, placement: &Placement) -> bool {
     let dedicated_workload = config.node.dedicated.as_ref();
-    let matches_instance = if placement.dedicated {
-        dedicated_workload == Some(&placement.endpoint.workload.id)
-    } else {
-        dedicated_workload.is_none()
-    };
-    matches_instance && placement.node.as_ref().is_none_or(|node| *node == config.node.id)
+    dedicated_workload == placement.dedicated.then_some(&placement.endpoint.workload.id)
+        && placement.node.as_ref().is_none_or(|node| *node == config.node.id)
 }
 
 /// Returns whether the app runs on the node and is reached through a Unix socket.
@@ -126,10 +122,6 @@ fn uses_node_socket(placement: &Placement) -> bool {
     let is_requested = has_socket_target || placement.socket.requested.is_some() || placement.socket.policy.is_some();
     let is_container = placement.launch.as_ref().is_some_and(|launch| launch.is_container);
     matches!(placement.backend, Some(Backend::Uds { .. })) || is_container && is_requested
-}
-
-fn load_endpoints(config: &Config, path: &Path) -> Result<Update, EndpointsFileError> {
-    endpoints_file(config, path).load()
 }
 
 /// Returns the endpoints file source, configured for this instance.
@@ -147,14 +139,11 @@ fn check_output_path(path: &Path, is_accepted_type: impl Fn(&FileType) -> bool) 
             let kind = files::describe_type(metadata.file_type());
             return Err(format!("{display} is {kind}: remove it, or specify the path of a file"));
         }
-        let not_writable = |error| {
-            format!(
-                "{display} cannot be written ({error}): make the supervisor's user the owner of it and its directory"
-            )
-        };
+        let remedy = "make the supervisor's user the owner of it and its directory";
+        let not_writable = |error| format!("{display} cannot be written ({error}): {remedy}");
         return files::check_writable(path).map_err(not_writable);
     }
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let dir = parent_dir(path);
     if dir.metadata().is_ok_and(|meta| !meta.is_dir()) {
         return Err(format!("{} is not a directory: correct the path {display}", dir.display()));
     }
@@ -179,10 +168,8 @@ fn check_path_conflicts(config: &Config) -> Vec<String> {
         }
     }
     for certificate in &config.certificates {
-        inputs.extend([
-            ("[[certificates]] chain", certificate.chain.as_path()),
-            ("[[certificates]] key", &certificate.key),
-        ]);
+        inputs.push(("[[certificates]] chain", &certificate.chain));
+        inputs.push(("[[certificates]] key", &certificate.key));
     }
     if let Some((chain, key)) = &config.interception.intermediate {
         inputs.extend([("[interception] chain", chain.as_path()), ("[interception] key", key)]);
@@ -204,9 +191,10 @@ fn check_path_conflicts(config: &Config) -> Vec<String> {
 
 /// Resolves the symlinks in `path`, even if the file itself does not exist yet.
 fn resolve_path(path: &Path) -> PathBuf {
-    let via_parent = || {
-        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        Some(dir.canonicalize().ok()?.join(path.file_name()?))
-    };
+    let via_parent = || Some(parent_dir(path).canonicalize().ok()?.join(path.file_name()?));
     path.canonicalize().ok().or_else(via_parent).unwrap_or_else(|| path.to_owned())
+}
+
+fn parent_dir(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }

@@ -2,7 +2,7 @@
 //! federated roots, CRLs and the policy's external CAs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use nova_daemon::component::{Component, ReloadError};
@@ -15,6 +15,7 @@ use rustls_pki_types::CertificateDer;
 
 use crate::config::{FederatedConfig, TrustConfig};
 use crate::identity::{CrlSet, FederatedBundle, IdentityError, IdentitySource, RootSet, crl_files};
+use crate::sync::lock;
 use crate::tls::TrustCell;
 
 /// Merges all sources of trust into the [`TrustCell`] that the data plane reads.
@@ -37,7 +38,6 @@ struct ExtraTrust {
 }
 
 impl TrustManager {
-    /// Loads the initial trust material.
     pub(super) fn open(source: Arc<dyn IdentitySource>, config: TrustConfig) -> Result<Self, IdentityError> {
         let mut extra = ExtraTrust::default();
         if let Some(error) = extra.load(&config).into_iter().next() {
@@ -75,7 +75,7 @@ impl TrustManager {
 
     /// Applies `update` and publishes the merged result. The lock serializes concurrent updates.
     fn update<T>(&self, change: impl FnOnce(&mut ExtraTrust) -> T) -> T {
-        let mut extra = self.extra.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut extra = lock(&self.extra);
         let result = change(&mut extra);
         let own = Arc::clone(&self.source.trust_bundles().borrow());
         let federated = merge_federated(&self.config.federated, own.all_federated(), &extra.federated);
@@ -103,7 +103,7 @@ impl Component for TrustManager {
     }
 
     fn warnings(&self, now: SystemTime) -> Vec<String> {
-        let crls = Arc::clone(&self.extra.lock().unwrap_or_else(PoisonError::into_inner).crls);
+        let crls = Arc::clone(&lock(&self.extra).crls);
         [self.source.warnings(), crls.warnings(now)].concat()
     }
 
@@ -147,11 +147,8 @@ fn merge_federated(
 ) -> BTreeMap<String, FederatedBundle> {
     let configured_name =
         |domain: &str| configured.iter().find(|entry| entry.trust_domain == domain).map(|entry| &entry.name);
-    let unnamed: Vec<&String> = from_source
-        .iter()
-        .filter(|(domain, _)| configured_name(domain).is_none())
-        .map(|(_, entry)| &entry.name)
-        .collect();
+    let unnamed = from_source.iter().filter(|(domain, _)| configured_name(domain).is_none());
+    let unnamed: Vec<&String> = unnamed.map(|(_, entry)| &entry.name).collect();
     let is_free = |name: &String| {
         let is_configured = configured.iter().any(|entry| entry.name == *name);
         name != LOCAL_CA && !is_configured && unnamed.iter().filter(|other| **other == name).count() == 1

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nova_daemon::audit::LogHealth;
@@ -15,6 +15,7 @@ use nova_proto::ids::PodUid;
 
 use crate::endpoint::EndpointSpec;
 use crate::limits::Source;
+use crate::sync::lock;
 
 /// By default, an endpoint may use a twentieth of the free disk space per hour. After a ten-hour night, a single
 /// endpoint then leaves more than half of it.
@@ -37,7 +38,6 @@ pub(super) struct AuditBudgets {
     hasher: RandomState,
 }
 
-/// The token buckets of one endpoint.
 pub(super) struct EndpointBudget {
     workload: String,
     bytes: TokenBucket,
@@ -52,7 +52,7 @@ impl AuditBudgets {
 
     /// Returns the budget of `endpoint`, creating it if necessary.
     pub(super) fn for_endpoint(&self, endpoint: &EndpointSpec) -> Arc<EndpointBudget> {
-        let mut by_pod = self.by_pod.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_pod = lock(&self.by_pod);
         if let Some(budget) = by_pod.get(&endpoint.pod_uid) {
             return Arc::clone(budget);
         }
@@ -84,7 +84,7 @@ impl AuditBudgets {
 
     /// Returns a warning that names the endpoints that are throttled or about to be.
     pub(super) fn warning(&self) -> Option<String> {
-        let by_pod = self.by_pod.lock().unwrap_or_else(PoisonError::into_inner);
+        let by_pod = lock(&self.by_pod);
         let throttled = by_pod.values().filter(|budget| budget.bytes.time_to_refill() + WARNING_THRESHOLD > HOUR);
         let mut names: Vec<_> = throttled.map(|budget| budget.workload.as_str()).collect();
         names.sort_unstable();
@@ -111,10 +111,10 @@ fn default_budget(free: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
 
     use super::*;
     use crate::endpoint::table::tests::endpoint;
+    use crate::limits::fair_queue::tests::source;
 
     fn spec(pod: &str) -> Arc<EndpointSpec> {
         endpoint(pod, "10.0.0.1", 3).spec()
@@ -133,17 +133,14 @@ mod tests {
         let delay = budgets.delay(&busy, Source::GUEST);
         assert!(delay > Duration::from_secs(60) && delay <= Duration::from_secs(100), "{delay:?}");
         assert_eq!(budgets.delay(&quiet, Source::GUEST), Duration::ZERO);
-        assert!(
-            budgets.delay(&budgets.for_endpoint(&spec("a")), Source::GUEST) > Duration::ZERO,
-            "the budget is shared by all threads"
-        );
+        let same = budgets.for_endpoint(&spec("a"));
+        assert!(budgets.delay(&same, Source::GUEST) > Duration::ZERO, "the budget is shared by all threads");
     }
 
     #[test]
     fn reserves_share_for_other_callers() {
         let budgets = AuditBudgets::new(Some(1_000_000_000), &Arc::default());
         let budget = budgets.for_endpoint(&spec("a"));
-        let source = |n: u8| Source::from(IpAddr::from([192, 0, 2, n]));
         budgets.charge(&budget, source(1), 1_010_000_000);
         assert!(budgets.delay(&budget, source(1)) > Duration::from_secs(30));
         // The greedy caller uses one of 64 shares. A caller with a different share still has 7.8 MB.
@@ -153,22 +150,15 @@ mod tests {
             budgets.charge(&budget, other, 1_000_000);
         }
         budgets.charge(&budget, other, 2_000_000);
-        assert!(
-            budgets.delay(&budget, other) > Duration::from_secs(30),
-            "a caller that exceeds its share is throttled too"
-        );
+        let delay = budgets.delay(&budget, other);
+        assert!(delay > Duration::from_secs(30), "a caller that exceeds its share is throttled too");
     }
 
     #[test]
     fn derives_default_from_free_space() {
-        for (free, hourly) in
-            [(200_000_000_000, 10_000_000_000), (1_000_000_000, MIN_BYTES_PER_HOUR), (0, MIN_BYTES_PER_HOUR)]
-        {
-            assert_eq!(default_budget(free), hourly);
-        }
-        assert!(
-            AuditBudgets::new(None, &Arc::default()).bytes_per_hour() > MIN_BYTES_PER_HOUR,
-            "a device has unlimited free space"
-        );
+        assert_eq!(default_budget(200_000_000_000), 10_000_000_000);
+        assert_eq!([1_000_000_000, 0].map(default_budget), [MIN_BYTES_PER_HOUR; 2]);
+        let on_device = AuditBudgets::new(None, &Arc::default());
+        assert!(on_device.bytes_per_hour() > MIN_BYTES_PER_HOUR, "a device has unlimited free space");
     }
 }

@@ -104,12 +104,8 @@ impl TrafficCounters {
                     ("reason", &key.reason.as_str()),
                     ("rule", &rule),
                 ];
-                snapshot.counter(
-                    "nova_denials_total",
-                    "Denials, including those of rules in audit mode.",
-                    &labels,
-                    count,
-                );
+                let help = "Denials, including those of rules in audit mode.";
+                snapshot.counter("nova_denials_total", help, &labels, count);
             }
         }
         let help = "Time taken by policy decisions, including cached ones.";

@@ -61,7 +61,6 @@ impl Entry {
         &self.event.endpoint.pod_uid
     }
 
-    /// Sets the client's address.
     pub(crate) fn set_src(&mut self, src: SocketAddr) {
         if self.event.src.replace(src).is_none() {
             self.span.record("src", display(src));
@@ -73,20 +72,17 @@ impl Entry {
         self.started = started;
     }
 
-    /// Sets the peer's identity and the CA that issued it.
     pub(crate) fn set_peer(&mut self, id: &str, ca: Option<&str>) {
         self.span.record("peer", id);
         id.clone_into(&mut self.event.peer);
         ca.unwrap_or_default().clone_into(&mut self.event.peer_ca);
     }
 
-    /// Sets the requested destination.
     pub(crate) fn set_dest(&mut self, host: &str, port: u16) {
         host.clone_into(&mut self.event.dest.host);
         self.event.dest.port = port;
     }
 
-    /// Sets the address that was connected to.
     pub(crate) fn set_dialed_addr(&mut self, addr: SocketAddr) {
         self.event.dest.addr = Some(addr);
     }
@@ -104,7 +100,6 @@ impl Entry {
         }
     }
 
-    /// Sets the method and the canonical path.
     pub(crate) fn set_request(&mut self, method: &str, path: &str) {
         method.clone_into(&mut self.event.method);
         path.clone_into(&mut self.event.path);
@@ -136,7 +131,6 @@ impl Entry {
         self.served.set(true);
     }
 
-    /// Sets the name of the credential that the call uses.
     pub(crate) fn set_credential(&mut self, name: &str) {
         self.event.credential = name.into();
     }
@@ -172,13 +166,11 @@ impl Entry {
         self.event.grpc_status = Some(status);
     }
 
-    /// Adds payload bytes.
     pub(crate) fn add_bytes(&mut self, from_caller: u64, to_caller: u64) {
         self.event.bytes_in += from_caller;
         self.event.bytes_out += to_caller;
     }
 
-    /// Sets the reason why the stream closed.
     pub(crate) fn set_close_reason(&mut self, reason: Reason) {
         self.event.close = Some(reason);
     }
@@ -208,7 +200,7 @@ impl Drop for Entry {
     fn drop(&mut self) {
         self.span.finish(&self.event);
         self.stamp();
-        self.sink.count_completed(&self.event);
+        self.sink.counters.count(&self.event);
         self.write(self.event.kind == RecordKind::Close);
     }
 }

@@ -19,7 +19,6 @@ use crate::reason::Reason;
 pub enum RecordKind {
     /// A whole connection, written when it closes.
     Connection,
-    /// One HTTP request.
     Request,
     /// An opaque stream was allowed and has started.
     Open,
@@ -45,7 +44,6 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// Returns the label used in audit records and metrics.
     pub fn as_str(self) -> &'static str {
         self.into()
     }
@@ -70,26 +68,21 @@ const UNPARSED: &str = "unparsed";
 /// The contents of one audit record. Never includes a query string, body, header value or secret.
 #[derive(Debug, Clone)]
 pub struct AuditEvent {
-    /// The time at which the record was written.
     pub time: SystemTime,
     pub kind: RecordKind,
     /// The ID of the decision, which is also reported to the client. Empty in a summary.
     pub decision_id: String,
-    /// The policy that made the decision.
     pub policy: Option<Arc<Policy>>,
-    /// Name of the engine that made the decision.
     pub engine: &'static str,
     /// Direction relative to the workload.
     pub direction: Direction,
     /// Phase of the last decision, if there was one.
     pub phase: Option<Phase>,
-    /// The local endpoint.
     pub endpoint: Arc<EndpointSpec>,
     /// The peer's SPIFFE ID, certificate name or token subject.
     pub peer: String,
     /// The external CA or token issuer that authenticated the peer.
     pub peer_ca: String,
-    /// The client's address.
     pub src: Option<SocketAddr>,
     pub dest: Dest,
     pub method: String,
@@ -109,7 +102,6 @@ pub struct AuditEvent {
     pub upgraded: bool,
     /// The server name of a ClientHello that was rejected because of it.
     pub sni: String,
-    /// Whether the supervisor terminated the app's own TLS.
     pub intercepted: bool,
     /// The HTTP status sent to the client.
     pub status: Option<u16>,
@@ -120,7 +112,6 @@ pub struct AuditEvent {
     /// Payload bytes sent to the caller.
     pub bytes_out: u64,
     pub duration_us: u64,
-    /// The reason why the stream closed.
     pub close: Option<Reason>,
     /// Number of records that a summary replaces.
     pub count: Option<u64>,
@@ -172,61 +163,7 @@ impl AuditEvent {
             decision: None,
         }
     }
-}
 
-/// The field order is part of the format. Unknown values are omitted.
-impl Serialize for AuditEvent {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("time", &format_args!("{}", humantime::format_rfc3339_micros(self.time)))?;
-        map.serialize_entry("kind", &self.kind)?;
-        serialize_non_empty(&mut map, "decision_id", &self.decision_id)?;
-        serialize_non_empty(&mut map, "revision", self.policy.as_ref().map_or("", |policy| policy.revision()))?;
-        serialize_non_empty(&mut map, "engine", self.engine)?;
-        map.serialize_entry("direction", &self.direction)?;
-        serialize_optional(&mut map, "phase", self.phase.as_ref())?;
-        map.serialize_entry("workload", self.endpoint.workload.id.as_str())?;
-        map.serialize_entry("pod_uid", self.endpoint.pod_uid.as_str())?;
-        map.serialize_entry("generation", &self.endpoint.generation)?;
-        if let Some(delivery) = &self.endpoint.delivery {
-            map.serialize_entry("delivery", &format_args!("{delivery}"))?;
-        }
-        serialize_non_empty(&mut map, "peer", &self.peer)?;
-        serialize_non_empty(&mut map, "peer_ca", &self.peer_ca)?;
-        serialize_optional(&mut map, "src", self.src.as_ref())?;
-        serialize_non_empty(&mut map, "dest_host", &self.dest.host)?;
-        serialize_optional(&mut map, "dest_port", Some(self.dest.port).filter(|port| *port > 0).as_ref())?;
-        serialize_optional(&mut map, "dest_addr", self.dest.addr.as_ref())?;
-        serialize_non_empty(&mut map, "dest_canonical", &self.dest.canonical)?;
-        serialize_non_empty(&mut map, "method", &self.method)?;
-        serialize_non_empty(&mut map, "path", self.path_or_unparsed())?;
-        serialize_non_empty(&mut map, "rule", &self.rule)?;
-        map.serialize_entry("verdict", self.verdict.as_str())?;
-        map.serialize_entry("reason", self.reason.as_str())?;
-        serialize_non_empty(&mut map, "detail", self.detail)?;
-        serialize_non_empty(&mut map, "fault", &self.fault)?;
-        serialize_non_empty(&mut map, "credential", &self.credential)?;
-        serialize_optional(&mut map, "upgraded", Some(&self.upgraded).filter(|upgraded| **upgraded))?;
-        serialize_non_empty(&mut map, "sni", &self.sni)?;
-        serialize_optional(&mut map, "intercepted", Some(&self.intercepted).filter(|intercepted| **intercepted))?;
-        serialize_optional(&mut map, "status", self.status.as_ref())?;
-        serialize_optional(&mut map, "grpc_status", self.grpc_status.as_ref())?;
-        let is_single = self.kind != RecordKind::Summary;
-        serialize_optional(&mut map, "bytes_in", Some(&self.bytes_in).filter(|_| is_single))?;
-        serialize_optional(&mut map, "bytes_out", Some(&self.bytes_out).filter(|_| is_single))?;
-        serialize_optional(&mut map, "duration_us", Some(&self.duration_us).filter(|_| is_single))?;
-        serialize_non_empty(&mut map, "close", self.close.map_or("", Reason::as_str))?;
-        serialize_optional(&mut map, "count", self.count.as_ref())?;
-        if let Some(input) = self.input.as_deref() {
-            let patch = input.patch_against(&self.input_fields());
-            serialize_optional(&mut map, "input", Some(&patch).filter(|patch| !patch.is_empty()))?;
-            map.serialize_entry("input_hash", &input.audit_hash())?;
-        }
-        map.end()
-    }
-}
-
-impl AuditEvent {
     /// Returns the parts of the decision input that other fields already contain.
     fn input_fields(&self) -> AuditFields<'_> {
         AuditFields {
@@ -248,6 +185,58 @@ impl AuditEvent {
     }
 }
 
+/// The field order is part of the format. Unknown values are omitted.
+impl Serialize for AuditEvent {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("time", &format_args!("{}", humantime::format_rfc3339_micros(self.time)))?;
+        map.serialize_entry("kind", &self.kind)?;
+        serialize_non_empty(&mut map, "decision_id", &self.decision_id)?;
+        serialize_non_empty(&mut map, "revision", self.policy.as_ref().map_or("", |policy| policy.revision()))?;
+        serialize_non_empty(&mut map, "engine", self.engine)?;
+        map.serialize_entry("direction", &self.direction)?;
+        serialize_optional(&mut map, "phase", self.phase)?;
+        map.serialize_entry("workload", self.endpoint.workload.id.as_str())?;
+        map.serialize_entry("pod_uid", self.endpoint.pod_uid.as_str())?;
+        map.serialize_entry("generation", &self.endpoint.generation)?;
+        if let Some(delivery) = &self.endpoint.delivery {
+            map.serialize_entry("delivery", &format_args!("{delivery}"))?;
+        }
+        serialize_non_empty(&mut map, "peer", &self.peer)?;
+        serialize_non_empty(&mut map, "peer_ca", &self.peer_ca)?;
+        serialize_optional(&mut map, "src", self.src)?;
+        serialize_non_empty(&mut map, "dest_host", &self.dest.host)?;
+        serialize_optional(&mut map, "dest_port", Some(self.dest.port).filter(|port| *port > 0))?;
+        serialize_optional(&mut map, "dest_addr", self.dest.addr)?;
+        serialize_non_empty(&mut map, "dest_canonical", &self.dest.canonical)?;
+        serialize_non_empty(&mut map, "method", &self.method)?;
+        serialize_non_empty(&mut map, "path", self.path_or_unparsed())?;
+        serialize_non_empty(&mut map, "rule", &self.rule)?;
+        map.serialize_entry("verdict", self.verdict.as_str())?;
+        map.serialize_entry("reason", self.reason.as_str())?;
+        serialize_non_empty(&mut map, "detail", self.detail)?;
+        serialize_non_empty(&mut map, "fault", &self.fault)?;
+        serialize_non_empty(&mut map, "credential", &self.credential)?;
+        serialize_optional(&mut map, "upgraded", self.upgraded.then_some(true))?;
+        serialize_non_empty(&mut map, "sni", &self.sni)?;
+        serialize_optional(&mut map, "intercepted", self.intercepted.then_some(true))?;
+        serialize_optional(&mut map, "status", self.status)?;
+        serialize_optional(&mut map, "grpc_status", self.grpc_status)?;
+        let is_single = self.kind != RecordKind::Summary;
+        serialize_optional(&mut map, "bytes_in", is_single.then_some(self.bytes_in))?;
+        serialize_optional(&mut map, "bytes_out", is_single.then_some(self.bytes_out))?;
+        serialize_optional(&mut map, "duration_us", is_single.then_some(self.duration_us))?;
+        serialize_non_empty(&mut map, "close", self.close.map_or("", Reason::as_str))?;
+        serialize_optional(&mut map, "count", self.count)?;
+        if let Some(input) = self.input.as_deref() {
+            let patch = input.patch_against(&self.input_fields());
+            serialize_optional(&mut map, "input", Some(&patch).filter(|patch| !patch.is_empty()))?;
+            map.serialize_entry("input_hash", &input.audit_hash())?;
+        }
+        map.end()
+    }
+}
+
 fn serialize_non_empty<M: SerializeMap>(map: &mut M, name: &'static str, text: &str) -> Result<(), M::Error> {
     serialize_optional(map, name, Some(text).filter(|text| !text.is_empty()))
 }
@@ -255,7 +244,13 @@ fn serialize_non_empty<M: SerializeMap>(map: &mut M, name: &'static str, text: &
 fn serialize_optional<M: SerializeMap>(
     map: &mut M,
     name: &'static str,
-    value: Option<&(impl Serialize + ?Sized)>,
+    value: Option<impl Serialize>,
 ) -> Result<(), M::Error> {
-    value.map_or(Ok(()), |value| map.serialize_entry(name, value))
+    value.map_or(Ok(()), |value| map.serialize_entry(name, &value))
+}
+
+pub(super) fn write_json_line(event: &impl Serialize, out: &mut Vec<u8>) -> serde_json::Result<()> {
+    serde_json::to_writer(&mut *out, event)?;
+    out.push(b'\n');
+    Ok(())
 }

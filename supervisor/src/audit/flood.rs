@@ -30,18 +30,15 @@ pub(super) struct Suppressed {
 }
 
 impl Suppressed {
-    /// Returns whether both belong in the same summary record.
-    pub(super) fn has_same_key(&self, other: &Self) -> bool {
-        let (ours, theirs) = (&self.endpoint, &other.endpoint);
-        (self.direction, self.verdict, self.reason) == (other.direction, other.verdict, other.reason)
-            && ours.pod_uid == theirs.pod_uid
-            && ours.generation == theirs.generation
+    /// Returns the values that the records of one summary have in common.
+    fn key(&self) -> (Direction, Verdict, Reason, &PodUid, u64) {
+        (self.direction, self.verdict, self.reason, &self.endpoint.pod_uid, self.endpoint.generation)
     }
 }
 
 /// Merges `entry` into the matching element of `summaries`, or appends it.
 pub(super) fn merge(summaries: &mut Vec<Suppressed>, entry: Suppressed) {
-    match summaries.iter_mut().find(|summary| summary.has_same_key(&entry)) {
+    match summaries.iter_mut().find(|summary| summary.key() == entry.key()) {
         Some(summary) => summary.count += entry.count,
         None => summaries.push(entry),
     }
@@ -94,7 +91,7 @@ impl FloodControl {
             let weight = u32::try_from(bytes.div_ceil(BYTES_PER_DENIAL)).unwrap_or(u32::MAX);
             window.denials = window.denials.saturating_add(weight);
         } else {
-            budgets.charge(&window.budget, source(event.src), bytes);
+            budgets.charge(&window.budget, Source::new(event.src.map(|src| src.ip())), bytes);
         }
     }
 
@@ -113,9 +110,10 @@ impl FloodControl {
         client_addr: Option<SocketAddr>,
         budgets: &AuditBudgets,
     ) -> Duration {
+        let source = Source::new(client_addr.map(|addr| addr.ip()));
         match self.by_pod.get(&endpoint.pod_uid) {
-            Some(window) => budgets.delay(&window.budget, source(client_addr)),
-            None => budgets.delay(&budgets.for_endpoint(endpoint), source(client_addr)),
+            Some(window) => budgets.delay(&window.budget, source),
+            None => budgets.delay(&budgets.for_endpoint(endpoint), source),
         }
     }
 
@@ -125,11 +123,6 @@ impl FloodControl {
         self.by_pod.retain(|_, window| window.second.abs_diff(now) <= 1);
         std::mem::take(&mut self.suppressed)
     }
-}
-
-/// Maps a client address to a budget source. Only inbound calls have an address.
-fn source(address: Option<SocketAddr>) -> Source {
-    address.map_or(Source::GUEST, |address| address.ip().into())
 }
 
 fn is_suppressible(event: &AuditEvent) -> bool {

@@ -13,12 +13,11 @@ use nova_engine::input::Input;
 use serde::Serialize;
 use serde_json::Value;
 
-use super::event::{AuditEvent, RecordKind};
+use super::event::{AuditEvent, RecordKind, write_json_line};
 
 /// The queried rule, in OPA's path notation.
 const DECISION_PATH: &str = "nova/authz/decision";
 
-/// The encoder of decision log events for this process.
 pub(super) struct DecisionLogEncoder {
     labels: Labels,
     next_req_id: AtomicU64,
@@ -99,9 +98,7 @@ impl DecisionLogEncoder {
             timestamp: humantime::format_rfc3339_nanos(*time).to_string(),
             req_id: self.next_req_id.fetch_add(1, Ordering::Relaxed),
         };
-        serde_json::to_writer(&mut *out, &event)?;
-        out.push(b'\n');
-        Ok(())
+        write_json_line(&event, out)
     }
 }
 
@@ -148,7 +145,6 @@ mod tests {
 
     const ISSUER: &str = "https://issuer.example";
 
-    /// Returns an input with a token from `issuer`.
     fn input_with_token(issuer: &str) -> Input {
         let claim = |name: &str| (Arc::from(name), vec![Arc::from(format!("secret of {name}"))]);
         let claims = BTreeMap::from(["group", "email", "a/b~c"].map(claim));

@@ -81,7 +81,6 @@ impl Record {
         event.credential = Arc::clone(credential);
     }
 
-    /// Marks the call as denied.
     pub fn deny(&mut self, reason: Reason) {
         self.granted = None;
         self.entry.event.verdict = Verdict::Deny;

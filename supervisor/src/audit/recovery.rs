@@ -98,7 +98,6 @@ impl OpenStreams {
 }
 
 impl OrderedFields {
-    /// Builds a `lost` record from the stream's `open` record.
     fn lost_from_open(open: &[u8], now: SystemTime) -> Option<Self> {
         let Self(mut fields) = serde_json::from_slice(open).ok()?;
         fields.retain(|(name, _)| !DROPPED_FIELDS.contains(&name.as_str()));
@@ -149,14 +148,6 @@ mod tests {
 
     use super::*;
 
-    fn open_after(lines: &[&str]) -> Vec<String> {
-        let mut open = OpenStreams::default();
-        lines.iter().for_each(|line| open.observe(line.as_bytes()));
-        let mut ids: Vec<_> = open.records.into_keys().collect();
-        ids.sort();
-        ids
-    }
-
     #[test]
     fn ignores_closed_and_already_lost_streams() {
         let lines = [
@@ -170,7 +161,9 @@ mod tests {
             r#"{"kind":"lost","decision_id":"4"}"#,
             r#"{"kind":"close","decision_id":"5"}"#,
         ];
-        assert_eq!(open_after(&lines), ["1"]);
+        let mut open = OpenStreams::default();
+        lines.iter().for_each(|line| open.observe(line.as_bytes()));
+        assert_eq!(open.records.into_keys().collect::<Vec<_>>(), ["1"]);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::fmt::Write;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use nova_daemon::audit::{AuditLog, LogDescription, RecordBuffer};
@@ -15,13 +15,13 @@ use serde::Serialize;
 
 use super::budget::AuditBudgets;
 use super::counts::TrafficCounters;
-use super::event::{AuditEvent, RecordKind};
+use super::event::{AuditEvent, RecordKind, write_json_line};
 use super::flood::{self, FloodControl, Suppressed};
 use super::opa::DecisionLogEncoder;
 use crate::config::{AuditConfig, NodeConfig};
 use crate::endpoint::EndpointSpec;
+use crate::sync::lock;
 
-/// Interval at which suppressed records are summarized.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 
 const AUDIT_LOG: LogDescription =
@@ -38,7 +38,7 @@ pub struct AuditSink {
     denials_per_second: u32,
     budgets: Arc<AuditBudgets>,
     summaries: Arc<Mutex<Summaries>>,
-    counters: Arc<TrafficCounters>,
+    pub(super) counters: Arc<TrafficCounters>,
     /// The optional OPA decision log. It is only a copy for collectors, so lost events cause a warning but deny no
     /// call.
     decision_log: Option<(Arc<DecisionLogEncoder>, AuditLog)>,
@@ -47,7 +47,6 @@ pub struct AuditSink {
 /// The suppressed record counts of all threads.
 struct Summaries {
     pending: Vec<Suppressed>,
-    /// When summaries were last written.
     last_written: Instant,
 }
 
@@ -66,9 +65,6 @@ struct ThreadBuffer {
 
 impl AuditSink {
     /// Opens the log for appending, with mode 0600, and starts the writer thread.
-    ///
-    /// # Errors
-    /// Fails if the audit log or the OPA decision log cannot be opened.
     pub fn open(config: &AuditConfig, node: &NodeConfig) -> io::Result<Arc<Self>> {
         let log = AuditLog::open_chained(&config.file, AUDIT_LOG)?;
         let open =
@@ -78,15 +74,8 @@ impl AuditSink {
         let denials_per_second = (config.denials_per_second / threads).max(1);
         let budgets = Arc::new(AuditBudgets::new(config.bytes_per_hour, log.health()));
         let summaries = Arc::new(Mutex::new(Summaries { pending: Vec::new(), last_written: Instant::now() }));
-        Ok(Arc::new(Self {
-            log,
-            required: config.required,
-            denials_per_second,
-            budgets,
-            summaries,
-            counters: Arc::default(),
-            decision_log,
-        }))
+        let (required, counters) = (config.required, Arc::default());
+        Ok(Arc::new(Self { log, required, denials_per_second, budgets, summaries, counters, decision_log }))
     }
 
     /// Returns whether new requests may be allowed: either the log is writable, or `[audit] required` is off.
@@ -154,12 +143,6 @@ impl AuditSink {
         }
     }
 
-    /// Updates the traffic metrics for a completed record.
-    pub(super) fn count_completed(&self, event: &AuditEvent) {
-        self.counters.count(event);
-    }
-
-    /// Records the time taken by a policy decision.
     pub(crate) fn observe_decision(&self, duration: Duration) {
         self.counters.observe_decision(duration);
     }
@@ -201,13 +184,10 @@ impl AuditSink {
     /// `force` is set.
     fn write_summaries(&self, buffer: &mut ThreadBuffer, force: bool) {
         let due = {
-            // Every update leaves the counts consistent, even if it panics.
-            let mut summaries = self.summaries.lock().unwrap_or_else(PoisonError::into_inner);
-            buffer
-                .flood_control
-                .take_suppressed()
-                .into_iter()
-                .for_each(|suppressed| flood::merge(&mut summaries.pending, suppressed));
+            let mut summaries = lock(&self.summaries);
+            for suppressed in buffer.flood_control.take_suppressed() {
+                flood::merge(&mut summaries.pending, suppressed);
+            }
             if !force && summaries.last_written.elapsed() < SUMMARY_INTERVAL {
                 return;
             }
@@ -247,12 +227,6 @@ impl Component for AuditSink {
     fn warnings(&self, _now: SystemTime) -> Vec<String> {
         self.log.warning().into_iter().chain(self.budgets.warning()).chain(self.decision_log_warning()).collect()
     }
-}
-
-fn write_json_line(event: &impl Serialize, out: &mut Vec<u8>) -> serde_json::Result<()> {
-    serde_json::to_writer(&mut *out, event)?;
-    out.push(b'\n');
-    Ok(())
 }
 
 /// Returns a new decision ID, made of a random per-thread prefix and a counter.

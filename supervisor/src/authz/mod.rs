@@ -53,7 +53,6 @@ impl Permit {
         self.only_http1 || self.input.upgrade().is_some()
     }
 
-    /// Returns the authorized input.
     pub fn input(&self) -> &Input {
         &self.input
     }
@@ -162,11 +161,8 @@ impl Decider {
         self.decide_request(input, None, record)
     }
 
-    /// Decides a request. `plaintext` proves that the request reached the supervisor without TLS. Without that proof,
-    /// no rule can permit sending it on without TLS.
-    ///
-    /// # Errors
-    /// As [`Decider::decide`].
+    /// Like [`Decider::decide`], for a request. `plaintext` proves that it reached the supervisor without TLS. Without
+    /// that proof, no rule can permit sending it on without TLS.
     pub fn decide_request(
         &self,
         input: Input,
@@ -176,10 +172,7 @@ impl Decider {
         self.authorize(input, plaintext, false, record)
     }
 
-    /// Decides a proxy request for an `https://` URL, which must leave over TLS.
-    ///
-    /// # Errors
-    /// As [`Decider::decide`].
+    /// Like [`Decider::decide`], for a proxy request for an `https://` URL, which must leave over TLS.
     pub(crate) fn decide_https(&self, input: Input, record: &mut Record) -> Result<Permit, Reason> {
         self.authorize(input, None, true, record)
     }
@@ -253,15 +246,7 @@ impl Decider {
         // call.
         let same_credential =
             permit.credential.as_ref().is_none_or(|credential| credential.name() == &*decision.credential);
-        let input = Arc::clone(&permit.input);
-        let new_permit = Permit {
-            input,
-            decision,
-            policy,
-            credential: None,
-            only_http1: permit.only_http1,
-            is_https: permit.is_https,
-        };
+        let new_permit = Permit { decision, policy, credential: None, ..permit.clone() };
         new_permit.decision.allow
             && same_credential
             && permit.is_target_preserved_by(&new_permit)
@@ -315,10 +300,8 @@ pub(crate) fn dry_run(policy: &Policy, input: &Input) -> Decision {
     Evaluator::new().decide(policy, input)
 }
 
-/// Checks, for an admin query, that this node could supply the credential of a grant.
-///
-/// # Errors
-/// Returns the reason this node would deny the call even though the policy allows it.
+/// Checks, for an admin query, that this node could supply the credential of a grant. Fails with the reason this node
+/// would deny the call even though the policy allows it.
 pub(crate) fn check_credential(
     policy: &Policy,
     input: &Input,

@@ -76,9 +76,9 @@ fn render_text(report: &VerifyReport, is_known_missing: bool) -> String {
     if *begins_inside {
         text += "the first record continues a chain that is not in these files\n";
     }
-    text.extend(
-        torn.iter().map(|location| format!("{location} was torn by a crash or a full disk; the chain covers it\n")),
-    );
+    for location in torn {
+        text += &format!("{location} was torn by a crash or a full disk; the chain covers it\n");
+    }
     if faults.is_empty() {
         return text + &format!("{lines} records form an unbroken chain; the last has the hash\n{last}\n");
     }

@@ -87,11 +87,11 @@ fn unknown_certificates(file: &Path, table: &nova_model::Table, config: &Config)
             port.name,
         ))
     };
-    let ports = table
-        .endpoints
-        .iter()
-        .flat_map(|placement| placement.endpoint.workload.ports.iter().map(move |port| (placement, port)));
-    ports.filter_map(|(placement, port)| diagnostic(placement, port)).collect()
+    let mut diagnostics = Vec::new();
+    for placement in &table.endpoints {
+        diagnostics.extend(placement.endpoint.workload.ports.iter().filter_map(|port| diagnostic(placement, port)));
+    }
+    diagnostics
 }
 
 fn read(file: &Path) -> Result<Vec<u8>, String> {

@@ -146,9 +146,8 @@ fn value_name(value: impl ValueEnum) -> String {
 
 fn parse(text: &str) -> Result<Value, CliError> {
     serde_json::from_str(text).map_err(|error| {
-        CliError::BadInput(format!(
-            "--input is not JSON: {error} (remedy: pass the \"input\" object of an audit record)"
-        ))
+        let remedy = "pass the \"input\" object of an audit record";
+        CliError::BadInput(format!("--input is not JSON: {error} (remedy: {remedy})"))
     })
 }
 

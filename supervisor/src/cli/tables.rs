@@ -4,15 +4,16 @@ use std::fmt::Write;
 
 use nova_daemon::terminal::{cell, table};
 use nova_supervisor::admin::protocol::{
-    BudgetView, ConnectionView, DecisionView, EndView, EndpointView, ExplanationView, IdentityView, MemoryView,
-    ReadyView, ReplayView, RuleView, SocketView, TestView,
+    BudgetView, CheckView, ConnectionView, DecisionView, EndView, EndpointView, ExplanationView, IdentityView,
+    MemoryView, ReadyView, ReplayView, RuleView, SocketView, TestView,
 };
+use serde::Deserialize;
 use serde_json::{Error, Value};
 
 type Rendered = Result<String, Error>;
 
 pub(super) fn endpoints(response: &Value) -> Rendered {
-    let views: Vec<EndpointView> = serde_json::from_value(response.clone())?;
+    let views = Vec::<EndpointView>::deserialize(response)?;
     let row = |view: EndpointView| {
         // An unhealthy endpoint keeps its ports open, but does not serve.
         let state = if view.phase == "UNHEALTHY" { "unhealthy".to_owned() } else { view.stage };
@@ -34,10 +35,10 @@ pub(super) fn endpoints(response: &Value) -> Rendered {
 }
 
 pub(super) fn connections(response: &Value) -> Rendered {
-    let views: Vec<ConnectionView> = serde_json::from_value(response.clone())?;
+    let views = Vec::<ConnectionView>::deserialize(response)?;
     let row = |view: ConnectionView| {
         let age = format!("{}.{:03}s", view.age_ms / 1000, view.age_ms % 1000);
-        [view.decision_id, view.direction, view.workload, view.peer, view.what, age]
+        [view.decision_id, view.direction, view.workload, view.peer, view.target, age]
     };
     let header = ["id", "direction", "workload", "peer", "target", "age"];
     Ok(table(header, views.into_iter().map(row).collect(), "no open connections"))
@@ -67,9 +68,9 @@ pub(super) fn policy(response: &Value) -> Rendered {
 }
 
 pub(super) fn ready(response: &Value) -> Rendered {
-    let view: ReadyView = serde_json::from_value(response.clone())?;
+    let view = ReadyView::deserialize(response)?;
     let mut text = format!("{}: {}\n", if view.ready { "ready" } else { "not ready" }, cell(&view.node));
-    let row = |check: nova_supervisor::admin::protocol::CheckView| [check.name, yes_no(check.ok), check.message];
+    let row = |check: CheckView| [check.name, yes_no(check.ok), check.message];
     text += &table(["check", "ok", "remedy"], view.checks.into_iter().map(row).collect(), "");
     let BudgetView { budget, open, guaranteed, shared, shared_open } = view.connections;
     text += &format!(
@@ -79,10 +80,8 @@ pub(super) fn ready(response: &Value) -> Rendered {
     let MemoryView { budget, held } = view.memory;
     text += &format!("memory: {} of {} in use\n", format_mebibytes(held), format_mebibytes(budget));
     let IdentityView { source, trust_domain, roots_age_seconds } = view.identity;
-    text += &format!(
-        "identity: {source}, trust domain {}, roots confirmed {roots_age_seconds} s ago\n",
-        cell(trust_domain)
-    );
+    let trust_domain = cell(trust_domain);
+    text += &format!("identity: {source}, trust domain {trust_domain}, roots confirmed {roots_age_seconds} s ago\n");
     for warning in view.warnings {
         text += &format!("warning: {}\n", cell(warning));
     }
@@ -91,7 +90,7 @@ pub(super) fn ready(response: &Value) -> Rendered {
 
 pub(super) fn socket(response: &Value) -> Rendered {
     let SocketView { pod_uid, workload, delivery, path, mount, dial, remedy, phase, reason, message } =
-        serde_json::from_value(response.clone())?;
+        SocketView::deserialize(response)?;
     let rows = [
         ("pod", pod_uid),
         ("workload", workload),
@@ -122,13 +121,13 @@ fn format_mebibytes(bytes: usize) -> String {
 }
 
 pub(super) fn explanation(response: &Value) -> Rendered {
-    let view: ExplanationView = serde_json::from_value(response.clone())?;
+    let view = ExplanationView::deserialize(response)?;
     Ok(format!("{}\n{}", format_verdict(&view.decision), format_checks(&view)))
 }
 
 /// Renders the explanation for each end of a call that is on this node.
 pub(super) fn call_ends(response: &Value) -> Rendered {
-    let views: Vec<EndView> = serde_json::from_value(response.clone())?;
+    let views = Vec::<EndView>::deserialize(response)?;
     let render_end = |view: &EndView| {
         let EndView { input, explanation } = view;
         let input_json = cell(input.to_string());
@@ -138,20 +137,18 @@ pub(super) fn call_ends(response: &Value) -> Rendered {
 }
 
 pub(super) fn replay(response: &Value) -> Rendered {
-    let view: ReplayView = serde_json::from_value(response.clone())?;
-    let describe = |view: Option<&ExplanationView>| {
-        view.map_or_else(|| "unknown".to_owned(), |view| format_verdict(&view.decision))
-    };
+    let view = ReplayView::deserialize(response)?;
+    let now = view.now.as_ref().map_or_else(|| "unknown".to_owned(), |now| format_verdict(&now.decision));
     let mut text = match &view.then {
-        None => format!("then: {}; now: {}\n", format_verdict(&view.recorded), describe(view.now.as_ref())),
+        None => format!("then: {}; now: {now}\n", format_verdict(&view.recorded)),
         Some(then) if then.decision.verdict == view.recorded.verdict => {
-            format!("then: {}; now: {}\n", format_verdict(&then.decision), describe(view.now.as_ref()))
+            format!("then: {}; now: {now}\n", format_verdict(&then.decision))
         }
         // A stage other than the policy denied the call, and may do so again.
         Some(then) => {
-            let (recorded, then, now) = (&view.recorded, format_verdict(&then.decision), describe(view.now.as_ref()));
+            let (recorded, then) = (&view.recorded, format_verdict(&then.decision));
             cell(format!("then: {} ({})", recorded.verdict, recorded.reason))
-                + &format!("; the policy alone: then {then}; now {now}\n")
+                + &format!("; policy verdict then: {then}; policy verdict now: {now}\n")
         }
     };
     let mut push_line = |line: &str| {
@@ -166,14 +163,13 @@ pub(super) fn replay(response: &Value) -> Rendered {
         (Some(then), Some(now)) => then.decision.revision == now.decision.revision,
         _ => false,
     };
-    for (when, explanation) in [("then", view.then.as_ref()), ("now", view.now.as_ref().filter(|_| !same_revision))] {
+    for (when, explanation) in
+        [("original", view.then.as_ref()), ("current", view.now.as_ref().filter(|_| !same_revision))]
+    {
         if let Some(explanation) = explanation {
-            let when = if same_revision { "then and now" } else { when };
-            push_line(&format!(
-                "\n{when}, revision {}:\n{}",
-                cell(&explanation.decision.revision),
-                format_checks(explanation)
-            ));
+            let when = if same_revision { "original and current" } else { when };
+            let revision = cell(&explanation.decision.revision);
+            push_line(&format!("\n{when} revision {revision}:\n{}", format_checks(explanation)));
         }
     }
     Ok(text)
@@ -191,18 +187,16 @@ fn format_verdict(decision: &DecisionView) -> String {
 
 fn format_checks(view: &ExplanationView) -> String {
     let candidates: Vec<_> = view.rules.iter().filter(|rule| rule.candidate).map(|rule| rule.rule.as_str()).collect();
-    let candidates = if candidates.is_empty() { "none, no rule names this pair".into() } else { candidates.join(", ") };
+    let candidates =
+        if candidates.is_empty() { "none for this source and destination".into() } else { candidates.join(", ") };
     let mut text = format!("candidate rules: {}\n", cell(candidates));
     let row = |rule: &RuleView, test: &TestView| {
         let name = if rule.audit { format!("{} (audit)", rule.rule) } else { rule.rule.clone() };
-        [name, test.test.clone(), test.wanted.clone(), test.got.clone(), yes_no(test.ok)]
+        [name, test.test.clone(), test.expected.clone(), test.actual.clone(), yes_no(test.ok)]
     };
     let rows = view.rules.iter().flat_map(|rule| rule.tests.iter().map(move |test| row(rule, test)));
-    text += &table(
-        ["rule", "check", "expected", "actual", "ok"],
-        rows.collect(),
-        "the workload has no rules for this direction",
-    );
+    let header = ["rule", "check", "expected", "actual", "ok"];
+    text += &table(header, rows.collect(), "the workload has no rules for this direction");
     if view.omitted > 0 {
         text += &format!("{} more rules are not shown\n", view.omitted);
     }

@@ -57,7 +57,6 @@ pub enum VaultLogin {
     Svid {
         /// Mount path of the JWT auth method, such as `jwt`.
         mount: String,
-        /// The role to log in as.
         role: String,
     },
 }
@@ -109,11 +108,8 @@ fn parse_vault(section: &mut Section<'_>, dev: bool) -> Option<VaultConfig> {
         section.reject("ca", "has no effect without https://", "remove it, or set vault to an https:// address");
     }
     if uid.is_some() && !matches!(url.transport, ServiceTransport::Unix(_)) {
-        section.reject(
-            "vault_uid",
-            "has no effect without unix://",
-            "remove it: the store is authenticated by its certificate",
-        );
+        let remedy = "remove it: the store is authenticated by its certificate";
+        section.reject("vault_uid", "has no effect without unix://", remedy);
     }
     Some(VaultConfig { url, uid, ca, path, login, refresh, max_stale })
 }
@@ -198,10 +194,8 @@ mod tests {
             _ => None,
         };
         let config = vault("vault = \"unix:///run/x.sock\"").expect("a Unix socket needs no token");
-        assert_eq!(
-            (config.url.path.as_str(), config.path.as_str(), config.login),
-            ("/", DEFAULT_PATH_TEMPLATE, VaultLogin::Socket)
-        );
+        assert_eq!((config.url.path.as_str(), config.path.as_str()), ("/", DEFAULT_PATH_TEMPLATE));
+        assert_eq!(config.login, VaultLogin::Socket);
         let config = vault(&format!("{https}login = \"team/jwt/nova\"")).unwrap();
         assert_eq!(config.login, VaultLogin::Svid { mount: "team/jwt".to_owned(), role: "nova".to_owned() });
     }

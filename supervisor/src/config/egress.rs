@@ -8,6 +8,7 @@ use nova_daemon::config::{Document, InvalidValueError};
 use nova_model::host::{Authority, Host};
 use toml::de::DeValue;
 
+use super::url::strip_http_scheme;
 use super::value;
 
 /// The `[egress]` section, with the parent proxies that it and rules can reference.
@@ -25,7 +26,6 @@ pub struct EgressConfig {
 /// A pattern for destinations that bypass the default proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProxyBypass {
-    /// An exact host.
     Host(Host),
     /// Every name with this suffix, which starts with a dot.
     Suffix(String),
@@ -34,7 +34,6 @@ pub enum ProxyBypass {
 }
 
 impl ProxyBypass {
-    /// Returns whether `host` matches the pattern.
     pub fn matches(&self, host: &Host) -> bool {
         match self {
             Self::Host(name) => name == host,
@@ -59,7 +58,6 @@ pub struct ProxyConfig {
 /// The address of a parent proxy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProxyUrl {
-    /// Whether the connection to the proxy uses TLS.
     pub tls: bool,
     pub host: Host,
     pub port: u16,
@@ -108,12 +106,9 @@ fn parse_proxies(document: &Document<'_>) -> Vec<ProxyConfig> {
 fn parse_proxy_url(value: &DeValue<'_>) -> Result<ProxyUrl, InvalidValueError> {
     let remedy = "use http://host:port or https://host:port, and put the user and password in the `credential` file";
     let text = value::owned_text(value)?;
-    let (tls, rest) = match (text.strip_prefix("https://"), text.strip_prefix("http://")) {
-        (Some(rest), _) => (true, rest),
-        (None, Some(rest)) => (false, rest),
-        // Do not echo the text, since it may contain a password.
-        (None, None) => return Err(InvalidValueError::new("is neither http:// nor https://", remedy)),
-    };
+    // Do not echo the text, since it may contain a password.
+    let (tls, rest) =
+        strip_http_scheme(&text).ok_or_else(|| InvalidValueError::new("is neither http:// nor https://", remedy))?;
     let rest = rest.strip_suffix('/').unwrap_or(rest);
     if rest.contains('@') {
         return Err(InvalidValueError::new("contains user information: passwords do not belong in this file", remedy));

@@ -5,9 +5,7 @@
 
 mod credentials;
 mod egress;
-mod interception;
 mod sections;
-mod sockets;
 mod tables;
 mod url;
 mod value;
@@ -51,11 +49,9 @@ pub struct Config {
     pub routes: RouteConfig,
     pub resolver: ResolverConfig,
     pub audit: AuditConfig,
-    /// Path of the admin socket.
     pub admin_socket: PathBuf,
     /// `None` disables the metrics server.
     pub metrics: Option<nova_daemon::config::MetricsConfig>,
-    /// Exceptions to the sandbox.
     pub sandbox: SandboxConfig,
     /// The private directory in which the instances of a node coordinate.
     pub run_dir: PathBuf,
@@ -74,10 +70,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Reads and validates a configuration file.
-    ///
-    /// # Errors
-    /// Returns the read error, or every diagnostic with its position and remedy.
+    /// Reads and validates a configuration file. The report has every diagnostic, with its position and remedy.
     pub fn load(path: &Path) -> Result<Self, Report> {
         let text = config::read(path)?;
         Self::parse(&text, path)
@@ -85,9 +78,6 @@ impl Config {
 
     /// Validates `text` as the contents of `file`, which is not read. Relative paths are resolved against its
     /// directory.
-    ///
-    /// # Errors
-    /// Returns every diagnostic with its position and remedy.
     pub fn parse(text: &str, file: &Path) -> Result<Self, Report> {
         sections::parse(text, file)
     }
@@ -99,7 +89,6 @@ pub struct NodeConfig {
     /// The node's ID, which is also the scope of the bundles that it accepts.
     pub id: String,
     pub mode: Mode,
-    /// Name of this instance.
     pub instance: String,
     /// The instance's slot: 0 (A) or 1 (B).
     pub slot: u8,
@@ -121,10 +110,7 @@ pub enum EndpointSource {
         novalet_uid: u32,
     },
     /// A watched file.
-    File {
-        /// Path of `endpoints.yaml`.
-        path: PathBuf,
-    },
+    File { path: PathBuf },
 }
 
 /// The `[policy]` section.
@@ -203,7 +189,6 @@ pub struct CertificateConfig {
     pub name: String,
     /// The certificate chain file, leaf first.
     pub chain: PathBuf,
-    /// The private key file.
     pub key: PathBuf,
 }
 
@@ -215,7 +200,6 @@ pub struct TokenConfig {
     /// Accepted `aud` values. A token must match at least one.
     pub audiences: Vec<String>,
     pub keys: KeySource,
-    /// Accepted signature algorithms.
     pub algorithms: Vec<jsonwebtoken::Algorithm>,
     /// Tolerated clock skew.
     pub leeway: Duration,
@@ -293,7 +277,6 @@ pub struct ResolverConfig {
     pub servers: Vec<SocketAddr>,
     /// Source address for queries.
     pub bind: Option<IpAddr>,
-    /// Static host entries.
     pub hosts: Vec<(String, Vec<IpAddr>)>,
     /// Timeout for one lookup.
     pub timeout: Duration,

@@ -9,11 +9,12 @@ use nova_daemon::config::{Document, Section, admin_socket, audit_file, metrics, 
 use nova_daemon::report::Report;
 use nova_model::DEV_TRUST_DOMAIN;
 use nova_proto::link::{GUEST_PORT, HOST_PORT, MIN_GUEST_PORT};
+use nova_proto::uds::ROOT;
 
 use super::{
-    AuditConfig, BundleSource, Config, EndpointSource, GuestConfig, HttpSource, Mode, NodeConfig, PolicyConfig,
-    ResolverConfig, RouteConfig, ServiceTransport, TrustConfig, credentials, egress, interception, sockets, tables,
-    value,
+    AuditConfig, BundleSource, Config, EndpointSource, GuestConfig, HttpSource, InterceptionConfig, Mode, NodeConfig,
+    PolicyConfig, ResolverConfig, RouteConfig, ServiceTransport, SocketConfig, TrustConfig, credentials, egress,
+    tables, value,
 };
 use crate::identity::IdentityConfig;
 
@@ -40,7 +41,6 @@ const SECTIONS: [&str; 20] = [
     "headers",
 ];
 
-/// Default time that a bundle server may hold a long poll.
 const DEFAULT_POLL_WAIT: Duration = Duration::from_secs(30);
 /// Most intermediate proxies close idle connections sooner than this.
 const MAX_POLL_WAIT: Duration = Duration::from_mins(5);
@@ -52,6 +52,12 @@ const MAX_DENIALS_PER_SECOND: u32 = 1_000_000;
 const BYTES_PER_HOUR_RANGE: std::ops::RangeInclusive<u64> = 1_000_000..=1_000_000_000_000_000;
 /// A higher value is assumed to be a typo.
 const MAX_WORKERS: u64 = 1024;
+/// Longer than most processes run. One that reads its trust store only once and runs longer must be restarted.
+const DEFAULT_POD_CA_LIFETIME: Duration = Duration::from_hours(90 * 24);
+/// A shorter-lived CA could expire before the pod's app makes its first call.
+const MIN_POD_CA_LIFETIME: Duration = Duration::from_hours(1);
+/// Short enough to observe a renewal in a lab.
+const MIN_DEV_POD_CA_LIFETIME: Duration = Duration::from_secs(1);
 
 /// The `[node]` settings that other sections depend on.
 #[derive(Clone, Copy)]
@@ -75,7 +81,7 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
     let policy = parse_policy(document);
     let (identity, trust) = parse_identity(document, context);
     let guests = parse_guests(document, context);
-    let sockets = sockets::parse_sockets(document);
+    let sockets = parse_sockets(document);
     let routes = parse_routes(document);
     let resolver = parse_resolver(document);
     let audit = parse_audit(document);
@@ -87,7 +93,7 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
     let tokens = tables::parse_tokens(document, context.dev);
     let credentials = credentials::parse_credentials(document, context.dev);
     let egress = egress::parse_egress(document);
-    let interception = interception::parse_interception(document, context.dev);
+    let interception = parse_interception(document, context.dev);
     let identity_headers = parse_identity_headers(document);
     let (node, guests) = (node?, guests?);
     Some(Config {
@@ -161,11 +167,10 @@ fn parse_endpoints(document: &Document<'_>) -> Option<EndpointSource> {
     let file = section.optional_file("file");
     match (section.has("control"), section.has("file")) {
         (true, true) => section.reject("file", "conflicts with control", "keep exactly one of control and file"),
-        (false, false) if section.is_present() => section.reject(
-            "",
-            "has no source of endpoints",
-            "add control = \"<novalet's socket>\" or file = \"endpoints.yaml\"",
-        ),
+        (false, false) if section.is_present() => {
+            let remedy = "add control = \"<novalet's socket>\" or file = \"endpoints.yaml\"";
+            section.reject("", "has no source of endpoints", remedy);
+        }
         _ => {}
     }
     let novalet_uid = if section.has("control") {
@@ -299,13 +304,64 @@ fn parse_audit(document: &Document<'_>) -> Option<AuditConfig> {
 fn parse_lab(document: &Document<'_>, context: NodeContext) -> Vec<IpNet> {
     let mut section = document.optional_section("lab");
     if section.is_present() && !context.dev {
-        section.reject(
-            "",
-            "lab exceptions bypass the address guard and are not allowed in production",
-            "remove the section, or set mode = \"dev\" in [node]",
-        );
+        let remedy = "remove the section, or set mode = \"dev\" in [node]";
+        section.reject("", "lab exceptions bypass the address guard and are not allowed in production", remedy);
     }
     let destinations = section.list("allow_destinations", value::subnet);
     section.finish();
     destinations
+}
+
+fn parse_interception(document: &Document<'_>, dev: bool) -> InterceptionConfig {
+    let mut section = document.optional_section("interception");
+    let (chain, key) = (section.optional_file("chain"), section.optional_file("key"));
+    if section.has("chain") && !section.has("key") {
+        let remedy = "add key: the intermediate's private key in PEM, with mode 0400 or 0600";
+        section.reject("chain", "requires key", remedy);
+    } else if section.has("key") && !section.has("chain") {
+        section.reject("key", "requires chain", "add chain: a PEM file with the intermediate first and its root last");
+    }
+    let lifetime = section.optional("lifetime", value::duration).unwrap_or(DEFAULT_POD_CA_LIFETIME);
+    if lifetime < if dev { MIN_DEV_POD_CA_LIFETIME } else { MIN_POD_CA_LIFETIME } {
+        let remedy =
+            "use \"90d\": a process that reads its trust store only once works for at least half of the lifetime";
+        section.reject("lifetime", "is shorter than an hour", remedy);
+    }
+    section.finish();
+    InterceptionConfig { intermediate: chain.zip(key), lifetime }
+}
+
+fn parse_sockets(document: &Document<'_>) -> Option<SocketConfig> {
+    let mut section = document.optional_section("sockets");
+    let root = section.optional_file("root").unwrap_or_else(|| PathBuf::from(ROOT));
+    let broker = section.optional_file("broker").and_then(|path| section.check_socket_path("broker", path));
+    let any_file_system = section.optional("any_file_system", value::flag).unwrap_or(false);
+    if any_file_system && section.has("broker") {
+        section.reject("any_file_system", "has no effect with broker, which does its own check", "remove it");
+    }
+    let is_present = section.is_present();
+    section.finish();
+    is_present.then_some(SocketConfig { root, broker, any_file_system })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(text: &str) -> Result<Option<SocketConfig>, String> {
+        let document = Document::new(text, Path::new("/etc/nova/supervisor.toml"));
+        let sockets = parse_sockets(&document);
+        document.finish().map(|()| sockets).map_err(|report| report.to_string())
+    }
+
+    #[test]
+    fn parses_sockets_section() {
+        assert_eq!(read(""), Ok(None));
+        let default = SocketConfig { root: ROOT.into(), broker: None, any_file_system: false };
+        assert_eq!(read("[sockets]\n"), Ok(Some(default)));
+        let broker = read("[sockets]\nbroker = \"/run/nova/broker.sock\"\n").unwrap().unwrap();
+        assert_eq!(broker.broker.as_deref(), Some(Path::new("/run/nova/broker.sock")));
+        let both = read("[sockets]\nbroker = \"/run/b.sock\"\nany_file_system = true\n").unwrap_err();
+        assert!(both.contains("sockets.any_file_system"), "{both}");
+    }
 }

@@ -90,11 +90,8 @@ pub(super) fn parse_tokens(document: &Document<'_>, dev: bool) -> Vec<TokenConfi
         let refresh = section.optional("refresh", value::duration).unwrap_or(DEFAULT_JWKS_REFRESH_INTERVAL);
         let max_age = section.optional("max_age", value::duration).unwrap_or(DEFAULT_JWKS_MAX_AGE);
         if let Some(issuer) = issuer.as_ref().filter(|issuer| !issuers.insert((*issuer).clone())) {
-            section.reject(
-                "issuer",
-                format!("{issuer:?} is defined twice"),
-                "merge its keys and audiences into one entry",
-            );
+            let remedy = "merge its keys and audiences into one entry";
+            section.reject("issuer", format!("{issuer:?} is defined twice"), remedy);
         }
         section.finish();
         if let (Some(issuer), Some(keys), false) = (issuer, keys, algorithms.is_empty()) {

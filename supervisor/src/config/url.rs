@@ -20,11 +20,12 @@ pub struct ServiceUrl {
 /// The transport to a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServiceTransport {
-    /// Plaintext over a Unix socket.
     Unix(PathBuf),
     /// Plaintext over TCP, on loopback only.
-    Plain { host: String, port: u16 },
-    /// TLS over TCP.
+    Plain {
+        host: String,
+        port: u16,
+    },
     Tls {
         /// The name that the server's certificate must match.
         host: String,
@@ -55,24 +56,15 @@ pub(super) enum UrlError {
     SocketPath,
 }
 
-/// Parses a URL with a path.
 pub(super) fn parse(text: &str) -> Result<ServiceUrl, UrlError> {
-    let visible = |byte: u8| (0x21..0x7f).contains(&byte);
-    if text.len() > MAX_URL_LEN || !text.bytes().all(visible) || text.contains('#') {
+    if text.len() > MAX_URL_LEN || !text.bytes().all(|byte| byte.is_ascii_graphic()) || text.contains('#') {
         return Err(UrlError::Syntax);
     }
     if let Some(rest) = text.strip_prefix("unix://") {
         return parse_unix(rest);
     }
-    let (tls, rest) = match (text.strip_prefix("https://"), text.strip_prefix("http://")) {
-        (Some(rest), _) => (true, rest),
-        (None, Some(rest)) => (false, rest),
-        (None, None) => return Err(UrlError::Scheme),
-    };
-    let (authority, path) = match rest.find('/') {
-        Some(index) => rest.split_at(index),
-        None => return Err(UrlError::MissingPath),
-    };
+    let (tls, rest) = strip_http_scheme(text).ok_or(UrlError::Scheme)?;
+    let (authority, path) = rest.split_at(rest.find('/').ok_or(UrlError::MissingPath)?);
     if authority.contains('@') {
         return Err(UrlError::UserInfo);
     }
@@ -91,6 +83,12 @@ pub(super) fn parse_server(text: &str) -> Result<ServiceUrl, UrlError> {
     let root_path = if text.starts_with("unix://") { ":/" } else { "/" };
     let url = parse(&format!("{}{root_path}", text.trim_end_matches('/')))?;
     if url.path == "/" { Ok(url) } else { Err(UrlError::UnexpectedPath) }
+}
+
+/// Strips `https://` or `http://`, and returns whether the scheme uses TLS along with the remainder.
+pub(super) fn strip_http_scheme(text: &str) -> Option<(bool, &str)> {
+    let tls = text.strip_prefix("https://").map(|rest| (true, rest));
+    tls.or_else(|| text.strip_prefix("http://").map(|rest| (false, rest)))
 }
 
 fn parse_unix(rest: &str) -> Result<ServiceUrl, UrlError> {

@@ -17,10 +17,8 @@ pub(super) fn header_pattern(value: &DeValue<'_>) -> ParseResult<String> {
     if (3..=64).contains(&name.len()) && name.bytes().all(is_allowed) {
         return Ok(text.to_ascii_lowercase());
     }
-    Err(InvalidValueError::new(
-        format!("{text:?} is not a valid header name"),
-        "use \"x-corp-user\", or \"x-corp-*\" to match a prefix: 3 to 64 of letters, digits and '-'",
-    ))
+    let remedy = "use \"x-corp-user\", or \"x-corp-*\" to match a prefix: 3 to 64 of letters, digits and '-'";
+    Err(InvalidValueError::new(format!("{text:?} is not a valid header name"), remedy))
 }
 
 pub(super) fn workload(value: &DeValue<'_>) -> ParseResult<WorkloadId> {
@@ -58,10 +56,8 @@ pub(super) fn federated(value: &DeValue<'_>) -> ParseResult<super::FederatedConf
     };
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     if !(1..=63).contains(&name.len()) || !name.bytes().all(is_allowed) || ["spiffe", "nova"].contains(&name.as_str()) {
-        return Err(InvalidValueError::new(
-            format!("{name:?} is not a valid external CA name"),
-            "use 1 to 63 of a-z, 0-9 and '-'",
-        ));
+        let remedy = "use 1 to 63 of a-z, 0-9 and '-'";
+        return Err(InvalidValueError::new(format!("{name:?} is not a valid external CA name"), remedy));
     }
     Ok(super::FederatedConfig { trust_domain, bundle, name })
 }
@@ -99,23 +95,19 @@ pub(super) fn subnets(value: &DeValue<'_>) -> ParseResult<Vec<IpNet>> {
         Some(items) => items.iter().map(|item| subnet(item.get_ref())).collect::<ParseResult<Vec<_>>>()?,
         None => vec![subnet(value)?],
     };
+    let remedy = "write \"10.64.3.0/24\" or [\"10.64.3.0/24\", \"fd00:64::/64\"]";
     match nets.as_slice() {
         [_] | [IpNet::V4(_), IpNet::V6(_)] | [IpNet::V6(_), IpNet::V4(_)] => Ok(nets),
-        _ => Err(InvalidValueError::new(
-            "must be one network, or one of each family",
-            "write \"10.64.3.0/24\" or [\"10.64.3.0/24\", \"fd00:64::/64\"]",
-        )),
+        _ => Err(InvalidValueError::new("must be one network, or one of each family", remedy)),
     }
 }
 
 /// Parses a /96 NAT64 prefix (RFC 6052).
 pub(super) fn nat64(value: &DeValue<'_>) -> ParseResult<Ipv6Net> {
+    let remedy = "use a prefix such as \"64:ff9b:1:2::/96\"";
     match subnet(value)? {
         IpNet::V6(prefix) if prefix.prefix_len() == 96 => Ok(prefix),
-        other => Err(InvalidValueError::new(
-            format!("{other} is not an IPv6 prefix of 96 bits"),
-            "use a prefix such as \"64:ff9b:1:2::/96\"",
-        )),
+        other => Err(InvalidValueError::new(format!("{other} is not an IPv6 prefix of 96 bits"), remedy)),
     }
 }
 

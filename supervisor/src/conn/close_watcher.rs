@@ -1,22 +1,42 @@
 //! Watches for events that close a connection early: drain, certificate expiry, eviction and policy changes.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
+use nova_daemon::clock::Deadline;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
-use super::event::ConnectionEvent;
-use super::peer::PeerWatcher;
 use crate::endpoint::port::{OpenPort, PortStage};
 use crate::endpoint::{Endpoint, EndpointStage};
+use crate::identity::PeerIdentity;
 use crate::limits::eviction::EvictionHandle;
 use crate::limits::memory;
 use crate::policy::active::PolicyCell;
 use crate::reason::Reason;
+use crate::tls::PeerVerifier;
 
 /// Time allowed for a connection to finish after its endpoint is closed or suspended.
 const CLOSE_GRACE_PERIOD: Duration = Duration::from_millis(500);
+
+/// An external event that affects an open connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConnectionEvent {
+    /// The policy has changed or the connection has reached its lifetime. Re-authorize it.
+    PolicyChanged,
+    /// The endpoint or port is draining. Finish in-flight requests and accept no new ones.
+    Draining,
+    /// The peer's certificate has expired or the connection is being evicted. Shut down gracefully.
+    Shutdown(Reason),
+    /// The peer's identity is no longer valid, or the connection has held too much memory for too long. Abort
+    /// immediately.
+    Abort(Reason),
+    /// The connection has reached its maximum lifetime. Shut down gracefully.
+    LifetimeExpired,
+    /// The endpoint or port has closed. Abort immediately.
+    Closed,
+}
 
 /// Resolves when the endpoint has closed and the grace period has elapsed. The connection must then be dropped.
 pub async fn until_close_deadline(endpoint: &Endpoint) {
@@ -104,12 +124,8 @@ struct LifetimeTimer {
 impl LifetimeTimer {
     fn for_endpoint(endpoint: &Endpoint) -> Self {
         let limits = endpoint.spec().limits;
-        let lifetime = limits.max_lifetime;
-        Self {
-            lifetime,
-            close_on_expiry: limits.close_at_max_lifetime,
-            deadline: Instant::now() + lifetime.unwrap_or_default(),
-        }
+        let deadline = Instant::now() + limits.max_lifetime.unwrap_or_default();
+        Self { lifetime: limits.max_lifetime, close_on_expiry: limits.close_at_max_lifetime, deadline }
     }
 
     async fn expired(&self) {
@@ -228,6 +244,56 @@ impl CloseWatcher {
                 () = eviction_requested(&mut self.eviction) => return ConnectionEvent::Shutdown(Reason::LimitConnections),
                 () = self.lifetime.expired() => return self.lifetime.on_expiry(),
                 () = memory::until_over_budget_timeout() => return ConnectionEvent::Abort(Reason::LimitMemory),
+            }
+        }
+    }
+}
+
+/// Watches a peer's certificate for expiry, revocation and removal of its trust anchor.
+pub struct PeerWatcher {
+    identity: PeerIdentity,
+    verifier: Arc<PeerVerifier>,
+    trust: watch::Receiver<u64>,
+    /// Certificate expiry, followed by the end of the grace period.
+    expiry: Deadline,
+    grace_end: Deadline,
+    expiry_reported: bool,
+}
+
+impl PeerWatcher {
+    /// Creates a watcher. The trust bundle may have changed since the handshake, so the first check runs immediately.
+    pub fn new(identity: PeerIdentity, verifier: Arc<PeerVerifier>) -> Self {
+        let mut trust = verifier.trust().watch();
+        trust.mark_changed();
+        let expiry = Deadline::at(identity.not_after);
+        let grace_end = Deadline::at(identity.not_after + verifier.grace());
+        Self { identity, verifier, trust, expiry, grace_end, expiry_reported: false }
+    }
+
+    /// Waits for the peer's identity to expire or become untrusted. Cancel-safe.
+    async fn next(&mut self) -> ConnectionEvent {
+        loop {
+            if self.grace_end.is_expired() {
+                return ConnectionEvent::Abort(Reason::PeerExpired);
+            }
+            if self.expiry.is_expired() && !self.expiry_reported {
+                self.expiry_reported = true;
+                return ConnectionEvent::Shutdown(Reason::PeerExpired);
+            }
+            let deadline = if self.expiry_reported { self.grace_end } else { self.expiry };
+            tokio::select! {
+                biased;
+                changed = self.trust.changed() => {
+                    // The sender is dropped only at process exit.
+                    if changed.is_err() {
+                        return ConnectionEvent::Closed;
+                    }
+                    // This ignores expiry, which has its own grace period.
+                    if let Err(error) = self.verifier.reverify(&self.identity) {
+                        return ConnectionEvent::Abort(error.reason());
+                    }
+                }
+                () = deadline.reached() => {}
             }
         }
     }

@@ -8,35 +8,35 @@
 //! dropping any stage closes the connection and writes its record.
 
 pub mod body;
-mod bounds;
 mod close_watcher;
-mod event;
 mod interim;
-mod paced;
-mod peer;
+mod limits;
 mod registry;
 pub(crate) mod reply;
 mod target;
-mod upgrade;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use hyper::upgrade::OnUpgrade;
+use hyper_util::rt::TokioIo;
 use nova_engine::input::Direction;
 
 use crate::audit::{AuditSink, Record, RecordKind};
+use crate::cause::log_cause;
 use crate::endpoint::{Admission, Endpoint, EndpointSpec};
 use crate::identity::PeerIdentity;
+use crate::net::stream::PrefixedStream;
+use crate::protocol::framing::io::GatedIo;
 
-pub use bounds::HttpLimits;
-pub use close_watcher::{CloseWatcher, until_close_deadline, until_closed, until_port_close_deadline};
-pub use event::ConnectionEvent;
+pub use close_watcher::{
+    CloseWatcher, ConnectionEvent, PeerWatcher, until_close_deadline, until_closed, until_port_close_deadline,
+};
 pub use interim::InterimResponses;
-pub use peer::PeerWatcher;
+pub use limits::HttpLimits;
 pub use registry::{ConnectionInfo, ConnectionRegistry, RegistrationGuard};
 pub use target::{canonical_path, literal_path};
-pub use upgrade::into_raw_stream;
 
 /// A connection that was admitted under its endpoint's limit, with an open audit record.
 pub struct Accepted {
@@ -113,4 +113,15 @@ pub struct Identified {
     pub caller: Caller,
     #[allow(dead_code, reason = "held for its Drop, which releases the connection's reservation")]
     admission: Admission,
+}
+
+/// Recovers the stream from hyper after a CONNECT or a 101 response, prefixed with any bytes already read from it.
+/// Returns `None` if the upgrade failed.
+pub async fn into_raw_stream(upgrade: OnUpgrade) -> Option<PrefixedStream> {
+    let upgraded = upgrade.await.inspect_err(|error| log_cause!(error, "protocol upgrade failed")).ok()?;
+    let parts = upgraded.downcast::<TokioIo<GatedIo<PrefixedStream>>>().ok()?;
+    let (stream, buffered) = parts.io.into_inner().into_parts();
+    let (unread, stream) = stream.into_parts();
+    // Concatenate in wire order: hyper's read buffer, the gate's buffer, then the unread part of the old prefix.
+    Some(PrefixedStream::new([parts.read_buf, buffered, unread].concat().into(), stream))
 }

@@ -1,7 +1,8 @@
 //! Registry of open connections for the admin socket. Updated on open and close, never per request.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use nova_engine::input::Direction;
@@ -23,27 +24,25 @@ pub struct ConnectionInfo {
 
 #[derive(Default)]
 pub struct ConnectionRegistry {
-    connections: Mutex<HashMap<u64, ConnectionInfo>>,
-    next_id: std::sync::atomic::AtomicU64,
+    connections: Mutex<BTreeMap<u64, ConnectionInfo>>,
+    next_id: AtomicU64,
 }
 
 impl ConnectionRegistry {
     /// Registers a connection until the returned guard is dropped.
     #[must_use]
     pub fn register(self: &Arc<Self>, info: ConnectionInfo) -> RegistrationGuard {
-        let id = self.next_id.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         self.lock().insert(id, info);
         RegistrationGuard { registry: Arc::clone(self), id }
     }
 
-    /// All open connections, oldest first.
+    /// Returns all open connections, oldest first.
     pub fn list(&self) -> Vec<ConnectionInfo> {
-        let mut all: Vec<_> = self.lock().iter().map(|(id, info)| (*id, info.clone())).collect();
-        all.sort_by_key(|(id, _)| *id);
-        all.into_iter().map(|(_, info)| info).collect()
+        self.lock().values().cloned().collect()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<u64, ConnectionInfo>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, ConnectionInfo>> {
         // Poisoning is harmless: every update is a single insert or remove.
         self.connections.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -15,6 +15,9 @@ use crate::reason::{PublicReason, Reason};
 /// Response header that carries the decision ID.
 pub(crate) const DECISION_ID: &str = "x-nova-decision-id";
 
+/// The ASCII bytes that are percent-encoded in a `grpc-message` value.
+const GRPC_MESSAGE_ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+
 #[derive(Serialize)]
 struct ProblemDetails<'a> {
     r#type: &'static str,
@@ -174,15 +177,9 @@ fn trailers_only(
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert("grpc-status", HeaderValue::from(public.grpc_status()));
-    headers
-        .insert("grpc-message", HeaderValue::from_str(&percent_encode(&text)).unwrap_or(HeaderValue::from_static("")));
+    let message = utf8_percent_encode(&text, GRPC_MESSAGE_ESCAPED).to_string();
+    headers.insert("grpc-message", HeaderValue::from_str(&message).unwrap_or(HeaderValue::from_static("")));
     response
-}
-
-/// Percent-encodes a `grpc-message` value: every byte except printable ASCII other than `%`.
-fn percent_encode(text: &str) -> String {
-    const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
-    utf8_percent_encode(text, ESCAPED).collect()
 }
 
 fn title(public: PublicReason) -> &'static str {

@@ -45,7 +45,6 @@ pub struct InstanceInfo {
 
 /// A client of the node agent's control socket.
 pub struct AgentClient {
-    /// Path of the node agent's Unix socket.
     pub socket: PathBuf,
     /// Expected UID of the socket's server. Root is also accepted.
     pub agent_uid: u32,
@@ -53,7 +52,6 @@ pub struct AgentClient {
     pub control: ControlHandle,
     /// Provides the bundle revision for the `Hello` message.
     pub policy: Arc<dyn PolicyView>,
-    /// Reconnect backoff settings.
     pub timing: Timing,
 }
 

@@ -12,7 +12,6 @@ use crate::net::apps::AppSockets;
 pub(crate) const SOCKETS_DISABLED: &str =
     "app sockets are disabled on this node: add a [sockets] section to supervisor.toml";
 
-/// Applies [`check`] to every endpoint in `update`.
 pub(super) fn check_update(update: Update, sockets: &AppSockets) -> Update {
     match update {
         Update::Snapshot { epoch, rows } => {
@@ -23,10 +22,7 @@ pub(super) fn check_update(update: Update, sockets: &AppSockets) -> Update {
     }
 }
 
-/// Passes `row` through unless it names an app socket that has no valid path on this node.
-///
-/// # Errors
-/// Returns an [`EndpointError`] if app sockets are disabled or the path is unusable.
+/// Passes `row` through unless it names an app socket, and app sockets are disabled or its path is unusable.
 pub(crate) fn check(row: EndpointResult, sockets: &AppSockets) -> EndpointResult {
     let spec = row?;
     let Backend::Uds { file } = &spec.guest.backend else { return Ok(spec) };
@@ -38,12 +34,7 @@ pub(crate) fn check(row: EndpointResult, sockets: &AppSockets) -> EndpointResult
         }
         other => other.to_string(),
     };
-    Err(EndpointError {
-        pod: spec.pod_uid.to_string(),
-        generation: spec.generation,
-        reason: PhaseReason::Socket(reason),
-        message,
-    })
+    Err(EndpointError::new(&spec, PhaseReason::Socket(reason), message))
 }
 
 /// Returns whether the pod requested socket delivery but has a guest with a port that targets something else. Such a

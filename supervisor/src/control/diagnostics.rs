@@ -1,6 +1,5 @@
 //! Collects the validation errors of one endpoint.
 
-use nova_daemon::report::InvalidFieldError;
 use nova_proto::ids::WorkloadId;
 
 use super::phase::PhaseReason;
@@ -18,11 +17,6 @@ impl Diagnostics {
 
     pub(super) fn check<T>(&mut self, reason: PhaseReason, result: Result<T, impl ToString>) -> Option<T> {
         result.map_err(|error| self.add(reason, error.to_string())).ok()
-    }
-
-    /// Adds a diagnostic about a key's value. `prefix` identifies its location.
-    pub(super) fn add_diagnostic(&mut self, reason: PhaseReason, prefix: &str, diagnostic: &InvalidFieldError) {
-        self.add(reason, format!("{prefix}{diagnostic}"));
     }
 
     /// Adds an error if the endpoint belongs to another instance. `own_workload` is set on a dedicated supervisor.
@@ -44,12 +38,8 @@ impl Diagnostics {
     /// Returns the endpoint, or a rejection with the first error's reason code and all error messages.
     pub(super) fn finish(self, endpoint: Option<EndpointSpec>, pod: String, generation: u64) -> EndpointResult {
         // A missing backend is temporary, so it must not mask a permanent error.
-        let primary = self
-            .0
-            .iter()
-            .find(|(reason, _)| *reason != PhaseReason::WaitingForBackend)
-            .or(self.0.first())
-            .map(|(reason, _)| *reason);
+        let permanent = self.0.iter().find(|(reason, _)| *reason != PhaseReason::WaitingForBackend);
+        let primary = permanent.or(self.0.first()).map(|(reason, _)| *reason);
         match (primary, endpoint) {
             (None, Some(endpoint)) => Ok(endpoint),
             (reason, _) => {

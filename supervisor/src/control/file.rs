@@ -2,8 +2,7 @@
 
 use std::path::PathBuf;
 
-use nova_daemon::file_watch;
-use nova_daemon::file_watch::{FileWatcher, ReadError};
+use nova_daemon::file_watch::{self, FileWatcher, ReadError};
 use nova_daemon::report::{self, Report};
 use nova_model::{Backend, DEV_TRUST_DOMAIN, Guest, Placement};
 use nova_proto::ids::{BootToken, WorkloadId};
@@ -52,12 +51,8 @@ impl FileSource {
     }
 
     /// Reads the file once, as a snapshot. Entries that this instance cannot serve appear as rejections.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read or is invalid.
     pub fn load(&self) -> Result<Update, EndpointsFileError> {
-        let bytes = file_watch::read(&self.path, MAX_BUNDLE_BYTES)?;
-        self.parse(&bytes)
+        self.parse(&file_watch::read(&self.path, MAX_BUNDLE_BYTES)?)
     }
 
     fn parse(&self, bytes: &[u8]) -> Result<Update, EndpointsFileError> {
@@ -197,10 +192,8 @@ endpoints:
         let dedicated = GOOD.replace("    state: ready", "    isolation: dedicated\n    state: ready");
         assert!(rows_from(&own, &dedicated)[0].is_ok());
         for foreign in [GOOD.to_owned(), dedicated.replace("workload_id: service-a", "workload_id: service-b")] {
-            assert_eq!(
-                rows_from(&own, &foreign)[0].as_ref().expect_err("belongs to another instance").reason,
-                PhaseReason::OnlyOneWorkload
-            );
+            let rejection = rows_from(&own, &foreign).remove(0).expect_err("belongs to another instance");
+            assert_eq!(rejection.reason, PhaseReason::OnlyOneWorkload);
         }
     }
 

@@ -15,9 +15,7 @@ pub enum Phase {
     Listening,
     /// The app passes its health checks and the policy bundle contains the workload.
     Healthy,
-    /// Requests are being served.
     Serving,
-    /// The app is failing its health checks.
     Unhealthy,
     /// Open connections are being allowed to finish.
     Draining,
@@ -33,7 +31,6 @@ impl Phase {
         self.to_proto().as_str_name()
     }
 
-    /// Returns the protobuf enum value.
     pub(crate) fn to_proto(self) -> proto::Phase {
         match self {
             Self::Waiting => proto::Phase::Waiting,
@@ -53,7 +50,6 @@ impl Phase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum PhaseReason {
-    /// No error.
     #[strum(serialize = "")]
     Normal,
     BadPodUid,
@@ -87,21 +83,16 @@ pub enum PhaseReason {
     DedicatedNotHere,
     /// This instance is dedicated to one workload, and the endpoint is not one of its dedicated pods.
     OnlyOneWorkload,
-    /// The port mode is unknown to this build.
     UnsupportedMode,
-    /// The port protocol is unknown to this build.
     UnsupportedProtocol,
     /// The app's Unix socket cannot be reached.
     Socket(uds::UdsRejectReason),
     /// A limit is out of range or inconsistent.
     BadLimit,
-    /// The endpoint requests an unsupported feature.
     UnsupportedFeature,
     /// A newer generation is known.
     OlderGeneration,
-    /// Another endpoint owns the IP.
     IpInUse,
-    /// Another endpoint owns the CID.
     CidInUse,
     /// Another tenant has a workload with this ID.
     WorkloadInUse,
@@ -116,9 +107,7 @@ pub enum PhaseReason {
     BindFailed,
     GuestSocketFailed,
     WaitingForSvid,
-    /// No SVID arrived before the timeout.
     SvidTimeout,
-    /// The SVID has expired and was not renewed.
     SvidExpired,
     /// The latest SVID is unusable. The previous one is used until it expires.
     SvidNotRenewed,
@@ -139,16 +128,13 @@ pub enum PhaseReason {
     Requested,
     /// A newer generation has replaced the endpoint.
     Superseded,
-    /// The supervisor is shutting down.
     Shutdown,
     /// Connections were aborted at the drain timeout.
     DrainTimeout,
-    /// An internal error in the supervisor.
     Internal,
 }
 
 impl PhaseReason {
-    /// Returns the reason code.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Socket(reason) => reason.as_str(),
@@ -163,7 +149,6 @@ impl PhaseReason {
         !matches!(self, Normal | WaitingForReady | Requested | Superseded | Shutdown | DrainTimeout)
     }
 
-    /// Returns whether the endpoint belongs to another instance.
     pub(crate) fn is_for_other_instance(self) -> bool {
         matches!(self, Self::DedicatedNotHere | Self::OnlyOneWorkload)
     }

@@ -75,16 +75,10 @@ pub trait DataPlane: Send + Sync + 'static {
 
 /// Manages the local routes for workload addresses.
 pub trait RouteManager: Send + Sync + 'static {
-    /// Makes `ip` local, or verifies that it is. May block briefly.
-    ///
-    /// # Errors
-    /// Fails if the address is not local afterwards.
+    /// Makes `ip` local, or verifies that it is, and fails if it is not local afterwards. May block briefly.
     fn ensure(&self, ip: IpAddr) -> Result<(), RouteError>;
 
     /// Undoes `ensure`. May block briefly.
-    ///
-    /// # Errors
-    /// Fails if the route could not be removed.
     fn release(&self, ip: IpAddr) -> Result<(), RouteError>;
 }
 
@@ -145,7 +139,6 @@ pub struct Timing {
     pub abort_timeout: Duration,
     /// Initial delay before reconnecting to the node agent.
     pub min_reconnect_delay: Duration,
-    /// Maximum delay before reconnecting to the node agent.
     pub max_reconnect_delay: Duration,
 }
 

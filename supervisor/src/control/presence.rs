@@ -2,11 +2,12 @@
 //! never wait.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use tokio::sync::Notify;
 
 use super::update::EndpointKey;
+use crate::sync::lock;
 
 /// Presence changes that the service has not processed yet.
 #[derive(Default)]
@@ -19,7 +20,7 @@ pub(super) struct PresenceChanges {
 impl PresenceChanges {
     /// Records that a guest was lost or has returned. Callable from any thread without waiting.
     pub(super) fn record(&self, key: EndpointKey, is_present: bool) {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner).insert(key, is_present);
+        lock(&self.pending).insert(key, is_present);
         self.notify.notify_one();
     }
 
@@ -28,8 +29,7 @@ impl PresenceChanges {
         self.notify.notified().await;
     }
 
-    /// Takes all pending changes.
     pub(super) fn take(&self) -> HashMap<EndpointKey, bool> {
-        std::mem::take(&mut *self.pending.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *lock(&self.pending))
     }
 }

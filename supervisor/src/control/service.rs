@@ -15,7 +15,7 @@ use super::plane::Services;
 use super::presence::PresenceChanges;
 use super::state_machine::{DesiredState, StopMode};
 use super::status_queue::{Status, StatusQueue};
-use super::table::{Action, AssignmentTable, PodStatus, pod_uid};
+use super::table::{Action, AssignmentTable, pod_uid};
 use super::update::{EndpointKey, Update};
 use crate::endpoint::rejections::EndpointRejection;
 use crate::endpoint::table::EndpointTable;
@@ -23,7 +23,6 @@ use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 
 /// Number of actions to execute before yielding to other tasks.
 const ACTION_BATCH_SIZE: usize = 64;
-/// Capacity of the command channel.
 const COMMAND_CHANNEL_CAPACITY: usize = 64;
 
 /// A handle to the control service. Cheap to clone.
@@ -169,7 +168,7 @@ impl ControlService {
 
     fn apply_presence_changes(&mut self) {
         for (key, is_present) in self.presence.take() {
-            let actions = if is_present { self.table.presence_restored(&key) } else { self.table.presence_lost(&key) };
+            let actions = self.table.set_presence(&key, is_present);
             self.execute(actions);
         }
     }
@@ -194,11 +193,8 @@ impl ControlService {
                 if let Some(running) = self.running.get(&key.pod) {
                     running.endpoint.advance(EndpointStage::Closed);
                     running.endpoint.svid.clear();
-                    running.reporter.report(
-                        Phase::Drained,
-                        PhaseReason::Internal,
-                        "endpoint terminated by an internal supervisor error",
-                    );
+                    let message = "endpoint terminated by an internal supervisor error";
+                    running.reporter.report(Phase::Drained, PhaseReason::Internal, message);
                 }
                 key
             }
@@ -298,22 +294,13 @@ impl ControlService {
         self.running.get(&key.pod).filter(|running| running.reporter.key() == key)
     }
 
-    fn report(&self, status: PodStatus) {
-        let PodStatus { pod, generation, phase, reason, message } = status;
-        if phase != Phase::Drained {
-            tracing::warn!(
-                pod,
-                generation,
-                phase = phase.as_str(),
-                reason = reason.as_str(),
-                message,
-                "endpoint rejected"
-            );
-            let (phase_name, reason) = (phase.as_str(), reason.as_str());
-            let rejection =
-                EndpointRejection { pod: pod.clone(), generation, phase: phase_name, reason, message: message.clone() };
-            self.services.table.rejections().insert(rejection);
+    fn report(&self, status: Status) {
+        if status.phase != Phase::Drained {
+            let Status { pod, generation, phase, reason, message, .. } = status.clone();
+            let (phase, reason) = (phase.as_str(), reason.as_str());
+            tracing::warn!(pod, generation, phase, reason, message, "endpoint rejected");
+            self.services.table.rejections().insert(EndpointRejection { pod, generation, phase, reason, message });
         }
-        self.statuses.push(Status { pod, generation, phase, reason, message, open_connections: 0 });
+        self.statuses.push(status);
     }
 }

@@ -1,13 +1,14 @@
 //! Queue of statuses to report to the node agent. It stays bounded during agent outages and phase flapping.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::phase::{Phase, PhaseReason};
+use crate::sync::lock;
 
 /// Maximum number of queued statuses per endpoint. The oldest is dropped first.
 const MAX_PER_KEY: usize = 16;
@@ -66,14 +67,14 @@ impl StatusQueue {
     }
 
     pub fn push(&self, status: Status) {
-        self.lock().push(status, self.min_interval);
+        lock(&self.inner).push(status, self.min_interval);
         self.notify.notify_one();
     }
 
     /// Discards pending statuses, because live endpoints report theirs again. `Drained` statuses are kept, as they are
     /// never repeated.
     pub fn reset(&self) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         let old = std::mem::take(&mut *inner);
         for (key, Queue { mut statuses, .. }) in old.queues {
             statuses.retain(|(_, status)| status.phase == Phase::Drained);
@@ -98,16 +99,12 @@ impl StatusQueue {
 
     /// Pops a due status, or returns the time at which the first one becomes due.
     fn try_pop(&self) -> Result<Status, Option<Instant>> {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         let earliest = inner.due.first_key_value().map(|((due, _), _)| *due);
         if earliest.is_none_or(|due| due > Instant::now()) {
             return Err(earliest);
         }
         inner.pop_first(self.min_interval).ok_or(None)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -179,14 +176,8 @@ mod tests {
     use super::*;
 
     fn status(pod: &str, phase: Phase, message: &str) -> Status {
-        Status {
-            pod: pod.into(),
-            generation: 1,
-            phase,
-            reason: PhaseReason::Normal,
-            message: message.into(),
-            open_connections: 0,
-        }
+        let (pod, message) = (pod.into(), message.into());
+        Status { pod, generation: 1, phase, reason: PhaseReason::Normal, message, open_connections: 0 }
     }
 
     fn drain(queue: &StatusQueue) -> Vec<(String, Phase, String)> {

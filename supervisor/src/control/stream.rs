@@ -19,10 +19,7 @@ pub(crate) struct StreamValidator {
 }
 
 impl StreamValidator {
-    /// Validates the next update.
-    ///
-    /// # Errors
-    /// Fails if the first update is not a snapshot or the revision does not increase.
+    /// Validates the next update, failing if the first is not a snapshot or the revision does not increase.
     pub(crate) fn check(&mut self, revision: u64, is_snapshot: bool) -> Result<(), StreamError> {
         match self.last {
             None if !is_snapshot => return Err(StreamError::NoSnapshot),

@@ -40,7 +40,6 @@ pub enum Update {
     },
     /// Adds or changes one endpoint.
     Upsert(Box<EndpointResult>),
-    /// Removes one endpoint.
     Remove(EndpointKey),
 }
 
@@ -56,4 +55,10 @@ pub struct EndpointError {
     pub reason: PhaseReason,
     /// Human-readable messages of all errors.
     pub message: String,
+}
+
+impl EndpointError {
+    pub(super) fn new(spec: &EndpointSpec, reason: PhaseReason, message: String) -> Self {
+        Self { pod: spec.pod_uid.to_string(), generation: spec.generation, reason, message }
+    }
 }

@@ -28,11 +28,7 @@ const MAX_FILES: usize = 1_000;
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialDirError {
     #[error("failed to read directory {}; create it or correct [credentials] dir", path.display())]
-    Read {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Read { path: PathBuf, source: io::Error },
     #[error("directory {} has more than {MAX_FILES} files", .0.display())]
     TooManyFiles(PathBuf),
 }
@@ -60,7 +56,6 @@ struct CachedFile {
 }
 
 impl DirectorySource {
-    /// Opens the directory and reads all credential files.
     pub(super) fn open(dir: PathBuf) -> Result<Self, CredentialDirError> {
         let this = Self { dir, entries: ArcSwap::default() };
         let listed = this.list()?;
@@ -97,11 +92,8 @@ impl DirectorySource {
             match (self.read(name), cached) {
                 // Swapping the whole directory changes the fingerprint even if the value is the same.
                 (Ok(value), cached) => {
-                    let credential = Credential::new(name, value, cached.map(|cached| &*cached.credential));
-                    next.insert(
-                        name.clone(),
-                        CachedFile { file_version: *file_version, credential: Arc::new(credential) },
-                    );
+                    let credential = Arc::new(Credential::new(name, value, cached.map(|cached| &*cached.credential)));
+                    next.insert(name.clone(), CachedFile { file_version: *file_version, credential });
                 }
                 (Err(error), Some(cached)) => {
                     errors.push(CredentialReloadError::InvalidUpdate(name.clone(), error));

@@ -11,7 +11,6 @@ use super::error::InjectionError;
 /// Every byte except the unreserved characters of RFC 3986.
 pub(super) const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// Encodes `value` for a body of the given kind.
 pub(super) fn for_body(kind: BodyKind, value: &[u8]) -> Zeroizing<Vec<u8>> {
     match kind {
         BodyKind::Text => Zeroizing::new(value.to_vec()),

@@ -49,7 +49,6 @@ use self::vault::VaultSource;
 /// Bounds the wait at endpoint start, so that a slow store does not block traffic that needs no credential.
 const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The version to assign to the next new value.
 static NEXT_VERSION: AtomicU64 = AtomicU64::new(1);
 
 /// A named, versioned secret.
@@ -77,9 +76,6 @@ impl Credential {
     }
 
     /// Parses a credential from file contents, for tests and fuzzing.
-    ///
-    /// # Errors
-    /// Fails if `file` is not a valid credential file.
     pub fn parse(name: &str, file: &[u8]) -> Result<Self, InvalidCredentialError> {
         Ok(Self { name: name.to_owned(), version: 0, value: CredentialValue::parse(file)? })
     }
@@ -94,7 +90,6 @@ pub enum UnavailableReason {
     Stale,
 }
 
-/// A provider of credential values.
 trait CredentialSource: Component {
     /// Returns the current value of credential `name` for `workload`.
     fn get(&self, workload: &Workload, name: &str) -> Result<Arc<Credential>, UnavailableReason>;
@@ -120,10 +115,7 @@ pub struct Credentials(Option<Arc<dyn CredentialSource>>);
 
 impl Credentials {
     /// Opens the configured source, reading any files immediately. An invalid value produces a warning and leaves its
-    /// credential missing.
-    ///
-    /// # Errors
-    /// Fails if the source cannot be read at all.
+    /// credential missing. Fails only if the source cannot be read at all.
     pub fn open(config: Option<&CredentialConfig>) -> Result<Self, CredentialDirError> {
         let source: Option<Arc<dyn CredentialSource>> = match config {
             None => None,
@@ -134,19 +126,13 @@ impl Credentials {
     }
 
     /// Returns the current value of credential `name` for `workload`.
-    ///
-    /// # Errors
-    /// Fails if the credential is missing or stale.
     pub fn get(&self, workload: &Workload, name: &str) -> Result<Arc<Credential>, UnavailableReason> {
         self.0.as_ref().ok_or(UnavailableReason::Missing)?.get(workload, name)
     }
 
-    /// Returns whether any credential listed by `endpoint` is stale.
     pub(crate) fn any_stale(&self, endpoint: &EndpointSpec) -> bool {
-        endpoint
-            .credentials
-            .iter()
-            .any(|name| matches!(self.get(&endpoint.workload, name), Err(UnavailableReason::Stale)))
+        let is_stale = |name: &String| matches!(self.get(&endpoint.workload, name), Err(UnavailableReason::Stale));
+        endpoint.credentials.iter().any(is_stale)
     }
 
     /// Briefly waits for the first fetch of the endpoint's credentials, so that the app's first requests are not

@@ -17,7 +17,6 @@ use memchr::memmem;
 use percent_encoding::percent_decode_str;
 use zeroize::Zeroizing;
 
-/// The prefix of every placeholder.
 pub const PREFIX: &str = nova_model::PLACEHOLDER;
 /// Precomputed, because every header of every guest request is searched.
 static FINDER: LazyLock<memmem::Finder<'static>> = LazyLock::new(|| memmem::Finder::new(PREFIX));
@@ -87,7 +86,6 @@ pub fn find_in_head(head: &Parts) -> Option<String> {
     })
 }
 
-/// Returns the name in the first placeholder in `headers`.
 pub(super) fn find_in_headers(headers: &HeaderMap) -> Option<String> {
     headers.iter().find_map(|(name, value)| find_in_header(name, value))
 }
@@ -120,19 +118,15 @@ mod tests {
 
     #[test]
     fn replaces_only_exact_name() {
-        assert_eq!(
-            substitute_key("a nova_credential_key, nova_credential_key"),
-            Ok(Some("a S3CRET, S3CRET".to_owned()))
-        );
+        let twice = substitute_key("a nova_credential_key, nova_credential_key");
+        assert_eq!(twice, Ok(Some("a S3CRET, S3CRET".to_owned())));
         assert_eq!(substitute_key("nova_credential_key/x"), Ok(Some("S3CRET/x".to_owned())));
         assert_eq!(substitute_key("nothing here"), Ok(None));
         let overlapping = substitute(b"nova_credential_nova_credential_nova", "nova", b"", 1024);
         assert_eq!(overlapping, Ok(Some(b"_credential_nova".to_vec().into())));
         for foreign in ["nova_credential_", "nova_credential_keys", "nova_credential_other", "nova_credential_KEY"] {
-            assert_eq!(
-                substitute_key(&format!("nova_credential_key {foreign}")),
-                Ok(Some(format!("S3CRET {foreign}")))
-            );
+            let mixed = substitute_key(&format!("nova_credential_key {foreign}"));
+            assert_eq!(mixed, Ok(Some(format!("S3CRET {foreign}"))));
             assert!(has_foreign(foreign.as_bytes(), "key"), "{foreign}");
         }
     }
@@ -146,11 +140,8 @@ mod tests {
         };
         assert_eq!(output_len(expected_len), Ok(Some(expected_len)));
         assert_eq!(output_len(expected_len - 1), Err(TooLongError));
-        assert_eq!(
-            substitute(b"nothing to fill", "key", b"1234567", 0),
-            Ok(None),
-            "unchanged text is not subject to the limit"
-        );
+        let unchanged = substitute(b"nothing to fill", "key", b"1234567", 0);
+        assert_eq!(unchanged, Ok(None), "unchanged text is not subject to the limit");
     }
 
     proptest! {

@@ -5,7 +5,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 
 use super::*;
-use crate::endpoint::table::tests::endpoint;
+use crate::endpoint::table::tests::spec;
 
 fn write(path: &Path, text: &str, mode: u32) {
     let temp = path.with_extension("new");
@@ -24,7 +24,7 @@ fn reload(credentials: &Credentials) -> String {
 }
 
 fn get(credentials: &Credentials, name: &str) -> Option<Arc<Credential>> {
-    credentials.get(&endpoint("pod", "10.0.0.1", 3).spec().workload, name).ok()
+    credentials.get(&spec().workload, name).ok()
 }
 
 fn text(credentials: &Credentials, name: &str) -> Option<String> {

@@ -25,7 +25,6 @@ pub enum InvalidCredentialError {
          on one line (printf %s), or AWS keys as JSON with access_key_id and secret_access_key"
     )]
     ControlCharacter,
-    /// The stored secret has none of the supported fields.
     #[error(
         "the secret has no string field `value`; store it there, or store AWS keys as access_key_id and \
          secret_access_key"
@@ -41,7 +40,6 @@ pub struct CredentialValue {
     keys: Option<AwsKeys>,
 }
 
-/// AWS signing credentials.
 pub(super) struct AwsKeys {
     /// The access key ID, which is not secret.
     pub(super) id: String,
@@ -82,9 +80,6 @@ fn wiped_if_any<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Zer
 
 impl CredentialValue {
     /// Parses the contents of a credential file, ignoring one trailing line feed.
-    ///
-    /// # Errors
-    /// Fails if the value is empty, too long or contains control characters, or if allocation fails.
     pub fn parse(file: &[u8]) -> Result<Self, InvalidCredentialError> {
         if file.len() > MAX_VALUE_LEN {
             return Err(InvalidCredentialError::TooLong);
@@ -94,11 +89,8 @@ impl CredentialValue {
             return Err(InvalidCredentialError::Empty);
         }
         let keys = AwsKeys::parse(line)?;
-        let text = if is_printable(line) {
-            Some(SecretBytes::new(line).map_err(InvalidCredentialError::Alloc)?)
-        } else {
-            None
-        };
+        let text =
+            is_printable(line).then(|| SecretBytes::new(line)).transpose().map_err(InvalidCredentialError::Alloc)?;
         if text.is_none() && keys.is_none() {
             Err(InvalidCredentialError::ControlCharacter)
         } else {
@@ -134,18 +126,15 @@ impl CredentialValue {
 
 impl PartialEq for CredentialValue {
     fn eq(&self, other: &Self) -> bool {
-        let parts = |keys: &AwsKeys| {
-            (
-                keys.id.clone(),
-                Zeroizing::new(keys.secret.to_vec()),
-                keys.session.as_deref().map(|session| Zeroizing::new(session.to_vec())),
-            )
-        };
-        self.text() == other.text() && self.keys.as_ref().map(parts) == other.keys.as_ref().map(parts)
+        self.text() == other.text() && self.keys.as_ref().map(AwsKeys::parts) == other.keys.as_ref().map(AwsKeys::parts)
     }
 }
 
 impl AwsKeys {
+    fn parts(&self) -> (&str, &[u8], Option<&[u8]>) {
+        (&self.id, &self.secret, self.session.as_deref())
+    }
+
     /// Parses AWS keys from JSON. Returns `None` if `text` is anything else.
     fn parse(text: &[u8]) -> Result<Option<Self>, InvalidCredentialError> {
         // Skip text that cannot be a JSON object, since serde_json would copy it into its error.
@@ -200,19 +189,13 @@ mod tests {
         }
         assert!(parse_error(&[b'a'; MAX_VALUE_LEN + 1]).contains("more than 16384 bytes"));
         let keys = br#"{"access_key_id": "a", "secret_access_key": "hunter2\n", "more": 1}"#;
-        assert!(
-            CredentialValue::parse(keys).is_ok_and(|value| value.keys.is_none()),
-            "single-line JSON is also valid as plain text"
-        );
+        assert!(CredentialValue::parse(keys).unwrap().keys.is_none(), "single-line JSON is also valid as plain text");
         assert!(!parse_error(b"{\n\"access_key_id\": \"a\", \"secret_access_key\": 12345}").contains("12345"));
     }
 
     #[test]
     fn ignores_trailing_line_feed() {
-        assert_eq!(
-            CredentialValue::parse(b"s3cr3t\n").ok().as_ref().and_then(CredentialValue::text),
-            Some(&b"s3cr3t"[..])
-        );
+        assert_eq!(CredentialValue::parse(b"s3cr3t\n").unwrap().text(), Some(&b"s3cr3t"[..]));
         let keys =
             CredentialValue::parse(b"{\n \"access_key_id\": \"a\",\n \"secret_access_key\": \"b\"\n}\n").unwrap();
         assert!(keys.text().is_none() && keys.keys().is_some_and(|keys| keys.id == "a" && keys.session.is_none()));

@@ -1,6 +1,6 @@
 //! Constructors and classification for dial failures.
 
-use std::io;
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 
 use crate::cause::log_cause;
@@ -32,24 +32,20 @@ impl UpstreamDialError {
 
     /// Creates the failure for an address blocked by the SSRF guard.
     pub(super) fn forbidden(reason: ForbiddenReason, address: IpAddr, port: u16) -> Self {
-        let addr = Some(SocketAddr::new(address, port));
-        Self { reason: Reason::AddressForbidden, detail: reason.as_str(), addr }
+        Self::for_addr(Reason::AddressForbidden, SocketAddr::new(address, port)).with_detail(reason.as_str())
     }
 
     pub(super) fn from_connect_error(error: &ConnectError, addr: SocketAddr) -> Self {
         log_cause!(error, %addr, "dial failed");
-        match error {
-            ConnectError::TimedOut => Self::for_addr(Reason::UpstreamTimeout, addr),
-            ConnectError::PortsExhausted => Self::for_addr(Reason::LimitPorts, addr),
+        let (reason, detail) = match error {
+            ConnectError::TimedOut => (Reason::UpstreamTimeout, ""),
+            ConnectError::PortsExhausted => (Reason::LimitPorts, ""),
             // A reset means that the destination is up. A port without a listener gives `ECONNREFUSED` instead.
-            ConnectError::Failed(error) if error.kind() == io::ErrorKind::ConnectionReset => {
-                Self::for_addr(Reason::UpstreamClosed, addr)
-            }
-            ConnectError::Source(_) => {
-                Self { detail: NO_SOURCE_ADDRESS, ..Self::for_addr(Reason::UpstreamRefused, addr) }
-            }
-            ConnectError::Failed(_) => Self::for_addr(Reason::UpstreamRefused, addr),
-        }
+            ConnectError::Failed(error) if error.kind() == ErrorKind::ConnectionReset => (Reason::UpstreamClosed, ""),
+            ConnectError::Source(_) => (Reason::UpstreamRefused, NO_SOURCE_ADDRESS),
+            ConnectError::Failed(_) => (Reason::UpstreamRefused, ""),
+        };
+        Self::for_addr(reason, addr).with_detail(detail)
     }
 
     /// Returns whether the destination itself is unreachable, which counts against its circuit breaker.

@@ -11,11 +11,11 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use super::UpstreamDialError;
+use crate::reason::Reason;
 
 /// The delay that RFC 8305 recommends.
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Shuffles `list` into a random order.
 pub(super) fn shuffle<T>(list: &mut [T]) {
     let (hasher, mut index) = (RandomState::new(), 0_usize);
     list.sort_by_cached_key(|_| {
@@ -45,10 +45,9 @@ pub(super) async fn race<T>(
     addresses: &mut Vec<SocketAddr>,
     connect: impl AsyncFn(SocketAddr) -> Result<T, UpstreamDialError>,
 ) -> Result<(T, SocketAddr), UpstreamDialError> {
-    let pending = std::mem::take(addresses);
-    let mut pending = pending.into_iter();
+    let mut pending = std::mem::take(addresses).into_iter();
     let mut attempts = FuturesUnordered::new();
-    let mut last_error = UpstreamDialError::new(crate::reason::Reason::ResolveFailed);
+    let mut last_error = UpstreamDialError::new(Reason::ResolveFailed);
     loop {
         if let Some(addr) = pending.next() {
             addresses.push(addr);
@@ -81,7 +80,6 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::reason::Reason;
 
     fn addresses(texts: &[&str]) -> Vec<SocketAddr> {
         texts.iter().map(|text| SocketAddr::new(text.parse().unwrap(), 80)).collect()

@@ -12,11 +12,9 @@ mod multiplexed;
 mod parent;
 mod ping;
 mod pool;
-mod pooled;
 mod protocol;
 mod resolve;
 mod retry_copy;
-mod send_marker;
 mod tls;
 mod version;
 
@@ -52,15 +50,13 @@ use crate::tls::{TlsVersions, TrustCell};
 
 pub use self::failure::UpstreamDialError;
 pub use self::health::check_health;
-pub use self::http::{HttpUpstream, SendError, send};
+pub use self::http::{HttpUpstream, SendError, SendMarker, send};
 pub use self::http2::InterimHandler;
 pub use self::key::PoolKey;
 pub use self::parent::{ParentProxies, ParentProxy, ParentProxyError};
 pub use self::ping::PendingPing;
-pub use self::pool::{ConnectionRequirements, Pool, Pools};
-pub use self::pooled::PooledUpstream;
+pub use self::pool::{ConnectionRequirements, Pool, PooledUpstream, Pools};
 pub use self::protocol::UpstreamProtocol;
-pub use self::send_marker::SendMarker;
 
 /// Audit details that identify the exhausted connection limit: per destination, or of the guest's relay.
 const DESTINATION_LIMIT: &str = "destination";
@@ -72,13 +68,11 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Configuration for connections that leave the node.
 pub struct EgressConfig {
-    /// Parent proxies.
     pub parents: Arc<ParentProxies>,
     /// Trust bundles for verifying callee workloads.
     pub trust: Arc<TrustCell>,
     /// TLS versions allowed for external hosts.
     pub versions: TlsVersions,
-    /// The SSRF guard for destination addresses.
     pub guard: AddressGuard,
     pub resolver: Resolver,
 }
@@ -113,7 +107,6 @@ impl Dialer {
         }
     }
 
-    /// Returns this thread's HTTP connection pools.
     pub(crate) fn pools(&self) -> &Rc<Pools> {
         &self.pools
     }
@@ -151,10 +144,8 @@ impl Dialer {
     }
 
     /// Connects to the app named by an ingress permit, for a client at `from`. Waits if the guest's relay is at
-    /// capacity.
-    ///
-    /// # Errors
-    /// Fails if the permit does not match a port of the endpoint, the wait times out, or the app is unreachable.
+    /// capacity. Fails if the permit does not match a port of the endpoint, the wait times out, or the app is
+    /// unreachable.
     pub(crate) async fn connect_guest(
         &self,
         permit: &Permit,
@@ -178,10 +169,7 @@ impl Dialer {
     }
 
     /// Connects to the destination of an egress permit from the caller's own address. Notes in `record` the address
-    /// that was dialed or blocked, and any canonical DNS name.
-    ///
-    /// # Errors
-    /// Returns the reason for the failure. Its detail is already in `record`.
+    /// that was dialed or blocked, and any canonical DNS name. It also receives the detail of a failure.
     pub(crate) async fn connect_upstream(
         &self,
         permit: &Permit,

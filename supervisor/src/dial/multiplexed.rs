@@ -121,8 +121,7 @@ impl Http2Connection {
         tokio::task::spawn_local(memory::with_new_account(async move {
             let closed = poll_fn(|cx| {
                 let mut connection = task_state.connection.borrow_mut();
-                let closed = connection.as_mut().is_none_or(|connection| Pin::new(connection).poll(cx).is_ready());
-                if closed { Poll::Ready(()) } else { Poll::Pending }
+                connection.as_mut().map_or(Poll::Ready(()), |connection| Pin::new(connection).poll(cx).map(drop))
             });
             tokio::select! {
                 biased;
@@ -134,7 +133,6 @@ impl Http2Connection {
         Ok(Self { sender, state, max_streams })
     }
 
-    /// Sends a request and waits for the response.
     pub(super) async fn send_request(
         &self,
         request: Request<RequestBody>,

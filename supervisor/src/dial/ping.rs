@@ -11,10 +11,8 @@ use crate::net::ping::{self, Ping, PingError};
 use crate::reason::Reason;
 
 impl Dialer {
-    /// Pings the address in an ICMP permit from the caller's own address.
-    ///
-    /// # Errors
-    /// Fails if the permit is not for ICMP, the address is blocked, the caller has no IPv4 address, or sending fails.
+    /// Pings the address in an ICMP permit from the caller's own address. Fails if the permit is not for ICMP, the
+    /// address is blocked, the caller has no IPv4 address, or sending fails.
     pub(crate) async fn ping(&self, permit: &Permit, caller: &Endpoint) -> Result<PendingPing, UpstreamDialError> {
         let to = permit.ping().ok_or(UpstreamDialError::new(Reason::NoGrant))?.address;
         self.check_ping_target(IpAddr::V4(to))

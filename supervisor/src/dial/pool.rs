@@ -14,6 +14,7 @@ use super::http::HttpUpstream;
 use super::http1_fallback::Http1Fallback;
 use super::multiplexed::{Http2Connection, MaxConcurrentStreams};
 use super::{PoolKey, UpstreamProtocol};
+use crate::conn::body::ReturnToPool;
 use crate::endpoint::quota::{Lease, UpstreamQuota};
 use crate::identity::not_after;
 use crate::net::stream::Stream;
@@ -201,10 +202,9 @@ impl Pool {
         // A closed connection or an exhausted budget is not shared: the next dial may succeed, and otherwise fails
         // fast.
         let is_shared_failure = |reason| !matches!(reason, Reason::UpstreamClosed | Reason::LimitProcess);
-        if let Some((_, reason)) = self
-            .last_failure
-            .get()
-            .filter(|(failed_at, reason)| *failed_at > wait_started && is_shared_failure(*reason))
+        if let Some((failed_at, reason)) = self.last_failure.get()
+            && failed_at > wait_started
+            && is_shared_failure(reason)
         {
             return Err(reason);
         }
@@ -265,6 +265,28 @@ impl Pool {
     }
 }
 
+/// A connection that is checked out of its pool for one exchange.
+pub struct PooledUpstream {
+    upstream: HttpUpstream,
+    pool: Rc<Pool>,
+}
+
+impl PooledUpstream {
+    pub fn new(upstream: HttpUpstream, pool: Rc<Pool>) -> Box<Self> {
+        Box::new(Self { upstream, pool })
+    }
+}
+
+impl ReturnToPool for PooledUpstream {
+    fn failure_reason(&self) -> (Reason, &'static str) {
+        self.upstream.failure_reason()
+    }
+
+    fn return_to_pool(self: Box<Self>) {
+        self.pool.put(self.upstream);
+    }
+}
+
 /// Returns the remaining validity of the server certificate, including its final second, as a handshake would. CA
 /// expiry is left to the next handshake, since the verified chain may differ from the one that was sent.
 fn certificate_ttl(stream: &Stream) -> Duration {
@@ -283,39 +305,36 @@ mod tests {
         UpstreamQuota::new(&endpoint("a", "10.0.0.1", 3))
     }
 
-    /// Opens a connection to `listener` through `pool`.
+    fn requirements(quota: &Rc<UpstreamQuota>) -> ConnectionRequirements<'_> {
+        ConnectionRequirements { quota, non_retryable: false, newer_than: None }
+    }
+
     async fn connect(pool: &Pool, listener: &TcpListener) -> HttpUpstream {
         let addr = listener.local_addr().unwrap();
         let dial = async { TcpStream::connect(addr).await.map(Stream::Tcp).map_err(|_| Reason::UpstreamRefused) };
-        pool.open(ConnectionRequirements { quota: &quota(), non_retryable: false, newer_than: None }, dial)
-            .await
-            .unwrap()
+        pool.open(requirements(&quota()), dial).await.unwrap()
     }
 
     #[tokio::test]
     async fn expires_busy_connection_at_max_age() {
         assert_eq!(Pool::new(UpstreamProtocol::Http1, MessageLimits::default()).max_age, Duration::from_secs(300));
-        let local = tokio::task::LocalSet::new();
-        local
-            .run_until(async {
-                let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-                for protocol in [UpstreamProtocol::Http1, UpstreamProtocol::Http2] {
-                    let max_age = Duration::from_millis(400);
-                    let pool = Pool { max_age, ..Pool::new(protocol, MessageLimits::default()) };
-                    let created = Instant::now();
-                    let upstream = connect(&pool, &listener).await;
+        let test = async {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            for protocol in [UpstreamProtocol::Http1, UpstreamProtocol::Http2] {
+                let max_age = Duration::from_millis(400);
+                let pool = Pool { max_age, ..Pool::new(protocol, MessageLimits::default()) };
+                let created = Instant::now();
+                pool.put(connect(&pool, &listener).await);
+                let quota = quota();
+                while let Some(upstream) = pool.checkout(requirements(&quota)) {
+                    assert!(created.elapsed() < Duration::from_secs(60), "{protocol:?} connection never expired");
                     pool.put(upstream);
-                    let quota = quota();
-                    let requirements = ConnectionRequirements { quota: &quota, non_retryable: false, newer_than: None };
-                    while let Some(upstream) = pool.checkout(requirements) {
-                        assert!(created.elapsed() < Duration::from_secs(60), "{protocol:?} connection never expired");
-                        pool.put(upstream);
-                        tokio::time::sleep(Duration::from_millis(20)).await;
-                    }
-                    assert!(created.elapsed() >= max_age, "{protocol:?} connection expired early");
+                    tokio::time::sleep(Duration::from_millis(20)).await;
                 }
-            })
-            .await;
+                assert!(created.elapsed() >= max_age, "{protocol:?} connection expired early");
+            }
+        };
+        tokio::task::LocalSet::new().run_until(test).await;
     }
 
     #[tokio::test]
@@ -323,11 +342,8 @@ mod tests {
         let test = async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let pools = Pools::default();
-            let pool = pools.new_private(
-                (&endpoint("a", "10.0.0.1", 3).spec().pod_uid, 1),
-                UpstreamProtocol::Http2,
-                MessageLimits::default(),
-            );
+            let pod = PodUid::new("pod-a").unwrap();
+            let pool = pools.new_private((&pod, 1), UpstreamProtocol::Http2, MessageLimits::default());
             drop(connect(&pool, &listener).await);
             assert!(!pool.is_empty());
             pools.tick(|_, _| false);

@@ -1,7 +1,7 @@
 //! Upstream HTTP version selection, from the permit and ALPN.
 
 use http::Version;
-use nova_engine::data::EgressTarget;
+use nova_engine::data::EgressTarget::{Cidr, External, Workload};
 use nova_engine::input::Phase;
 use nova_model::Protocol;
 
@@ -30,15 +30,9 @@ impl UpstreamProtocol {
     /// supports it.
     pub(crate) fn for_permit(permit: &Permit, version: Version) -> Self {
         let protocol = match permit.target() {
-            Some(
-                EgressTarget::Workload { protocol: Protocol::Grpc, .. } | EgressTarget::External { grpc: true, .. },
-            ) => Self::Http2,
-            Some(EgressTarget::External { .. } | EgressTarget::Cidr { .. }) if permit.originates_tls() => {
-                Self::Negotiated
-            }
-            Some(EgressTarget::External { .. } | EgressTarget::Cidr { .. }) if version == Version::HTTP_2 => {
-                Self::Http2
-            }
+            Some(Workload { protocol: Protocol::Grpc, .. } | External { grpc: true, .. }) => Self::Http2,
+            Some(External { .. } | Cidr { .. }) if permit.originates_tls() => Self::Negotiated,
+            Some(External { .. } | Cidr { .. }) if version == Version::HTTP_2 => Self::Http2,
             _ => Self::Http1,
         };
         if permit.requires_http1() { Self::Http1 } else { protocol }
@@ -67,13 +61,12 @@ impl UpstreamProtocol {
 ///
 /// `only_http1` is set for hosts whose HTTP/2 support is known to be broken.
 pub(super) fn alpn_for_permit(permit: &Permit, only_http1: bool) -> Alpn {
-    let is_tcp_workload = matches!(permit.target(), Some(EgressTarget::Workload { protocol: Protocol::Tcp, .. }));
-    if permit.input().phase() == Phase::Request && !is_tcp_workload {
-        match UpstreamProtocol::for_permit(permit, Version::HTTP_11) {
-            UpstreamProtocol::Negotiated if only_http1 => UpstreamProtocol::Http1.alpn(),
-            protocol => protocol.alpn(),
-        }
-    } else {
-        &[]
+    let is_tcp_workload = matches!(permit.target(), Some(Workload { protocol: Protocol::Tcp, .. }));
+    if permit.input().phase() != Phase::Request || is_tcp_workload {
+        return &[];
+    }
+    match UpstreamProtocol::for_permit(permit, Version::HTTP_11) {
+        UpstreamProtocol::Negotiated if only_http1 => UpstreamProtocol::Http1.alpn(),
+        protocol => protocol.alpn(),
     }
 }

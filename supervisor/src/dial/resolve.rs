@@ -275,11 +275,8 @@ mod tests {
         assert_eq!(rejection_detail("*.example.com", "a.b.c.d.example.com"), Some("name_labels"));
         assert_eq!(rejection_detail("*.example.com", &format!("{label}.{}.example.com", &label[1..])), None);
         assert_eq!(rejection_detail("*.example.com", &format!("{label}.{label}.example.com")), Some("name_length"));
-        assert_eq!(
-            rejection_detail("a.b.c.d.e.example.com", "a.b.c.d.e.example.com"),
-            None,
-            "limits apply only to wildcard rules"
-        );
+        let deep = "a.b.c.d.e.example.com";
+        assert_eq!(rejection_detail(deep, deep), None, "limits apply only to wildcard rules");
     }
 
     #[test]

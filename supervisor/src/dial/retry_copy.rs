@@ -8,47 +8,37 @@
 //! Requests with a body are never retried, because bodies are not buffered.
 
 use h2::Reason as ErrorCode;
-use http::{Extensions, HeaderMap, Method, Request, Uri, Version};
+use http::Request;
 use hyper::body::Body;
 
 use crate::conn::body::{InboundBody, RequestBody};
 
 /// A copy of a bodyless request, saved for a retry.
-pub(super) struct RetryCopy {
-    method: Method,
-    uri: Uri,
-    version: Version,
-    headers: HeaderMap,
-    /// Holds the original case of the header names.
-    extensions: Extensions,
-}
+pub(super) struct RetryCopy(Request<()>);
 
 impl RetryCopy {
     /// Copies `request`, or returns `None` if it has a body.
     pub(super) fn from_request(request: &Request<RequestBody>) -> Option<Self> {
-        request.body().is_end_stream().then(|| Self {
-            method: request.method().clone(),
-            uri: request.uri().clone(),
-            version: request.version(),
-            headers: request.headers().clone(),
-            extensions: request.extensions().clone(),
+        request.body().is_end_stream().then(|| {
+            let mut copy = Request::new(());
+            *copy.method_mut() = request.method().clone();
+            *copy.uri_mut() = request.uri().clone();
+            *copy.version_mut() = request.version();
+            *copy.headers_mut() = request.headers().clone();
+            // These hold the original case of the header names.
+            *copy.extensions_mut() = request.extensions().clone();
+            Self(copy)
         })
     }
 
     /// Returns whether the method is safe (RFC 9110, section 9.2.1).
     pub(super) fn is_safe(&self) -> bool {
-        self.method.is_safe()
+        self.0.method().is_safe()
     }
 
     pub(super) fn into_request(self) -> Request<RequestBody> {
         let (body, _) = RequestBody::new(InboundBody::Empty);
-        let mut request = Request::new(body);
-        *request.method_mut() = self.method;
-        *request.uri_mut() = self.uri;
-        *request.version_mut() = self.version;
-        *request.headers_mut() = self.headers;
-        *request.extensions_mut() = self.extensions;
-        request
+        self.0.map(|()| body)
     }
 }
 

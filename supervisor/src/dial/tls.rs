@@ -81,9 +81,7 @@ impl TlsOriginator {
         if let Stream::TlsClient(tls, callee_slot) = &mut stream {
             let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
             let callee = Callee::from_chain(chain, &self.trust);
-            *callee_slot = Some(callee.map_err(|failure| {
-                UpstreamDialError::for_addr(failure_reason(failure), addr).with_detail(failure.as_str())
-            })?);
+            *callee_slot = Some(callee.map_err(|failure| dial_error(failure, addr))?);
         }
         Ok(stream)
     }
@@ -190,7 +188,7 @@ async fn handshake(
             HandshakeError::from_io(&error)
         }
     };
-    Err(UpstreamDialError::for_addr(failure_reason(failure), addr).with_detail(failure.as_str()))
+    Err(dial_error(failure, addr))
 }
 
 fn config_failure(error: impl std::error::Error + 'static) -> UpstreamDialError {
@@ -198,14 +196,15 @@ fn config_failure(error: impl std::error::Error + 'static) -> UpstreamDialError 
     UpstreamDialError::new(Reason::UpstreamIdentity)
 }
 
-fn failure_reason(failure: HandshakeError) -> Reason {
-    match failure {
+fn dial_error(failure: HandshakeError, addr: SocketAddr) -> UpstreamDialError {
+    let reason = match failure {
         HandshakeError::NoSvid => Reason::EndpointNotReady,
         HandshakeError::Timeout => Reason::UpstreamTimeout,
         HandshakeError::Closed => Reason::UpstreamClosed,
         HandshakeError::Protocol => Reason::UpstreamMalformed,
         _ => Reason::UpstreamIdentity,
-    }
+    };
+    UpstreamDialError::for_addr(reason, addr).with_detail(failure.as_str())
 }
 
 #[cfg(test)]
@@ -224,9 +223,9 @@ mod tests {
             originator.workloads.borrow().len()
         };
         let caller = endpoint("a", "10.0.0.1", 3);
-        assert!(
-            (0..2 * MAX_WORKLOAD_CONFIGS).all(|number| cache_len_after_call(&caller, number) <= MAX_WORKLOAD_CONFIGS)
-        );
+        for number in 0..2 * MAX_WORKLOAD_CONFIGS {
+            assert!(cache_len_after_call(&caller, number) <= MAX_WORKLOAD_CONFIGS);
+        }
         drop(caller);
         assert_eq!(cache_len_after_call(&endpoint("b", "10.0.0.2", 4), 0), 1);
     }

@@ -4,7 +4,7 @@
 //! sources.
 
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
@@ -16,6 +16,7 @@ use crate::limits::fair_queue::Source;
 use crate::limits::flow::Flow;
 use crate::limits::handshakes::HandshakePermit;
 use crate::limits::links::LinkPermit;
+use crate::sync::lock;
 
 /// Maximum time a connection waits for admission.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,7 +32,7 @@ impl Endpoint {
     /// # Errors
     /// Fails if the wait times out or too many connections are already waiting.
     pub async fn admit(self: &Arc<Self>, source: Option<IpAddr>) -> Result<Admission, AdmissionError> {
-        let source = source.map_or(Source::GUEST, Source::from);
+        let source = Source::new(source);
         self.wait_for_memory(source).await?;
         let error = match self.try_admit() {
             Ok(admission) => return Ok(admission),
@@ -39,8 +40,7 @@ impl Endpoint {
         };
         let descriptor = SpareDescriptor::try_acquire(self);
         let mut granted = {
-            // The critical section cannot panic, so poisoning is harmless.
-            let mut queue = self.admission_queue.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut queue = lock(&self.admission_queue);
             if descriptor.is_none() && queue.contains(source) {
                 return Err(error);
             }
@@ -80,7 +80,7 @@ impl Endpoint {
 
     /// Registers a connection from `source`, or from the guest, as a candidate for eviction.
     pub(crate) fn register_evictable(&self, source: Option<IpAddr>) -> EvictionHandle {
-        self.evictable.register(source.map_or(Source::GUEST, Source::from))
+        self.evictable.register(Source::new(source))
     }
 
     /// Acquires a permit for a TLS handshake with `source`. The caller must apply a timeout.
@@ -101,10 +101,9 @@ impl Endpoint {
 
     /// Reserves a connection to the app on behalf of `source`. The caller must apply a timeout.
     pub(crate) async fn link_to_guest(&self, source: Option<IpAddr>) -> LinkPermit {
-        self.links.acquire_to_guest(source.map_or(Source::GUEST, Source::from)).await
+        self.links.acquire_to_guest(Source::new(source)).await
     }
 
-    /// Counts a connection opened by the guest.
     #[must_use]
     pub(crate) fn link_from_guest(&self) -> LinkPermit {
         self.links.count_from_guest()
@@ -128,15 +127,14 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-    use crate::endpoint::EndpointSpec;
-    use crate::endpoint::table::tests::endpoint;
+    use crate::endpoint::table::tests::spec;
     use crate::limits::budget::ConnectionBudget;
     use crate::limits::memory::MemoryAccount;
 
     #[tokio::test]
     async fn caps_source_at_third_of_memory() {
         let budget = ConnectionBudget::from_limits(8192, 1 << 20);
-        let endpoint = Endpoint::with_budget(&budget, EndpointSpec::clone(&endpoint("a", "10.0.0.1", 3).spec()));
+        let endpoint = Endpoint::with_budget(&budget, spec());
         let open = |last_octet| {
             let source = Some(IpAddr::from([192, 0, 2, last_octet]));
             let admission = endpoint.admit(source).now_or_never()?.ok()?;

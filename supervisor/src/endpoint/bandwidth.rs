@@ -42,11 +42,11 @@ impl BandwidthLimiter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::endpoint::table::tests::endpoint;
+    use crate::endpoint::table::tests::spec;
 
     #[test]
     fn limits_directions_independently() {
-        let mut spec = Arc::unwrap_or_clone(endpoint("a", "10.0.0.1", 3).spec());
+        let mut spec = spec();
         spec.limits.bytes_per_second = 1000;
         let endpoint = Endpoint::new(spec);
         assert!(BandwidthLimiter::new(&endpoint, Flow::ToGuest).charge(1_000_000) > Duration::ZERO);

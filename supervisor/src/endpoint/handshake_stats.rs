@@ -2,15 +2,16 @@
 
 use std::collections::HashMap;
 use std::fmt::Display;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nova_daemon::metrics::MetricsSnapshot;
 
 use crate::limits::memory;
+use crate::sync::lock;
 
 /// The role of the supervisor in a handshake.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::Display)]
 #[strum(serialize_all = "snake_case")]
 pub enum HandshakeKind {
     /// The server for an inbound connection.
@@ -19,12 +20,6 @@ pub enum HandshakeKind {
     Egress,
     /// The server for the app's own outbound TLS.
     Intercept,
-}
-
-impl HandshakeKind {
-    fn as_str(self) -> &'static str {
-        self.into()
-    }
 }
 
 /// Counts of the handshakes that are in flight and of those that failed.
@@ -47,23 +42,19 @@ impl HandshakeStats {
     }
 
     pub fn record_failure(&self, kind: HandshakeKind, reason: &'static str) {
-        memory::uncharged(|| *self.failures().entry((kind, reason)).or_default() += 1);
+        memory::uncharged(|| *lock(&self.failures).entry((kind, reason)).or_default() += 1);
     }
 
     pub(super) fn collect_metrics(&self, metrics: &mut MetricsSnapshot, [workload, pod]: [(&str, &dyn Display); 2]) {
         for kind in [HandshakeKind::Ingress, HandshakeKind::Egress, HandshakeKind::Intercept] {
             let count = self.in_flight[kind as usize].load(Ordering::Relaxed);
             let help = "TLS handshakes that are queued or in progress.";
-            metrics.gauge("nova_tls_handshakes_in_flight", help, &[workload, pod, ("kind", &kind.as_str())], count);
+            metrics.gauge("nova_tls_handshakes_in_flight", help, &[workload, pod, ("kind", &kind)], count);
         }
-        for ((kind, reason), count) in &*self.failures() {
-            let labels = [workload, pod, ("kind", &kind.as_str()), ("reason", reason)];
+        for ((kind, reason), count) in &*lock(&self.failures) {
+            let labels = [workload, pod, ("kind", kind), ("reason", reason)];
             metrics.counter("nova_tls_handshake_failures_total", "Failed TLS handshakes.", &labels, *count);
         }
-    }
-
-    fn failures(&self) -> MutexGuard<'_, HashMap<(HandshakeKind, &'static str), u64>> {
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -11,7 +11,7 @@ mod shards;
 pub mod table;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -24,7 +24,7 @@ pub use self::handshake_stats::{HandshakeKind, HandshakeStats, InFlightHandshake
 use crate::identity::PodCaCell;
 use crate::limits::arrival::AcceptLimiter;
 pub use crate::limits::arrival::AcceptPermit;
-use crate::limits::budget::{BudgetPool, ConnectionBudget, EndpointShare};
+use crate::limits::budget::{BudgetPool, ConnectionBudget, EndpointShare, try_increment};
 use crate::limits::circuit_breaker::CircuitBreakers;
 use crate::limits::dns_cache::DnsCache;
 use crate::limits::eviction::EvictionSet;
@@ -37,17 +37,20 @@ use crate::limits::memory::EndpointMemory;
 use crate::limits::ping_limiter::PingLimiter;
 pub use crate::limits::ping_limiter::{MAX_OUTSTANDING_PINGS, PingPermit};
 use crate::reason::Reason;
+use crate::sync::lock;
 use crate::tls::SvidCell;
 
 /// Maximum request bodies buffered at once per endpoint. Their bytes are charged to the connection's memory account.
 const MAX_BUFFERED_BODIES: usize = 16;
 
 /// The traffic that an endpoint may serve. Only the control service changes it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 pub enum EndpointStage {
     /// No SVID yet. Nothing is served.
     Waiting,
     /// Outbound traffic only.
+    #[strum(to_string = "egress only")]
     EgressOnly,
     /// Inbound and outbound traffic.
     Serving,
@@ -78,7 +81,6 @@ pub struct Endpoint {
     /// Memory held by the endpoint's connections, by source.
     pub memory: Arc<EndpointMemory>,
     pub handshake_stats: HandshakeStats,
-    /// The endpoint's DNS cache.
     pub dns_cache: DnsCache,
     /// Circuit breakers for the destinations that the endpoint dials.
     pub circuit_breakers: CircuitBreakers,
@@ -96,7 +98,6 @@ pub struct Endpoint {
     pub defers_to_peer: watch::Sender<bool>,
     /// Whether the peer instance has credentials for this endpoint that this instance could not fetch.
     pub peer_has_credentials: watch::Sender<bool>,
-    /// Tracks the wait for the guest's first connection.
     pub first_contact: FirstContact,
     /// The last acknowledged status, for the admin socket.
     pub status: ArcSwapOption<EndpointStatus>,
@@ -109,9 +110,7 @@ pub struct EndpointStatus {
     pub phase: &'static str,
     /// A reason code from a closed set.
     pub reason: &'static str,
-    /// A human-readable explanation.
     pub message: String,
-    /// Whether the status needs an operator's attention.
     pub needs_attention: bool,
     /// Whether the app passes its health checks and the policy contains the workload.
     pub is_healthy: bool,
@@ -157,7 +156,6 @@ impl Endpoint {
         })
     }
 
-    /// Returns the current spec.
     pub fn spec(&self) -> Arc<EndpointSpec> {
         self.spec.load_full()
     }
@@ -167,7 +165,6 @@ impl Endpoint {
         self.spec.store(Arc::new(spec));
     }
 
-    /// Returns the current stage.
     pub fn stage(&self) -> EndpointStage {
         *self.stage.borrow()
     }
@@ -194,17 +191,14 @@ impl Endpoint {
         self.is_new.load(Ordering::Relaxed)
     }
 
-    /// Subscribes to stage changes.
     pub fn watch_stage(&self) -> watch::Receiver<EndpointStage> {
         self.stage.subscribe()
     }
 
-    /// Sets whether a lost guest may resume.
     pub(crate) fn set_awaits_guest(&self, awaits: bool) {
         self.awaits_guest.store(awaits, Ordering::Relaxed);
     }
 
-    /// Returns whether a lost guest may resume.
     pub(crate) fn awaits_guest(&self) -> bool {
         self.awaits_guest.load(Ordering::Relaxed)
     }
@@ -232,22 +226,15 @@ impl Endpoint {
     }
 
     /// Admits one connection without waiting.
-    ///
-    /// # Errors
-    /// Fails if the endpoint is at its connection limit or has exhausted its share of the process budget.
     pub fn try_admit(self: &Arc<Self>) -> Result<Admission, AdmissionError> {
-        let max = self.max_connections();
-        let increment = |open: usize| (open < max).then_some(open + 1);
-        self.open
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment)
-            .map_err(|_| AdmissionError::Endpoint)?;
-        match self.share.try_acquire() {
-            Some(pool) => Ok(Admission { endpoint: Arc::clone(self), pool: Some(pool) }),
-            None => {
-                self.open.fetch_sub(1, Ordering::Relaxed);
-                Err(AdmissionError::Process)
-            }
+        if !try_increment(&self.open, self.max_connections()) {
+            return Err(AdmissionError::Endpoint);
         }
+        let Some(pool) = self.share.try_acquire() else {
+            self.open.fetch_sub(1, Ordering::Relaxed);
+            return Err(AdmissionError::Process);
+        };
+        Ok(Admission { endpoint: Arc::clone(self), pool: Some(pool) })
     }
 
     pub(super) fn max_connections(&self) -> usize {
@@ -331,7 +318,6 @@ impl Drop for AcceptorGuard {
 /// The limit that prevented a connection from being admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdmissionError {
-    /// The endpoint is at its connection limit.
     Endpoint,
     /// Both the endpoint's share of the process budget and the shared pool are exhausted.
     Process,
@@ -370,8 +356,7 @@ impl Admission {
             return self.pool.take();
         }
         let endpoint = Arc::clone(&self.endpoint);
-        // The critical section cannot panic, so poisoning is harmless.
-        let result = endpoint.admission_queue.lock().unwrap_or_else(PoisonError::into_inner).grant(self);
+        let result = lock(&endpoint.admission_queue).grant(self);
         result.err().and_then(|mut unclaimed| unclaimed.pool.take())
     }
 }

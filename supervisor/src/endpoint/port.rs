@@ -31,7 +31,6 @@ impl OpenPort {
         Self { spec, stage }
     }
 
-    /// Returns the current stage.
     pub fn stage(&self) -> PortStage {
         *self.stage.borrow()
     }

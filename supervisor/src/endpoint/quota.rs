@@ -42,7 +42,6 @@ enum ChargedTo {
 }
 
 impl UpstreamQuota {
-    /// Creates the quota for an admitted client connection.
     pub fn new(endpoint: &Arc<Endpoint>) -> Rc<Self> {
         Rc::new(Self { endpoint: Arc::clone(endpoint), admission_in_use: Cell::new(false) })
     }
@@ -95,7 +94,6 @@ impl Lease {
 }
 
 impl SharedLease {
-    /// Wraps a lease. Each clone is an additional holder.
     pub(crate) fn new(lease: Lease) -> Self {
         Self(Rc::new(RefCell::new(Some(lease))))
     }
@@ -115,7 +113,6 @@ impl SharedLease {
 }
 
 impl SpareDescriptor {
-    /// Acquires a spare descriptor, if the endpoint has one left.
     pub(super) fn try_acquire(endpoint: &Arc<Endpoint>) -> Option<Self> {
         endpoint.share.try_acquire_spare().then(|| Self(Arc::clone(endpoint)))
     }
@@ -140,14 +137,12 @@ impl Drop for Lease {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::endpoint::EndpointSpec;
-    use crate::endpoint::table::tests::endpoint;
+    use crate::endpoint::table::tests::spec;
     use crate::limits::budget::ConnectionBudget;
 
     /// Returns an endpoint with a budget of 12 connections and 4 spare descriptors.
     fn small_endpoint() -> Arc<Endpoint> {
-        let budget = ConnectionBudget::from_limits(32, usize::MAX);
-        Endpoint::with_budget(&budget, EndpointSpec::clone(&endpoint("a", "10.0.0.1", 3).spec()))
+        Endpoint::with_budget(&ConnectionBudget::from_limits(32, usize::MAX), spec())
     }
 
     fn acquire_all(quota: &Rc<UpstreamQuota>) -> Vec<Lease> {
@@ -171,20 +166,16 @@ mod tests {
     fn releases_shared_lease_with_last_holder() {
         let endpoint = small_endpoint();
         let quota = UpstreamQuota::new(&endpoint);
-        let (user, connection) = {
-            let lease = SharedLease::new(quota.acquire().unwrap());
-            (lease.clone(), lease)
-        };
+        let connection = SharedLease::new(quota.acquire().unwrap());
+        let user = connection.clone();
         drop(user);
         assert!(quota.admission_in_use.get(), "the connection is not closed yet");
         assert!(connection.mark_idle() && !quota.admission_in_use.get(), "the charge should move to a spare");
         let others: Vec<_> = (0..3).map(|_| SpareDescriptor::try_acquire(&endpoint).unwrap()).collect();
         assert!(SpareDescriptor::try_acquire(&endpoint).is_none());
         let second = SharedLease::new(quota.acquire().unwrap());
-        assert!(
-            !second.mark_idle() && quota.admission_in_use.get(),
-            "without a spare, the lease stays charged to the client"
-        );
+        assert!(!second.mark_idle());
+        assert!(quota.admission_in_use.get(), "without a spare, the lease stays charged to the client");
         drop((others, connection, second));
         assert!(SpareDescriptor::try_acquire(&endpoint).is_some() && !quota.admission_in_use.get());
     }
@@ -192,10 +183,8 @@ mod tests {
     #[test]
     fn idle_leases_leave_budget_for_clients() {
         let endpoint = small_endpoint();
-        let idle: Vec<_> = acquire_all(&UpstreamQuota::new(&endpoint))
-            .into_iter()
-            .filter_map(|lease| lease.into_idle().ok())
-            .collect();
+        let leases = acquire_all(&UpstreamQuota::new(&endpoint));
+        let idle: Vec<_> = leases.into_iter().filter_map(|lease| lease.into_idle().ok()).collect();
         assert_eq!(idle.len(), 4, "one idle lease per spare descriptor");
         let clients: Vec<_> = std::iter::from_fn(|| endpoint.try_admit().ok()).collect();
         assert_eq!(clients.len(), 12);

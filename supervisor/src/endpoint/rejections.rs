@@ -3,7 +3,9 @@
 //! They are shown on the admin socket, because a file source cannot receive a status.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
+
+use crate::sync::lock;
 
 /// Maximum stored rejections, as protection against a source that sends bogus pods.
 const MAX_REJECTIONS: usize = 4096;
@@ -19,7 +21,6 @@ pub struct EndpointRejection {
     pub phase: &'static str,
     /// The reason code reported to the source.
     pub reason: &'static str,
-    /// A human-readable explanation.
     pub message: String,
 }
 
@@ -41,21 +42,21 @@ struct Inner {
 impl EndpointRejections {
     /// Returns all rejections, ordered by pod UID.
     pub fn list(&self) -> Vec<EndpointRejection> {
-        self.lock().by_pod.values().cloned().collect()
+        lock(&self.0).by_pod.values().cloned().collect()
     }
 
     /// Returns the error that prevents the source as a whole from being applied, if any.
     pub fn source_error(&self) -> Option<String> {
-        self.lock().source_error.clone()
+        lock(&self.0).source_error.clone()
     }
 
     /// Sets or clears the error for the source as a whole.
     pub(crate) fn set_source_error(&self, error: Option<String>) {
-        self.lock().source_error = error;
+        lock(&self.0).source_error = error;
     }
 
     pub fn insert(&self, rejection: EndpointRejection) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.0);
         if inner.by_pod.len() < MAX_REJECTIONS || inner.by_pod.contains_key(&rejection.pod) {
             inner.by_pod.insert(rejection.pod.clone(), rejection);
         }
@@ -63,16 +64,10 @@ impl EndpointRejections {
 
     /// Clears a pod's rejection, after its entry was replaced or removed.
     pub fn remove(&self, pod: &str) {
-        self.lock().by_pod.remove(pod);
+        lock(&self.0).by_pod.remove(pod);
     }
 
-    /// Clears all per-pod rejections.
     pub fn clear(&self) {
-        self.lock().by_pod.clear();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Each critical section is a single update, so poisoning is harmless.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).by_pod.clear();
     }
 }

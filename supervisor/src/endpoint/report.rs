@@ -28,7 +28,7 @@ impl Component for EndpointTable {
             warnings.push(format!("{omitted} more endpoints have warnings; run `endpoints` to list them all"));
         }
         warnings.extend(self.rejections().source_error());
-        let rejected = self.rejected_count();
+        let rejected = rejected_count(self);
         if rejected > 0 {
             warnings.push(format!("rejected endpoints: {rejected}; run `endpoints` for the reasons"));
         }
@@ -55,14 +55,12 @@ impl Component for EndpointTable {
             }
         }
         let help = "Endpoints whose latest update was rejected.";
-        metrics.gauge("nova_endpoints_rejected", help, &[], self.rejected_count() as u64);
+        metrics.gauge("nova_endpoints_rejected", help, &[], rejected_count(self) as u64);
     }
 }
 
-impl EndpointTable {
-    fn rejected_count(&self) -> usize {
-        self.rejections().list().iter().filter(|rejection| rejection.phase == EndpointRejection::REJECTED).count()
-    }
+fn rejected_count(table: &EndpointTable) -> usize {
+    table.rejections().list().iter().filter(|rejection| rejection.phase == EndpointRejection::REJECTED).count()
 }
 
 fn endpoint_warning(endpoint: &Arc<Endpoint>) -> Option<String> {

@@ -26,7 +26,6 @@ impl Endpoints {
         self.by_pod.get(pod)
     }
 
-    /// Returns the endpoint that owns `ip`.
     pub(crate) fn by_ip(&self, ip: IpAddr) -> Option<&Arc<Endpoint>> {
         self.by_ip.get(&ip)
     }
@@ -87,12 +86,7 @@ impl Default for EndpointTable {
 impl EndpointTable {
     /// Creates an empty table whose endpoints share `budget`.
     pub(crate) fn with_budget(budget: Arc<ConnectionBudget>) -> Self {
-        Self {
-            current: ArcSwap::default(),
-            budget,
-            rejections: EndpointRejections::default(),
-            is_synced: watch::Sender::new(false),
-        }
+        Self { current: ArcSwap::default(), budget, rejections: Default::default(), is_synced: Default::default() }
     }
 
     pub fn budget(&self) -> &Arc<ConnectionBudget> {
@@ -110,12 +104,10 @@ impl EndpointTable {
 
     /// Resolves once the table has received its first complete snapshot.
     pub(crate) async fn until_synced(&self) {
-        let mut is_synced = self.is_synced.subscribe();
         // The sender lives as long as this table.
-        let _ = is_synced.wait_for(|is_synced| *is_synced).await;
+        let _ = self.is_synced.subscribe().wait_for(|is_synced| *is_synced).await;
     }
 
-    /// Returns the current snapshot.
     pub fn load(&self) -> Arc<Endpoints> {
         self.current.load_full()
     }
@@ -134,7 +126,6 @@ impl EndpointTable {
         });
     }
 
-    /// Removes a pod's endpoint.
     pub fn remove(&self, pod: &PodUid) {
         self.current.rcu(|current| {
             let mut next = Endpoints::clone(current);
@@ -153,6 +144,11 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::endpoint::EndpointSpec;
+
+    /// Returns the spec of pod `a` at 10.0.0.1, for tests that need just one endpoint.
+    pub(crate) fn spec() -> EndpointSpec {
+        Arc::unwrap_or_clone(endpoint("a", "10.0.0.1", 3).spec())
+    }
 
     pub(crate) fn endpoint(pod: &str, ip: &str, cid: u32) -> Arc<Endpoint> {
         Endpoint::new(EndpointSpec {

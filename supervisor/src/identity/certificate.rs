@@ -15,11 +15,9 @@ use super::{IdentityError, pem};
 
 /// A certificate chain and its private key.
 pub struct ServerCertificate {
-    /// The chain and signing key used by rustls.
     pub certified_key: Arc<CertifiedKey>,
-    /// Start of the leaf's validity period.
+    /// The leaf's validity period.
     pub not_before: SystemTime,
-    /// End of the leaf's validity period.
     pub not_after: SystemTime,
 }
 
@@ -28,7 +26,6 @@ impl ServerCertificate {
     /// supervisor could.
     ///
     /// # Errors
-    ///
     /// Fails if a file is unreadable, the key file is readable by others, the key does not match, or the leaf is not a
     /// server certificate.
     pub fn read(chain: &Path, key: &Path) -> Result<Self, IdentityError> {
@@ -36,10 +33,8 @@ impl ServerCertificate {
         let (not_before, not_after) = check_leaf(&display_path(chain), &certificates)?;
         let secret = pem::any_private_key(&display_path(key), &read(key, FileAccess::Secret)?)?;
         let mismatch = |reason: String| IdentityError::KeyMismatch { origin: display_path(chain), reason };
-        let certified_key = CertifiedKey::new(
-            certificates,
-            Arc::new(LockedKey::new(&secret.0).map_err(|error| mismatch(error.to_string()))?),
-        );
+        let key = LockedKey::new(&secret.0).map_err(|error| mismatch(error.to_string()))?;
+        let certified_key = CertifiedKey::new(certificates, Arc::new(key));
         certified_key.keys_match().map_err(|error| mismatch(error.to_string()))?;
         Ok(Self { certified_key: Arc::new(certified_key), not_before, not_after })
     }

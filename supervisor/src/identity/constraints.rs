@@ -54,9 +54,8 @@ impl<'a> NameConstraints<'a> {
             return Ok(());
         }
         let mut names = vec![GeneralName { form: DIRECTORY, value: certificate.subject().as_raw() }];
-        for extension in
-            certificate.extensions().iter().filter(|extension| extension.oid == OID_X509_EXT_SUBJECT_ALT_NAME)
-        {
+        let extensions = certificate.extensions().iter();
+        for extension in extensions.filter(|extension| extension.oid == OID_X509_EXT_SUBJECT_ALT_NAME) {
             for name in elements(only_element(extension.value)?.data)? {
                 names.push(GeneralName { form: context_tag(&name)?, value: name.data });
             }

@@ -53,7 +53,6 @@ impl CrlSet {
     /// An expired CRL remains usable for `grace`. After that, all peers that it may cover are rejected.
     ///
     /// # Errors
-    ///
     /// Returns the error for the first file that is not a valid CRL.
     pub fn read(paths: &[impl AsRef<Path>], grace: Duration) -> Result<Self, IdentityError> {
         let (crls, errors) = Self::default().reload(paths, grace);
@@ -139,17 +138,15 @@ impl CrlSet {
     /// Returns an operator warning for each expired CRL.
     pub fn warnings(&self, now: SystemTime) -> Vec<String> {
         let expired = self.in_force(now).filter(|crl| crl.next_update <= now);
-        expired
-            .map(|crl| {
-                let is_past_grace = crl.next_update + self.grace <= now;
-                let effect = if is_past_grace {
-                    "so peers issued by its CA are rejected"
-                } else {
-                    "but is still used during the grace period"
-                };
-                format!("{}: the revocation list has expired, {effect}; publish a fresh one", crl.origin)
-            })
-            .collect()
+        let warning = |crl: &Arc<Crl>| {
+            let effect = if crl.next_update + self.grace > now {
+                "but is still used during the grace period"
+            } else {
+                "so peers issued by its CA are rejected"
+            };
+            format!("{}: the revocation list has expired, {effect}; publish a fresh one", crl.origin)
+        };
+        expired.map(warning).collect()
     }
 
     /// Returns whether both sets have the same CRLs and grace period.
@@ -203,11 +200,7 @@ fn newest_by_scope(lists: &[Arc<Crl>]) -> HashMap<CrlScope<'_>, CrlDates> {
     newest
 }
 
-/// Lists the CRL files in `path` if it is a directory, or returns `path` itself.
-///
-/// # Errors
-///
-/// Fails if the directory cannot be read.
+/// Lists the CRL files in `path` if it is a directory, or returns `path` itself. Fails if the directory is unreadable.
 pub fn files(path: &Path) -> Result<Vec<PathBuf>, IdentityError> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);

@@ -5,15 +5,12 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, SystemTime};
 
 use nova_proto::ids::SpiffeId;
-use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyUsagePurpose, SanType,
-};
+use rcgen::{BasicConstraints, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyUsagePurpose, SanType};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use zeroize::Zeroizing;
 
 use super::peer::{CertUsage, verify_against};
-use super::signing::{EcKey, load_issuer, random_hex, set_validity};
+use super::signing::{EcKey, base_params, leaf_params, load_issuer, random_hex, sign_error};
 use super::{IdentityError, RootSet, pem};
 
 /// The trust domain of all certificates issued by the dev CA.
@@ -44,21 +41,17 @@ impl DevCa {
     pub fn generate() -> Result<Self, IdentityError> {
         let key = EcKey::generate()?;
         let now = SystemTime::now();
-        let mut params = CertificateParams::default();
-        params.distinguished_name = DistinguishedName::new();
+        let mut params = base_params(now - BACKDATE, now + CA_LIFETIME);
         params.distinguished_name.push(DnType::CommonName, format!("nova dev CA {}", random_hex()?));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        set_validity(&mut params, now - BACKDATE, now + CA_LIFETIME);
-        let certificate =
-            params.self_signed(&key).map_err(|_| IdentityError::Crypto { operation: "sign a certificate" })?;
+        let certificate = params.self_signed(&key).map_err(sign_error)?;
         Ok(Self { certificate: certificate.into(), issuer: Issuer::new(params, key), not_after: now + CA_LIFETIME })
     }
 
     /// Reads a CA certificate and PKCS#8 key in PEM from an inherited file descriptor, then closes it.
     ///
     /// # Errors
-    ///
     /// Fails if the descriptor cannot be read or does not contain a usable CA.
     pub fn from_fd(fd: OwnedFd) -> Result<Self, IdentityError> {
         let mut text = Zeroizing::new(Vec::with_capacity(MAX_INPUT_BYTES as usize + 1));
@@ -73,7 +66,6 @@ impl DevCa {
     /// Parses a CA certificate and PKCS#8 key from PEM.
     ///
     /// # Errors
-    ///
     /// Fails unless `text` contains a valid P-256 CA certificate and its matching key.
     pub fn from_pem(text: &[u8]) -> Result<Self, IdentityError> {
         let certificate = pem::certificates("the dev CA", text)?.swap_remove(0);
@@ -87,7 +79,6 @@ impl DevCa {
     /// Issues an SVID with a fresh key, valid from one minute ago until `ttl` from now.
     ///
     /// # Errors
-    ///
     /// Fails if `dns` is not a DNS name, or if key generation or signing fails.
     pub fn issue(&self, id: &SpiffeId, dns: &str, ttl: Duration) -> Result<IssuedCertificate, IdentityError> {
         let now = SystemTime::now();
@@ -104,10 +95,12 @@ impl DevCa {
         not_after: SystemTime,
     ) -> Result<IssuedCertificate, IdentityError> {
         let key = EcKey::generate()?;
-        let params = leaf_params(id, dns, not_before, not_after.min(self.not_after))?;
-        let certificate = params
-            .signed_by(&key, &self.issuer)
-            .map_err(|_| IdentityError::Crypto { operation: "sign a certificate" })?;
+        let invalid = |_| dev_ca_error(format!("{dns:?} is not a valid DNS name"));
+        let (uri, dns) = (id.as_str().try_into().map_err(invalid)?, dns.try_into().map_err(invalid)?);
+        let mut params = leaf_params("nova dev", not_before, not_after.min(self.not_after));
+        params.subject_alt_names = vec![SanType::URI(uri), SanType::DnsName(dns)];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let certificate = params.signed_by(&key, &self.issuer).map_err(sign_error)?;
         Ok(IssuedCertificate { chain: vec![certificate.into()], key: key.to_pkcs8()? })
     }
 
@@ -135,7 +128,8 @@ impl DevCa {
     /// Issues and verifies a test certificate, to catch defects in an imported CA such as an unusual subject, missing
     /// keyCertSign or expiry.
     fn self_test(&self) -> Result<(), IdentityError> {
-        let id = probe_id()?;
+        // No endpoint can have this ID.
+        let id = SpiffeId::new(format!("spiffe://{DEV_TRUST_DOMAIN}/probe")).map_err(IdentityError::TrustDomain)?;
         let probe = self.issue(&id, "probe.nova", BACKDATE)?;
         verify_against(&self.roots()?, &probe.chain, &id, CertUsage::Server, UnixTime::now())
             .map_err(|error| dev_ca_error(format!("a test certificate issued by it failed verification ({error})")))
@@ -157,34 +151,6 @@ impl IssuedCertificate {
     pub fn key_der(&self) -> &[u8] {
         &self.key
     }
-}
-
-/// Returns an ID for the self-test that no endpoint can have.
-fn probe_id() -> Result<SpiffeId, IdentityError> {
-    SpiffeId::new(format!("spiffe://{DEV_TRUST_DOMAIN}/probe")).map_err(IdentityError::TrustDomain)
-}
-
-fn leaf_params(
-    id: &SpiffeId,
-    dns: &str,
-    not_before: SystemTime,
-    not_after: SystemTime,
-) -> Result<CertificateParams, IdentityError> {
-    let invalid = |_| dev_ca_error(format!("{dns:?} is not a valid DNS name"));
-    let mut params = CertificateParams::default();
-    params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::OrganizationName, "nova dev");
-    params.subject_alt_names = vec![
-        SanType::URI(id.as_str().try_into().map_err(invalid)?),
-        SanType::DnsName(dns.try_into().map_err(invalid)?),
-    ];
-    params.is_ca = IsCa::ExplicitNoCa;
-    // Strict clients, such as Python 3.13 and later, reject certificates without an authority key identifier.
-    params.use_authority_key_identifier_extension = true;
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    set_validity(&mut params, not_before, not_after);
-    Ok(params)
 }
 
 fn dev_ca_error(reason: impl ToString) -> IdentityError {

@@ -60,7 +60,6 @@ fn check_file(path: &Path, file: &File, access: FileAccess) -> Result<(), Identi
     Ok(())
 }
 
-/// Formats `path` for error messages.
 pub(super) fn display_path(path: &Path) -> String {
     path.display().to_string()
 }

@@ -19,16 +19,13 @@ const MAX_NAMES: usize = 64;
 /// The rule that a leaf certificate violates.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LeafError {
-    /// The input is not exactly one well-formed certificate.
     #[error("not a well-formed certificate: {0}")]
     Malformed(&'static str),
-    /// The leaf is a CA certificate.
     #[error("a CA certificate was presented as the leaf")]
     IsCa,
     /// The key cannot sign handshakes, or can sign certificates or CRLs.
     #[error("invalid keyUsage for a leaf: {0}")]
     KeyUsage(&'static str),
-    /// The number of URI SANs is not exactly one.
     #[error("found {0} URI SANs, expected exactly one")]
     UriNames(usize),
     /// The URI is not a canonical SPIFFE ID.

@@ -31,7 +31,6 @@ pub(super) struct LockedKey {
     public_key: Option<SubjectPublicKeyInfoDer<'static>>,
 }
 
-/// The DER encoding of the key.
 enum KeyEncoding {
     Pkcs8,
     Pkcs1,

@@ -221,10 +221,8 @@ impl Issuer<'_> {
             let ParsedExtension::AuthorityKeyIdentifier(id) = extension.parsed_extension() else { return None };
             Some(id.key_identifier.as_ref()?.0)
         });
-        *child.certificate.issuer() == *self.anchor.subject
-            && subject_key_id
-                .zip(authority_key_id)
-                .is_none_or(|(subject_key_id, authority_key_id)| subject_key_id == authority_key_id)
+        let key_ids_match = subject_key_id.zip(authority_key_id).is_none_or(|(ours, theirs)| ours == theirs);
+        *child.certificate.issuer() == *self.anchor.subject && key_ids_match
     }
 
     /// Detects a loop (RFC 4158, Section 5.2).

@@ -13,12 +13,13 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use nova_proto::ids::SpiffeId;
 use rustls::pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use webpki::KeyUsage;
 
 use super::crl::CrlSet;
-use super::identify_error::{IdentifyError, MAX_INTERMEDIATES};
+use super::error::{IdentifyError, MAX_INTERMEDIATES};
 use super::leaf::{CertificateNames, Leaf, LeafError};
 use super::path::{PeerChain, Root, ValidationTime, VerifiedPath, most_specific};
 use super::trust::{RootSet, TrustBundles};
@@ -34,9 +35,8 @@ pub struct PeerIdentity {
     pub ca: Option<String>,
     /// SHA-256 of the leaf's DER, lower-case hex.
     pub cert_sha256: String,
-    /// Start of the leaf's validity period.
+    /// The leaf's validity period.
     pub not_before: SystemTime,
-    /// End of the leaf's validity period.
     pub not_after: SystemTime,
     /// The presented chain, leaf first. Retained for revalidation while the peer is connected.
     pub chain: Arc<[CertificateDer<'static>]>,
@@ -71,7 +71,6 @@ pub enum CertUsage {
 /// The TLS handshake must separately prove that the peer holds the leaf's key.
 ///
 /// # Errors
-///
 /// Fails unless the chain yields exactly one identity and verifies against the CA responsible for it.
 pub fn identify(
     leaf: &CertificateDer<'_>,
@@ -89,7 +88,6 @@ pub fn identify(
 /// accepted.
 ///
 /// # Errors
-///
 /// Same as [`identify`]. An expiry error here means that the certificate was not part of the originally valid path.
 pub fn reidentify(
     peer: &PeerIdentity,
@@ -126,7 +124,7 @@ fn identify_at(
     let uses_names = !is_federated && ca.as_deref().is_some_and(|ca| bundles.has_named_peers(ca));
     let owned = std::iter::once(leaf).chain(intermediates).map(|der| der.clone().into_owned());
     Ok(PeerIdentity {
-        cert_sha256: sha256_hex(leaf),
+        cert_sha256: hex::encode(digest(&SHA256, leaf)),
         not_before: parsed.not_before,
         not_after: parsed.not_after,
         spiffe_id: parsed.spiffe_id,
@@ -146,8 +144,7 @@ pub(super) fn verify_against(
     now: UnixTime,
 ) -> Result<(), IdentifyError> {
     let (leaf, intermediates) = split_chain(certificates)?;
-    let time = ValidationTime { accepted: now, now };
-    let crls = CrlSet::default();
+    let (time, crls) = (ValidationTime { accepted: now, now }, CrlSet::default());
     let chain = build_chain(leaf, intermediates, usage, time, &crls)?;
     chain.verify(roots.roots()).map(drop).map_err(|error| to_identify_error(error, id.as_str()))
 }
@@ -164,7 +161,6 @@ pub enum HostRoots<'a> {
 /// Verifies the chain of an external host. The caller must check the host name.
 ///
 /// # Errors
-///
 /// Fails if the chain does not lead to one of `roots` or is not currently valid.
 pub fn verify_host(
     leaf: &CertificateDer<'_>,
@@ -287,8 +283,4 @@ fn to_identify_error(error: webpki::Error, peer_name: &str) -> IdentifyError {
         webpki::Error::RequiredEkuNotFoundContext(_) | webpki::Error::EmptyEkuExtension => IdentifyError::Purpose,
         other => IdentifyError::Chain(other),
     }
-}
-
-fn sha256_hex(bytes: &[u8]) -> String {
-    hex::encode(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes))
 }

@@ -11,26 +11,18 @@ use super::IdentityError;
 
 /// Parses all certificates in `text`, in order, and fails if there are none. The text may also contain their key.
 pub(super) fn certificates(origin: &str, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
-    let pem_error = |reason: &str| IdentityError::Pem {
-        origin: origin.to_owned(),
-        section: "certificate",
-        reason: reason.to_owned(),
-    };
+    let error = |reason| pem_error(origin, "certificate", reason);
     // Discard the parser's error. It may quote a line, which includes the key if the line breaks were lost.
     let parsed: Vec<_> = with_wipe_on_free(|| CertificateDer::pem_slice_iter(text).collect::<Result<_, _>>())
-        .map_err(|_| pem_error("malformed PEM section"))?;
-    if parsed.is_empty() { Err(pem_error("no 'BEGIN CERTIFICATE' section")) } else { Ok(parsed) }
+        .map_err(|_| error("malformed PEM section"))?;
+    if parsed.is_empty() { Err(error("no 'BEGIN CERTIFICATE' section")) } else { Ok(parsed) }
 }
 
 /// Parses a PKCS#8 private key.
 pub(super) fn private_key(origin: &str, text: &[u8]) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
     // Discard the parser's error, which may quote part of the key.
-    let pem_error = || IdentityError::Pem {
-        origin: origin.to_owned(),
-        section: "private key",
-        reason: "no well-formed 'BEGIN PRIVATE KEY' section".to_owned(),
-    };
-    let mut key = with_wipe_on_free(|| PrivatePkcs8KeyDer::from_pem_slice(text)).map_err(|_| pem_error())?;
+    let error = |_| pem_error(origin, "private key", "no well-formed 'BEGIN PRIVATE KEY' section");
+    let mut key = with_wipe_on_free(|| PrivatePkcs8KeyDer::from_pem_slice(text)).map_err(error)?;
     let bytes = Zeroizing::new(key.secret_pkcs8_der().to_vec());
     key.zeroize();
     Ok(bytes)
@@ -47,11 +39,12 @@ impl Drop for ZeroizingKey {
 
 /// Parses a private key in any common encoding: PKCS#8, PKCS#1 or SEC 1.
 pub(super) fn any_private_key(origin: &str, text: &[u8]) -> Result<ZeroizingKey, IdentityError> {
-    with_wipe_on_free(|| PrivateKeyDer::from_pem_slice(text)).map(ZeroizingKey).map_err(|_| IdentityError::Pem {
-        origin: origin.to_owned(),
-        section: "private key",
-        reason: "no well-formed 'BEGIN ... PRIVATE KEY' section".to_owned(),
-    })
+    let error = |_| pem_error(origin, "private key", "no well-formed 'BEGIN ... PRIVATE KEY' section");
+    with_wipe_on_free(|| PrivateKeyDer::from_pem_slice(text)).map(ZeroizingKey).map_err(error)
+}
+
+pub(super) fn pem_error(origin: &str, section: &'static str, reason: &str) -> IdentityError {
+    IdentityError::Pem { origin: origin.to_owned(), section, reason: reason.to_owned() }
 }
 
 /// Encodes one PEM section. The buffer is preallocated so that reallocation leaves no copy behind.

@@ -5,8 +5,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair};
 use rcgen::{
-    CertificateParams, DistinguishedName, DnType, DnValue, Issuer, KeyIdMethod, PublicKeyData, SigningKey,
-    date_time_ymd,
+    CertificateParams, DistinguishedName, DnType, DnValue, IsCa, Issuer, KeyIdMethod, KeyUsagePurpose, PublicKeyData,
+    SigningKey, date_time_ymd,
 };
 use rustls::pki_types::CertificateDer;
 use x509_parser::asn1_rs::Tag;
@@ -85,10 +85,29 @@ pub(super) fn load_issuer(
     Ok((Issuer::new(params, key), system_time(parsed.validity().not_after)))
 }
 
-pub(super) fn set_validity(params: &mut CertificateParams, not_before: SystemTime, not_after: SystemTime) {
+/// Returns parameters with an empty subject and the given validity period.
+pub(super) fn base_params(not_before: SystemTime, not_after: SystemTime) -> CertificateParams {
     let since_epoch = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
     params.not_before = date_time_ymd(1970, 1, 1) + since_epoch(not_before);
     params.not_after = date_time_ymd(1970, 1, 1) + since_epoch(not_after);
+    params
+}
+
+/// Returns parameters for a leaf, without alternative names or extended key usages.
+pub(super) fn leaf_params(organization: &str, not_before: SystemTime, not_after: SystemTime) -> CertificateParams {
+    let mut params = base_params(not_before, not_after);
+    params.distinguished_name.push(DnType::OrganizationName, organization);
+    params.is_ca = IsCa::ExplicitNoCa;
+    // Strict clients, such as Python 3.13 and later, reject certificates without an authority key identifier.
+    params.use_authority_key_identifier_extension = true;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params
+}
+
+pub(super) fn sign_error(_: rcgen::Error) -> IdentityError {
+    IdentityError::Crypto { operation: "sign a certificate" }
 }
 
 /// Converts the subject to rcgen's representation. Issuer names are compared bytewise, so a lossy conversion fails the

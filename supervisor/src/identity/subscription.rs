@@ -20,9 +20,7 @@ pub struct IdentityRequest {
     pub spiffe_id: SpiffeId,
     /// The workload's ID within its tenant.
     pub workload: WorkloadId,
-    /// The tenant that owns the workload.
     pub tenant: TenantId,
-    /// The pod that runs the endpoint.
     pub pod_uid: PodUid,
 }
 
@@ -92,13 +90,8 @@ pub enum SvidState {
     Requested,
     /// No SVID is available yet.
     Pending(String),
-    /// A valid SVID is available.
-    Ready {
-        /// The SVID in use.
-        svid: Svid,
-        /// The reason a newer SVID could not be loaded, if any.
-        update_error: Option<String>,
-    },
+    /// A valid SVID is available. `update_error` is the reason a newer one could not be loaded.
+    Ready { svid: Svid, update_error: Option<String> },
     /// The workload had an SVID, but the source has withdrawn it.
     Revoked(String),
 }
@@ -118,6 +111,17 @@ impl SvidState {
 
 /// A subscription to one workload's SVID. Dropping it unsubscribes.
 pub type Subscription = watch::Receiver<SvidState>;
+
+/// Sends `bundles` to the subscribers of `sender`, unless they are unchanged.
+pub(super) fn publish_bundles(sender: &watch::Sender<Arc<TrustBundles>>, bundles: TrustBundles) {
+    sender.send_if_modified(|previous| {
+        let changed = !bundles.same_as(previous);
+        if changed {
+            *previous = Arc::new(bundles);
+        }
+        changed
+    });
+}
 
 /// The SVID subscribers of a source.
 #[derive(Default)]

@@ -11,14 +11,13 @@ use rustls::sign::CertifiedKey;
 use super::leaf::{Leaf, LeafError};
 use super::locked_key::LockedKey;
 use super::peer::{CertUsage, verify_against};
+use super::pem::pem_error;
 use super::{IdentityError, RootSet};
 
 /// An X.509-SVID and its private key. The `Debug` output omits the key.
 #[derive(Clone)]
 pub struct Svid {
-    /// The SPIFFE ID in the leaf.
     pub spiffe_id: SpiffeId,
-    /// The chain and signing key used by rustls.
     pub certified_key: Arc<CertifiedKey>,
     /// End of the leaf's validity period.
     pub not_after: SystemTime,
@@ -38,7 +37,6 @@ impl Svid {
     /// The caller is responsible for zeroizing `key`.
     ///
     /// # Errors
-    ///
     /// Fails if the leaf is not an SVID for `expected`, the chain does not verify against `roots`, or the key does not
     /// match.
     pub fn load(
@@ -65,7 +63,6 @@ impl Svid {
         })
     }
 
-    /// Returns whether the SVID has expired at `now`.
     pub(crate) fn is_expired(&self, now: SystemTime) -> bool {
         now >= self.not_after
     }
@@ -87,11 +84,7 @@ fn check_chain(
     expected: &SpiffeId,
     roots: &RootSet,
 ) -> Result<(SpiffeId, Leaf), IdentityError> {
-    let first = chain.first().ok_or_else(|| IdentityError::Pem {
-        origin: origin.to_owned(),
-        section: "certificate",
-        reason: "the chain is empty".to_owned(),
-    })?;
+    let first = chain.first().ok_or_else(|| pem_error(origin, "certificate", "the chain is empty"))?;
     let not_an_svid = |source| IdentityError::NotAnSvid { origin: origin.to_owned(), source };
     let leaf = Leaf::parse(first).map_err(not_an_svid)?;
     let found = leaf.spiffe_id.clone().ok_or_else(|| not_an_svid(LeafError::UriNames(0)))?;

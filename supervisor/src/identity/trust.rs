@@ -20,11 +20,7 @@ use super::{IdentityError, pem};
 pub struct TrustDomain(String);
 
 impl TrustDomain {
-    /// Validates a trust domain name.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `name` cannot be the trust domain of a SPIFFE ID.
+    /// Validates that `name` can be the trust domain of a SPIFFE ID.
     pub fn new(name: &str) -> Result<Self, IdentityError> {
         // Reuse the SPIFFE ID parser. Compare the result, because `a/b` would parse as domain `a` with path `b/x`.
         match SpiffeId::new(format!("spiffe://{name}/x")) {
@@ -38,7 +34,6 @@ impl TrustDomain {
         }
     }
 
-    /// Returns the name as a string slice.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -67,7 +62,6 @@ impl RootSet {
     /// Parses one or more CA certificates from PEM. `origin` names the input in errors.
     ///
     /// # Errors
-    ///
     /// Fails if there is no certificate, or one is not a CA.
     pub fn from_pem(origin: &str, text: &[u8]) -> Result<Self, IdentityError> {
         Self::from_der(origin, pem::certificates(origin, text)?)
@@ -76,7 +70,6 @@ impl RootSet {
     /// Loads one or more CA certificates from a PEM file.
     ///
     /// # Errors
-    ///
     /// Fails if the file cannot be read, or as [`RootSet::from_pem`] does.
     pub fn read(path: &Path) -> Result<Self, IdentityError> {
         Self::from_pem(&display_path(path), &read(path, FileAccess::Public)?)
@@ -85,7 +78,6 @@ impl RootSet {
     /// Builds a set from DER CA certificates. `origin` names the input in errors.
     ///
     /// # Errors
-    ///
     /// Fails if `certificates` is empty, or one is not a CA.
     pub fn from_der(origin: &str, certificates: Vec<CertificateDer<'static>>) -> Result<Self, IdentityError> {
         let root_error = |index, reason| IdentityError::Root { origin: origin.to_owned(), index, reason };
@@ -102,8 +94,6 @@ impl RootSet {
     }
 
     /// Builds the set for an entry of a policy's `external_cas`, which may include self-signed server certificates.
-    ///
-    /// # Errors
     /// Fails if a certificate is neither self-signed nor a CA.
     pub(crate) fn from_policy(name: &str, certificates: Vec<CertificateDer<'static>>) -> Result<Self, IdentityError> {
         let is_self_issued =
@@ -129,7 +119,6 @@ impl RootSet {
         &self.fingerprint
     }
 
-    /// Returns the CA certificates as PEM.
     pub fn to_pem(&self) -> String {
         self.certificates.iter().map(|der| pem::encode("CERTIFICATE", der).to_string()).collect()
     }
@@ -196,7 +185,6 @@ impl TrustBundles {
     /// Returns a copy with the external CAs replaced. They are keyed by their name in rules.
     ///
     /// # Errors
-    ///
     /// Fails if two entries share a CA, which would make the name of a peer's CA depend on their order.
     pub fn with_external(&self, external: BTreeMap<String, Arc<RootSet>>) -> Result<Self, IdentityError> {
         reject_shared_cas(&external)?;
@@ -218,22 +206,18 @@ impl TrustBundles {
         Self { named_peer_cas, ..self.clone() }
     }
 
-    /// Returns a copy with the CRLs replaced.
     pub fn with_crls(&self, crls: Arc<CrlSet>) -> Self {
         Self { crls, ..self.clone() }
     }
 
-    /// Returns the local trust domain.
     pub fn trust_domain(&self) -> &TrustDomain {
         &self.trust_domain
     }
 
-    /// Returns the local trust domain's roots.
     pub fn local_roots(&self) -> &RootSet {
         &self.local_roots
     }
 
-    /// Returns the bundle of a federated trust domain.
     pub fn federated(&self, trust_domain: &str) -> Option<&FederatedBundle> {
         self.federated.get(trust_domain)
     }
@@ -243,7 +227,6 @@ impl TrustBundles {
         self.named_peer_cas.contains(ca)
     }
 
-    /// Returns the CRLs that apply to peers.
     pub fn crls(&self) -> &CrlSet {
         &self.crls
     }

@@ -8,7 +8,6 @@ use jsonwebtoken::errors::{Error, ErrorKind};
 pub enum TokenError {
     /// There are multiple `Authorization` headers, and the app might read a different one.
     Repeated,
-    /// The token exceeds the size limit.
     Oversized,
     /// The token is not three base64url parts, or its JSON is invalid.
     Malformed,
@@ -23,7 +22,6 @@ pub enum TokenError {
     UnknownKey,
     /// The issuer's keys are unavailable or stale, so the token cannot be verified.
     KeysUnavailable,
-    /// The signature is invalid.
     Signature,
     /// `aud` is missing or does not match.
     Audience,

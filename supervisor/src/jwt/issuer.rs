@@ -12,8 +12,7 @@ use serde_json::Value;
 use tokio::sync::Notify;
 
 use super::keys::{JwksError, KeySet};
-use super::label::escape_label;
-use super::source::JwksSource;
+use super::source::{JwksSource, read_jwks};
 use super::{TokenError, UnverifiedToken};
 use crate::config::TokenConfig;
 use crate::identity::TokenKeys;
@@ -21,6 +20,8 @@ use crate::net::ssrf_guard::AddressGuard;
 
 /// Maximum values taken from one claim. Further values are ignored.
 const MAX_CLAIM_VALUES: usize = 100;
+/// Maximum length in bytes of a claim in an audit record. The policy input has the full value.
+const MAX_LABEL_LEN: usize = 256;
 /// Signature algorithms for JWT-SVIDs (JWT-SVID specification, section 2.1).
 const SVID_ALGORITHMS: [Algorithm; 8] = [
     Algorithm::RS256,
@@ -37,7 +38,6 @@ const SVID_LEEWAY: Duration = Duration::from_secs(30);
 /// How long JWT-SVID keys stay usable without an update from the identity source. Matches the default for JWKS URLs.
 const SVID_MAX_AGE: Duration = Duration::from_hours(24);
 
-/// An issuer's current keys.
 #[derive(Default)]
 pub(super) struct LoadedKeys {
     pub(super) keys: KeySet,
@@ -154,7 +154,6 @@ impl TokenIssuer {
         Ok(VerifiedToken { issuer: Arc::clone(&self.name), subject, claims, expires_at, loaded })
     }
 
-    /// Returns whether a previously verified token is still valid.
     pub(super) fn is_still_valid(&self, verified: &VerifiedToken) -> bool {
         let loaded = self.loaded.load();
         let now = SystemTime::now();
@@ -210,13 +209,10 @@ impl TokenIssuer {
     }
 
     fn read_file(&self) -> Result<(), JwksError> {
-        match self.source.read_file() {
-            None => Ok(()),
-            Some(keys) => {
-                self.set_keys(keys?);
-                Ok(())
-            }
+        if let JwksSource::File { path, key_use } = &self.source {
+            self.set_keys(read_jwks(path, *key_use)?);
         }
+        Ok(())
     }
 
     pub(super) fn set_keys(&self, keys: KeySet) {
@@ -254,5 +250,40 @@ fn claim_values(name: &str, value: &Value) -> Vec<Arc<str>> {
         Value::String(scopes) if name == "scope" => scopes.split(' ').take(MAX_CLAIM_VALUES).map(Arc::from).collect(),
         Value::Array(items) => items.iter().take(MAX_CLAIM_VALUES).filter_map(scalar).collect(),
         other => scalar(other).into_iter().collect(),
+    }
+}
+
+/// Escapes and truncates an issuer-controlled string for an audit record.
+///
+/// Backslashes and all characters other than printable ASCII become `\u{...}`. This prevents lookalike strings and
+/// terminal control sequences.
+fn escape_label(text: &str) -> String {
+    let mut escaped = String::new();
+    for ch in text.chars() {
+        let prev_len = escaped.len();
+        match ch {
+            ' '..='~' if ch != '\\' => escaped.push(ch),
+            other => escaped.extend(other.escape_unicode()),
+        }
+        if escaped.len() > MAX_LABEL_LEN {
+            escaped.truncate(prev_len);
+            escaped.push_str("...");
+            break;
+        }
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn escapes_and_truncates() {
+        assert_eq!(escape_label("alice@example.com"), "alice@example.com");
+        assert_eq!(escape_label("a\\u{62}\n\u{202e}\u{e9}"), "a\\u{5c}u{62}\\u{a}\\u{202e}\\u{e9}");
+        assert_eq!(escape_label(&"x".repeat(256)), "x".repeat(256));
+        assert_eq!(escape_label(&"x".repeat(257)), format!("{}...", "x".repeat(256)));
+        assert_eq!(escape_label(&"\u{e9}".repeat(1000)), format!("{}...", "\\u{e9}".repeat(42)));
     }
 }

@@ -15,14 +15,12 @@ const MIN_RSA_MODULUS_LEN: usize = 342;
 pub enum JwksError {
     #[error(transparent)]
     Read(#[from] nova_daemon::file_watch::ReadError),
-    /// The input is not a valid JWKS.
     #[error("{origin} is not a JSON Web Key Set: {reason}; expected {{\"keys\": [...]}} with public keys")]
     Invalid {
         /// The file path or URL of the key set.
         origin: String,
         reason: String,
     },
-    /// The set contains no key that can verify a signature.
     #[error(
         "{origin} has no key that verifies RS*, PS*, ES* or EdDSA signatures; add the issuer's public signing keys"
     )]
@@ -57,10 +55,7 @@ struct JwksDocument {
 }
 
 impl KeySet {
-    /// Parses a JWKS, skipping keys of unsupported types or for other uses.
-    ///
-    /// # Errors
-    /// Fails if the input is not a JWKS or contains no usable key.
+    /// Parses a JWKS, skipping keys of unsupported types or for other uses. Fails if no usable key remains.
     pub fn parse(origin: &str, bytes: &[u8]) -> Result<Self, JwksError> {
         Self::parse_for(origin, bytes, KeyUse::Signatures)
     }

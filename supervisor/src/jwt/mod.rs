@@ -10,7 +10,6 @@
 mod error;
 mod issuer;
 mod keys;
-mod label;
 mod refresh;
 mod source;
 mod unverified;

@@ -114,22 +114,19 @@ impl Component for TokenIssuer {
     }
 
     fn reload(&self) -> Result<(), BoxError> {
-        let JwksSource::File { path, key_use: purpose } = &self.source else { return Ok(()) };
+        let JwksSource::File { path, key_use } = &self.source else { return Ok(()) };
         // JWT keys are optional for a trust domain.
         if !path.exists() && !self.has_loaded_keys() {
             return Ok(());
         }
-        self.set_keys(read_jwks(path, *purpose).map_err(|error| ReloadError::keeping("keys", error))?);
+        self.set_keys(read_jwks(path, *key_use).map_err(|error| ReloadError::keeping("keys", error))?);
         Ok(())
     }
 }
 
 async fn fetch(service: &RemoteService, timing: RefreshTiming) -> Result<KeySet, String> {
-    let limits = FetchLimits {
-        connect_timeout: timing.timeout,
-        response_timeout: timing.timeout,
-        max_body_bytes: MAX_JWKS_BYTES,
-    };
+    let timeout = timing.timeout;
+    let limits = FetchLimits { connect_timeout: timeout, response_timeout: timeout, max_body_bytes: MAX_JWKS_BYTES };
     let url = || format!("{}{}", service.origin(), service.url.path);
     let response = service.get(HeaderMap::new(), limits).await.map_err(|error| format!("{}: {error}", url()))?;
     match response.status {

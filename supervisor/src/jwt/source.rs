@@ -52,14 +52,6 @@ impl JwksSource {
     pub(super) fn is_remote(&self) -> bool {
         !matches!(self, Self::File { .. })
     }
-
-    /// Reads the key file, or returns `None` if this is not a file source.
-    pub(super) fn read_file(&self) -> Option<Result<KeySet, JwksError>> {
-        match self {
-            Self::Url { .. } | Self::Identity(_) => None,
-            Self::File { path, key_use } => Some(read_jwks(path, *key_use)),
-        }
-    }
 }
 
 pub(super) fn read_jwks(path: &Path, key_use: KeyUse) -> Result<KeySet, JwksError> {

@@ -35,7 +35,6 @@ impl AcceptLimiter {
         if rate == 0 { Some(Duration::ZERO) } else { self.rate.acquire_within(1, rate, max_wait) }
     }
 
-    /// Refunds one connection to the token bucket.
     pub(crate) fn refund_rate(&self, rate: u64) {
         if rate != 0 {
             self.rate.release(1, rate);
@@ -74,10 +73,7 @@ mod tests {
     #[tokio::test]
     async fn releases_permit_after_first_poll() {
         let limiter = AcceptLimiter::default();
-        let mut permits = Vec::new();
-        while let Some(permit) = limiter.acquire().now_or_never() {
-            permits.push(permit);
-        }
+        let mut permits: Vec<_> = std::iter::from_fn(|| limiter.acquire().now_or_never()).collect();
         assert_eq!(permits.len(), MAX_PENDING_ACCEPTS);
         let task = permits.remove(0).run(std::future::pending());
         assert!(limiter.acquire().now_or_never().is_none(), "the task has not been polled yet");

@@ -40,9 +40,7 @@ pub struct BudgetSnapshot {
     pub connections: usize,
     /// Connections reserved for each endpoint.
     pub guaranteed: usize,
-    /// Size of the pool shared by all endpoints.
     pub shared: usize,
-    /// Connections in use from the shared pool.
     pub shared_used: usize,
 }
 
@@ -79,7 +77,6 @@ impl ConnectionBudget {
         }
     }
 
-    /// Returns the process-wide connection memory tracker.
     pub fn memory(&self) -> &Arc<MemoryCounter> {
         &self.memory
     }
@@ -104,7 +101,6 @@ impl ConnectionBudget {
     }
 }
 
-/// One endpoint's share of the budget.
 #[derive(Debug)]
 pub(crate) struct EndpointShare {
     budget: Arc<ConnectionBudget>,
@@ -112,7 +108,6 @@ pub(crate) struct EndpointShare {
     spare_used: AtomicUsize,
 }
 
-/// The pool that a connection was charged to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BudgetPool {
     Guaranteed,
@@ -168,7 +163,8 @@ impl Drop for EndpointShare {
     }
 }
 
-fn try_increment(used: &AtomicUsize, max: usize) -> bool {
+/// Increments `used` unless it has reached `max`, and returns whether it did.
+pub(crate) fn try_increment(used: &AtomicUsize, max: usize) -> bool {
     used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| (used < max).then_some(used + 1)).is_ok()
 }
 

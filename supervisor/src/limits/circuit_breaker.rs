@@ -14,12 +14,13 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::reason::Reason;
+use crate::sync::lock;
 
 /// How long a failure applies to other dials: long enough to break a retry storm, short enough for a restarting server.
 const UNHEALTHY_TTL: Duration = Duration::from_secs(1);
@@ -206,29 +207,20 @@ impl DialAttempt {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No critical section can panic, so poisoning is harmless.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
-    use std::future::Future;
-    use std::task::{Context, Poll, Waker};
+    use futures_util::FutureExt;
 
     use super::*;
 
     const REFUSED: UpstreamDialError = UpstreamDialError { reason: Reason::UpstreamRefused, detail: "", addr: None };
 
-    fn poll_once<T>(future: std::pin::Pin<&mut impl Future<Output = T>>) -> Option<T> {
-        match future.poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(value) => Some(value),
-            Poll::Pending => None,
-        }
+    fn try_begin(breakers: &CircuitBreakers, key: &str) -> Option<Result<DialAttempt, UpstreamDialError>> {
+        breakers.begin_attempt(key).now_or_never()
     }
 
-    fn try_begin(breakers: &CircuitBreakers, key: &str) -> Option<Result<DialAttempt, UpstreamDialError>> {
-        poll_once(std::pin::pin!(breakers.begin_attempt(key)))
+    fn begin(breakers: &CircuitBreakers, key: &str) -> DialAttempt {
+        try_begin(breakers, key).unwrap().unwrap()
     }
 
     /// Returns whether the next dial fails fast, or a failure at `since` has already expired.
@@ -236,14 +228,14 @@ mod tests {
         try_begin(breakers, key).unwrap().err() == Some(REFUSED) || since.elapsed() >= UNHEALTHY_TTL
     }
 
-    fn try_acquire(attempt: &DialAttempt, max: usize) -> Option<DestinationPermit> {
-        poll_once(std::pin::pin!(attempt.acquire_permit(max)))
+    fn try_acquire(breakers: &CircuitBreakers, key: &str) -> Option<DestinationPermit> {
+        begin(breakers, key).acquire_permit(3).now_or_never()
     }
 
     #[test]
     fn ignores_failure_after_newer_success() {
         let breakers = CircuitBreakers::default();
-        let begin = || try_begin(&breakers, "a:1").unwrap().unwrap();
+        let begin = || begin(&breakers, "a:1");
         let mut interrupted = begin();
         interrupted.record_success();
         interrupted.record_failure(REFUSED);
@@ -260,21 +252,16 @@ mod tests {
     #[test]
     fn fails_waiters_when_probe_fails() {
         let breakers = CircuitBreakers::default();
-        let mut first = try_begin(&breakers, "a:1").unwrap().unwrap();
+        let mut first = begin(&breakers, "a:1");
         let mut others: Vec<_> = (0..50).map(|_| Box::pin(breakers.begin_attempt("a:1"))).collect();
-        assert!(
-            others.iter_mut().all(|other| poll_once(other.as_mut()).is_none()),
-            "other dials should wait for the probe"
-        );
-        assert!(
-            try_begin(&breakers, "b:1").is_some_and(|attempt| attempt.is_ok()),
-            "a different destination should not wait"
-        );
+        let all_wait = others.iter_mut().all(|other| other.as_mut().now_or_never().is_none());
+        assert!(all_wait, "other dials should wait for the probe");
+        assert!(matches!(try_begin(&breakers, "b:1"), Some(Ok(_))), "a different destination should not wait");
         let since = Instant::now();
         first.record_failure(REFUSED);
         drop(first);
         for other in &mut others {
-            assert_eq!(poll_once(other.as_mut()).unwrap().err(), Some(REFUSED));
+            assert_eq!(other.as_mut().now_or_never().unwrap().err(), Some(REFUSED));
         }
         assert!(is_unhealthy(&breakers, "a:1", since));
     }
@@ -282,46 +269,41 @@ mod tests {
     #[test]
     fn releases_waiters_when_probe_succeeds() {
         let breakers = CircuitBreakers::default();
-        let mut first = try_begin(&breakers, "a:1").unwrap().unwrap();
+        let mut first = begin(&breakers, "a:1");
         let mut other = Box::pin(breakers.begin_attempt("a:1"));
-        assert!(poll_once(other.as_mut()).is_none());
+        assert!(other.as_mut().now_or_never().is_none());
         first.record_success();
-        let held: Vec<_> = (0..50).map(|_| try_begin(&breakers, "a:1").unwrap().unwrap()).collect();
-        assert!(poll_once(other.as_mut()).is_some_and(|attempt| attempt.is_ok()));
+        let held: Vec<_> = (0..50).map(|_| begin(&breakers, "a:1")).collect();
+        assert!(other.as_mut().now_or_never().is_some_and(|attempt| attempt.is_ok()));
         assert_eq!(held.len(), 50);
     }
 
     #[test]
     fn passes_abandoned_probe_to_next_waiter() {
         let breakers = CircuitBreakers::default();
-        let first = try_begin(&breakers, "a:1").unwrap().unwrap();
+        let first = begin(&breakers, "a:1");
         let mut other = Box::pin(breakers.begin_attempt("a:1"));
-        assert!(poll_once(other.as_mut()).is_none());
+        assert!(other.as_mut().now_or_never().is_none());
         drop(first);
-        assert!(
-            poll_once(other.as_mut())
-                .is_some_and(|attempt| attempt.is_ok_and(|attempt| attempt.probe_permit.is_some()))
-        );
+        assert!(other.now_or_never().unwrap().unwrap().probe_permit.is_some());
     }
 
     #[test]
     fn limits_connections_per_destination() {
         let breakers = CircuitBreakers::default();
-        let begin = |key| try_begin(&breakers, key).unwrap().unwrap();
-        let held: Vec<_> = (0..3).map(|_| try_acquire(&begin("a:1"), 3).unwrap()).collect();
-        let blocked = begin("a:1");
+        let held: Vec<_> = (0..3).map(|_| try_acquire(&breakers, "a:1").unwrap()).collect();
+        let blocked = begin(&breakers, "a:1");
         let mut acquire = Box::pin(blocked.acquire_permit(3));
-        assert!(poll_once(acquire.as_mut()).is_none());
-        assert!(try_acquire(&begin("b:1"), 3).is_some(), "another destination");
+        assert!(acquire.as_mut().now_or_never().is_none());
+        assert!(try_acquire(&breakers, "b:1").is_some(), "another destination");
         drop(held);
-        assert!(poll_once(acquire.as_mut()).is_some());
+        assert!(acquire.as_mut().now_or_never().is_some());
     }
 
     /// Records one successful dial for each destination in `names`.
     fn touch(breakers: &CircuitBreakers, names: std::ops::Range<usize>) {
         for n in names {
-            let mut attempt = try_begin(breakers, &format!("h:{n}")).unwrap().unwrap();
-            attempt.record_success();
+            begin(breakers, &format!("h:{n}")).record_success();
         }
     }
 
@@ -340,16 +322,15 @@ mod tests {
     #[test]
     fn keeps_active_entries_when_pruning() {
         let breakers = CircuitBreakers::default();
-        let begin = |key| try_begin(&breakers, key).unwrap().unwrap();
-        let held: Vec<_> = (0..3).map(|_| try_acquire(&begin("a:1"), 3).unwrap()).collect();
+        let held: Vec<_> = (0..3).map(|_| try_acquire(&breakers, "a:1").unwrap()).collect();
         touch(&breakers, 0..10 * MAX_IDLE_ENTRIES);
-        assert!(try_acquire(&begin("a:1"), 3).is_none(), "the open count should survive pruning");
-        let first = begin("new:1");
+        assert!(try_acquire(&breakers, "a:1").is_none(), "the open count should survive pruning");
+        let first = begin(&breakers, "new:1");
         assert!(try_begin(&breakers, "new:1").is_none(), "only one probe may run at a time");
         drop((first, held));
         // A recent failure survives pruning, unlike older entries.
         let since = Instant::now();
-        begin("dead:1").record_failure(REFUSED);
+        begin(&breakers, "dead:1").record_failure(REFUSED);
         touch(&breakers, 0..MAX_IDLE_ENTRIES / 4);
         assert!(is_unhealthy(&breakers, "dead:1", since));
     }

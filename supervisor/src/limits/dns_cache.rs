@@ -5,11 +5,13 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use nova_daemon::token_bucket::TokenBucket;
 use tokio::sync::Notify;
+
+use crate::sync::lock;
 
 /// Maximum cached names. When full, the entry that expires first is evicted.
 const MAX_ENTRIES: usize = 256;
@@ -57,7 +59,6 @@ impl DnsCache {
         self.lookup_rate.acquire_within(1, rate, MAX_LOOKUP_DELAY)
     }
 
-    /// Refunds the charge for a lookup that was not sent.
     pub(crate) fn refund_lookup(&self, rate: u64) {
         self.lookup_rate.release(1, rate);
     }
@@ -68,7 +69,7 @@ impl DnsCache {
     pub(crate) async fn wait_for_lookup(&self, name: &str, since: Instant) -> ResolvedName {
         loop {
             let notified = self.inserted.notified();
-            if let Some(entry) = self.lock().get(name).filter(|entry| entry.inserted_at >= since) {
+            if let Some(entry) = lock(&self.entries).get(name).filter(|entry| entry.inserted_at >= since) {
                 return entry.resolved.clone();
             }
             notified.await;
@@ -76,12 +77,11 @@ impl DnsCache {
     }
 
     fn get_at(&self, name: &str, now: Instant) -> Option<ResolvedName> {
-        let entries = self.lock();
-        entries.get(name).filter(|entry| now < entry.expires_at).map(|entry| entry.resolved.clone())
+        lock(&self.entries).get(name).filter(|entry| now < entry.expires_at).map(|entry| entry.resolved.clone())
     }
 
     fn insert_at(&self, name: &str, resolved: &ResolvedName, ttl: Duration, now: Instant) {
-        let mut entries = self.lock();
+        let mut entries = lock(&self.entries);
         if entries.len() >= MAX_ENTRIES && !entries.contains_key(name) {
             entries.retain(|_, entry| now < entry.expires_at);
             let soonest = entries.iter().min_by_key(|(_, entry)| entry.expires_at).map(|(name, _)| Arc::clone(name));
@@ -89,17 +89,10 @@ impl DnsCache {
                 entries.remove(&soonest);
             }
         }
-        entries.insert(
-            name.into(),
-            CacheEntry { resolved: resolved.clone(), inserted_at: now, expires_at: now + ttl.min(MAX_TTL) },
-        );
+        let expires_at = now + ttl.min(MAX_TTL);
+        entries.insert(name.into(), CacheEntry { resolved: resolved.clone(), inserted_at: now, expires_at });
         drop(entries);
         self.inserted.notify_waiters();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, CacheEntry>> {
-        // No critical section can panic, so poisoning is harmless.
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -129,15 +122,11 @@ mod tests {
     fn evicts_soonest_expiring_entry() {
         let (cache, now) = (DnsCache::default(), Instant::now());
         for n in 0..MAX_ENTRIES {
-            cache.insert_at(
-                &format!("{n}.test"),
-                &resolved_name(),
-                SECOND * 10 + SECOND * u32::try_from(n % 200).unwrap(),
-                now,
-            );
+            let ttl = SECOND * 10 + SECOND * u32::try_from(n % 200).unwrap();
+            cache.insert_at(&format!("{n}.test"), &resolved_name(), ttl, now);
         }
         cache.insert_at("one-more.test", &resolved_name(), SECOND, now);
-        assert_eq!(cache.lock().len(), MAX_ENTRIES);
+        assert_eq!(lock(&cache.entries).len(), MAX_ENTRIES);
         assert!(cache.get_at("one-more.test", now).is_some());
         assert_eq!((0..MAX_ENTRIES).filter(|n| cache.get_at(&format!("{n}.test"), now).is_none()).count(), 1);
     }

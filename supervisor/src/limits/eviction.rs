@@ -9,12 +9,13 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
 use super::fair_queue::Source;
+use crate::sync::lock;
 
 /// Minimum age before a connection is evicted for another from the same source, so that a burst does not evict itself.
 const MIN_AGE_FOR_SELF_EVICTION: Duration = Duration::from_secs(1);
@@ -24,7 +25,6 @@ const IDLE: u8 = 0;
 const BUSY: u8 = 1;
 const PARKED: u8 = 2;
 
-/// One endpoint's evictable connections.
 #[derive(Default)]
 pub(crate) struct EvictionSet {
     inner: Mutex<State>,
@@ -64,7 +64,7 @@ impl EvictionSet {
         let (tx, rx) = oneshot::channel();
         let state = Arc::<AtomicU8>::default();
         let candidate = Candidate { registered_at: Instant::now(), evict_tx: tx, state: Arc::clone(&state) };
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         inner.last_id += 1;
         let id = inner.last_id;
         inner.by_source.entry(source).or_default().insert(id, candidate);
@@ -77,7 +77,7 @@ impl EvictionSet {
 
     /// Evicts one idle connection, if any, to admit a connection from `source`.
     pub(crate) fn evict_for(&self, source: Source) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         inner.park_busy();
         let oldest = |candidates: &BTreeMap<u64, Candidate>| std::cmp::Reverse(candidates.keys().next().copied());
         let largest = inner.by_source.iter_mut().max_by_key(|(_, candidates)| (candidates.len(), oldest(candidates)));
@@ -91,7 +91,7 @@ impl EvictionSet {
 
     /// Evicts one of `source`'s own idle connections, if any.
     pub(crate) fn evict_own(&self, source: Source) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         inner.park_busy();
         if let Some(candidates) = inner.by_source.get_mut(&source)
             && let Some(first) = candidates.first_entry()
@@ -100,11 +100,6 @@ impl EvictionSet {
             // The connection may already have closed.
             let _ = first.remove().evict_tx.send(());
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // No critical section can panic, so poisoning is harmless.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -129,7 +124,7 @@ impl ActivityHandle {
         let state = if is_busy { BUSY } else { IDLE };
         let unchanged = (self.state.load(Relaxed) == IDLE) == (state == IDLE);
         if !unchanged && self.state.swap(state, Relaxed) == PARKED {
-            let mut inner = self.eviction_set.lock();
+            let mut inner = lock(&self.eviction_set.inner);
             if let Some(candidate) = inner.parked.remove(&self.id) {
                 inner.by_source.entry(self.source).or_default().insert(self.id, candidate);
             }
@@ -138,7 +133,6 @@ impl ActivityHandle {
 }
 
 impl EvictionHandle {
-    /// Returns a handle for reporting the connection's activity.
     pub(crate) fn activity(&self) -> ActivityHandle {
         self.activity.clone()
     }
@@ -159,7 +153,7 @@ impl EvictionHandle {
 impl Drop for EvictionHandle {
     fn drop(&mut self) {
         let ActivityHandle { eviction_set, source, id, .. } = &self.activity;
-        let mut inner = eviction_set.lock();
+        let mut inner = lock(&eviction_set.inner);
         inner.parked.remove(id);
         if let Some(candidates) = inner.by_source.get_mut(source) {
             candidates.remove(id);
@@ -172,15 +166,11 @@ impl Drop for EvictionHandle {
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
 
     use futures_util::FutureExt;
 
     use super::*;
-
-    fn source(last_octet: u8) -> Source {
-        IpAddr::from([192, 0, 2, last_octet]).into()
-    }
+    use crate::limits::fair_queue::tests::source;
 
     #[test]
     fn evicts_oldest_of_largest_source() {
@@ -196,7 +186,7 @@ mod tests {
         assert_eq!(evict(5), [3, 4]);
         assert!(evict(1).is_empty(), "each eviction is signaled once");
         drop(handles);
-        assert!(eviction_set.lock().by_source.is_empty());
+        assert!(lock(&eviction_set.inner).by_source.is_empty());
     }
 
     #[test]
@@ -210,11 +200,11 @@ mod tests {
         };
         assert_eq!(evict(&mut handles), Some(3), "the only idle connection should be evicted");
         assert_eq!(evict(&mut handles), None);
-        assert!(eviction_set.lock().by_source.is_empty(), "busy connections should be parked");
+        assert!(lock(&eviction_set.inner).by_source.is_empty(), "busy connections should be parked");
         handles[1].activity().set_busy(false);
         assert_eq!(evict(&mut handles), Some(1));
         drop(handles);
-        let inner = eviction_set.lock();
+        let inner = lock(&eviction_set.inner);
         assert!(inner.by_source.is_empty() && inner.parked.is_empty());
     }
 
@@ -240,12 +230,9 @@ mod tests {
         let early = evict();
         assert!(early.is_none() || start.elapsed() >= MIN_AGE_FOR_SELF_EVICTION, "a burst should not evict itself");
         let long_ago = Instant::now().checked_sub(MIN_AGE_FOR_SELF_EVICTION).unwrap();
-        eviction_set
-            .lock()
-            .by_source
-            .values_mut()
-            .flat_map(BTreeMap::values_mut)
-            .for_each(|entry| entry.registered_at = long_ago);
+        for candidate in lock(&eviction_set.inner).by_source.values_mut().flat_map(BTreeMap::values_mut) {
+            candidate.registered_at = long_ago;
+        }
         assert_eq!(early.or_else(&mut evict), Some(2));
         assert_eq!(evict(), None);
     }

@@ -14,6 +14,11 @@ pub(crate) struct Source(Option<IpAddr>);
 
 impl Source {
     pub(crate) const GUEST: Self = Self(None);
+
+    /// Returns the source of a client's address, or the guest if there is none.
+    pub(crate) fn new(address: Option<IpAddr>) -> Self {
+        address.map_or(Self::GUEST, Self::from)
+    }
 }
 
 impl From<IpAddr> for Source {
@@ -101,29 +106,23 @@ impl<T> FairQueue<T> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    fn source(address: &str) -> Source {
-        address.parse::<IpAddr>().unwrap().into()
+    pub(crate) fn source(last_octet: u8) -> Source {
+        IpAddr::from([192, 0, 2, last_octet]).into()
     }
 
     /// Returns the indices of the waiters that have received a permit.
     fn served(waiters: &mut [oneshot::Receiver<u8>]) -> Vec<usize> {
-        let mut indices = Vec::new();
-        for (index, waiter) in waiters.iter_mut().enumerate() {
-            if waiter.try_recv().is_ok() {
-                indices.push(index);
-            }
-        }
-        indices
+        waiters.iter_mut().enumerate().filter_map(|(index, waiter)| waiter.try_recv().ok().map(|_| index)).collect()
     }
 
     #[test]
     fn serves_sources_round_robin() {
         let mut queue = FairQueue::default();
-        let mut many: Vec<_> = (0..1000).map(|_| queue.enqueue(source("192.0.2.1"))).collect();
-        let mut single = [queue.enqueue(source("192.0.2.2"))];
+        let mut many: Vec<_> = (0..1000).map(|_| queue.enqueue(source(1))).collect();
+        let mut single = [queue.enqueue(source(2))];
         assert!(queue.grant(0).is_ok() && queue.grant(0).is_ok());
         assert_eq!((served(&mut many), served(&mut single)), (vec![0], vec![0]));
         assert!(queue.grant(0).is_ok());
@@ -132,6 +131,7 @@ mod tests {
 
     #[test]
     fn groups_ipv6_prefixes_and_mapped_ipv4() {
+        let source = |address: &str| Source::from(address.parse::<IpAddr>().unwrap());
         assert_eq!(source("2001:db8:0:1::1"), source("2001:db8:0:1:ffff::2"));
         assert_ne!(source("2001:db8:0:1::1"), source("2001:db8:0:2::1"));
         assert_eq!(source("::ffff:192.0.2.1"), source("192.0.2.1"));
@@ -141,10 +141,10 @@ mod tests {
     fn skips_and_prunes_cancelled_waiters() {
         let mut queue = FairQueue::default();
         for _ in 0..1000 {
-            drop(queue.enqueue(source("192.0.2.1")));
+            drop(queue.enqueue(source(1)));
         }
         assert!(queue.is_empty() && queue.waiters.values().all(|waiters| waiters.len() == 1));
-        let mut live = [queue.enqueue(source("192.0.2.1"))];
+        let mut live = [queue.enqueue(source(1))];
         assert!(!queue.is_empty() && queue.grant(0).is_ok());
         assert_eq!(served(&mut live), [0]);
         assert_eq!(queue.grant(7), Err(7));

@@ -22,12 +22,10 @@ impl Default for FirstContact {
 }
 
 impl FirstContact {
-    /// Records that the guest has connected.
     pub(crate) fn mark_connected(&self) {
         self.has_connected.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether the guest has ever connected.
     pub(crate) fn has_connected(&self) -> bool {
         self.has_connected.load(Ordering::Relaxed)
     }

@@ -8,7 +8,6 @@ pub enum Flow {
 }
 
 impl Flow {
-    /// Returns the opposite direction.
     #[must_use]
     pub fn reverse(self) -> Self {
         match self {

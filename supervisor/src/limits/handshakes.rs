@@ -1,8 +1,9 @@
 //! Limits an endpoint's concurrent TLS handshakes. Excess handshakes are queued, round-robin across sources.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use super::fair_queue::{FairQueue, Source};
+use crate::sync::lock;
 
 /// One endpoint's handshake permits. The lock is per endpoint and taken twice per handshake.
 #[derive(Default)]
@@ -23,7 +24,7 @@ impl HandshakeLimiter {
     /// Acquires one of `max` permits. The caller must apply a timeout.
     pub(crate) async fn acquire(self: &Arc<Self>, source: Source, max: usize) -> HandshakePermit {
         let granted = {
-            let mut state = self.lock();
+            let mut state = lock(&self.state);
             if state.in_use < max {
                 state.in_use += 1;
                 return HandshakePermit(Some(Arc::clone(self)));
@@ -36,17 +37,12 @@ impl HandshakeLimiter {
             Err(_) => std::future::pending().await,
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // No critical section can panic, so poisoning is harmless.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for HandshakePermit {
     fn drop(&mut self) {
         let Some(limiter) = self.0.take() else { return };
-        let mut state = limiter.lock();
+        let mut state = lock(&limiter.state);
         if let Err(mut unused) = state.queue.grant(Self(Some(Arc::clone(&limiter)))) {
             unused.0 = None;
             state.in_use -= 1;
@@ -56,15 +52,11 @@ impl Drop for HandshakePermit {
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
 
     use futures_util::FutureExt;
 
     use super::*;
-
-    fn source(last_octet: u8) -> Source {
-        IpAddr::from([192, 0, 2, last_octet]).into()
-    }
+    use crate::limits::fair_queue::tests::source;
 
     #[test]
     fn queues_fairly_at_limit() {
@@ -91,7 +83,7 @@ mod tests {
         drop(held);
         drop(cancelled);
         assert!(waiter.now_or_never().is_some());
-        assert_eq!(limiter.lock().in_use, 0);
+        assert_eq!(lock(&limiter.state).in_use, 0);
         assert!(acquire().now_or_never().is_some());
     }
 }

@@ -9,7 +9,7 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -17,6 +17,7 @@ use tokio::time::timeout;
 use super::budget::ConnectionBudget;
 use super::fair_queue::{FairQueue, Source};
 use super::flow::Flow;
+use crate::sync::lock;
 
 /// Limit for both directions combined. The rest of the relay's 900 is reserved for health checks, presence and trust.
 const MAX_TOTAL: usize = 880;
@@ -94,15 +95,11 @@ impl LinkLimiter {
                 Ok(Ok(link)) => return link,
                 // Unreachable: the queue only drops senders whose receiver is gone.
                 Ok(Err(_)) => std::future::pending().await,
-                Err(_) => {
-                    let mut state = self.lock();
-                    self.admit_waiters(&mut state);
-                }
+                Err(_) => self.admit_waiters(&mut self.lock()),
             }
         }
     }
 
-    /// Counts a connection opened by the guest.
     pub(crate) fn count_from_guest(self: &Arc<Self>) -> LinkPermit {
         self.add(&mut self.lock(), Flow::FromGuest, Source::GUEST)
     }
@@ -155,8 +152,7 @@ impl LinkLimiter {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // No critical section can panic, so poisoning is harmless.
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         let live = self.budget.live_slots();
         if live < state.slots || !self.is_crowded() {
             state.slots = live;
@@ -179,14 +175,11 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
-
-    fn other_source() -> Source {
-        std::net::IpAddr::from([192, 0, 2, 1]).into()
-    }
+    use crate::limits::fair_queue::tests::source;
 
     #[tokio::test]
     async fn reserves_capacity_for_outbound_calls() {
-        let (limiter, other) = (LinkLimiter::new(&ConnectionBudget::unlimited()), other_source());
+        let (limiter, other) = (LinkLimiter::new(&ConnectionBudget::unlimited()), source(1));
         let to_guest = || limiter.acquire_to_guest(Source::GUEST);
         let mut held: Vec<_> = std::iter::from_fn(|| to_guest().now_or_never()).collect();
         assert_eq!(held.len(), MAX_PER_SOURCE, "one source should not fill the relay");
@@ -196,10 +189,8 @@ mod tests {
         assert!(waiting.iter_mut().all(|link| link.now_or_never().is_none()) && limiter.has_waiters());
         let outbound: Vec<_> = (0..MAX_TOTAL - MAX_TO_GUEST + 1).map(|_| limiter.count_from_guest()).collect();
         held.truncate(MAX_TO_GUEST - 1);
-        assert!(
-            waiting.iter_mut().all(|link| link.now_or_never().is_none()),
-            "the guest's connections should use the freed capacity"
-        );
+        let is_blocked = waiting.iter_mut().all(|link| link.now_or_never().is_none());
+        assert!(is_blocked, "the guest's connections should use the freed capacity");
         drop(outbound);
         let admitted: Vec<_> = waiting.iter_mut().filter_map(FutureExt::now_or_never).collect();
         assert_eq!(admitted.len(), 1);
@@ -220,9 +211,9 @@ mod tests {
         };
         let greedy = acquire_all(Source::GUEST);
         assert_eq!(greedy.len(), MAX_PER_SOURCE, "one source should not fill the relay");
-        let others = acquire_all(other_source());
+        let others = acquire_all(source(1));
         assert_eq!(greedy.len() + others.len(), MAX_TO_GUEST);
-        let mut waiting = Box::pin(instances[0].acquire_to_guest(other_source()));
+        let mut waiting = Box::pin(instances[0].acquire_to_guest(source(1)));
         assert!(waiting.as_mut().now_or_never().is_none());
         budget.set_live_slots(1);
         assert!(timeout(10 * POLL_INTERVAL, waiting).await.is_ok(), "the peer instance's half should become available");

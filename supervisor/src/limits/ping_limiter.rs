@@ -2,10 +2,13 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nova_daemon::token_bucket::TokenBucket;
+
+use super::budget::try_increment;
+use crate::sync::lock;
 
 /// Maximum outstanding pings per endpoint. Each uses a file descriptor.
 pub const MAX_OUTSTANDING_PINGS: usize = 64;
@@ -24,11 +27,12 @@ impl PingLimiter {
     /// Acquires a permit for a ping under `rule`, which allows `rate` per second. Returns `None` if either limit is
     /// exceeded.
     pub(crate) fn try_acquire(self: &Arc<Self>, rule: &str, rate: u64) -> Option<PingPermit> {
-        let increment = |outstanding: usize| (outstanding < MAX_OUTSTANDING_PINGS).then_some(outstanding + 1);
-        self.outstanding.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).ok()?;
+        if !try_increment(&self.outstanding, MAX_OUTSTANDING_PINGS) {
+            return None;
+        }
         // Created first so that the count is released if the rate limit denies the ping.
-        let permit = PingPermit { limiter: Arc::clone(self) };
-        let mut rules = self.rules.lock().unwrap_or_else(PoisonError::into_inner);
+        let permit = PingPermit(Arc::clone(self));
+        let mut rules = lock(&self.rules);
         if rules.len() >= MAX_TRACKED_RULES && !rules.contains_key(rule) {
             rules.clear();
         }
@@ -38,13 +42,11 @@ impl PingLimiter {
 }
 
 /// A permit for one outstanding ping, released on drop.
-pub struct PingPermit {
-    limiter: Arc<PingLimiter>,
-}
+pub struct PingPermit(Arc<PingLimiter>);
 
 impl Drop for PingPermit {
     fn drop(&mut self) {
-        self.limiter.outstanding.fetch_sub(1, Ordering::Relaxed);
+        self.0.outstanding.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -43,7 +43,6 @@ impl AppSockets {
         socket_path(&self.config.as_ref().ok_or(UdsRejectReason::Disabled)?.root, pod, file)
     }
 
-    /// Returns the broker's socket path, if one is configured.
     pub fn broker(&self) -> Option<&Path> {
         self.config.as_ref()?.broker.as_deref()
     }
@@ -63,22 +62,15 @@ impl AppSockets {
         outcomes.zip(self.dial_counts.iter().map(|count| count.load(Ordering::Relaxed)))
     }
 
-    /// Returns warnings for the operator.
     pub fn warnings(&self) -> impl Iterator<Item = String> {
-        let config = self.config.as_ref();
-        let symlink_warning = config.is_some_and(|config| config.any_file_system).then(|| {
+        let symlink_warning = self.config.as_ref().is_some_and(|config| config.any_file_system).then(|| {
             "[sockets] any_file_system: sockets may be on file systems where other processes follow \
              symlinks; the supervisor itself never does"
                 .to_owned()
         });
-        let broker = config
-            .and_then(|config| config.broker.as_ref())
-            .filter(|_| self.broker_unreachable.load(Ordering::Relaxed));
-        let broker = broker.map(|broker| {
-            format!(
-                "[sockets] broker: no response on {}, so apps on the node are unreachable; start the broker",
-                broker.display()
-            )
+        let broker = self.broker().filter(|_| self.broker_unreachable.load(Ordering::Relaxed)).map(|broker| {
+            let broker = broker.display();
+            format!("[sockets] broker: no response on {broker}, so apps on the node are unreachable; start the broker")
         });
         symlink_warning.into_iter().chain(broker)
     }
@@ -86,16 +78,14 @@ impl AppSockets {
     async fn open(&self, pod: &PodUid, file: &SocketFile) -> Result<OwnedFd, BrokerError> {
         // Without a `[sockets]` section, endpoints that use app sockets have already been rejected.
         let config = self.config.as_ref().ok_or(BrokerError::Forbidden)?;
-        match &config.broker {
-            Some(broker) => self.open_via_broker(broker, pod, file).await,
-            None => {
-                let dir = pod_socket::open_dir(&config.root, pod)?;
-                if !config.any_file_system && !pod_socket::is_csi_volume(dir.as_fd()) {
-                    return Err(BrokerError::UnmanagedDir);
-                }
-                pod_socket::connect_in(dir.as_fd(), file)
-            }
+        if let Some(broker) = &config.broker {
+            return self.open_via_broker(broker, pod, file).await;
         }
+        let dir = pod_socket::open_dir(&config.root, pod)?;
+        if !config.any_file_system && !pod_socket::is_csi_volume(dir.as_fd()) {
+            return Err(BrokerError::UnmanagedDir);
+        }
+        pod_socket::connect_in(dir.as_fd(), file)
     }
 
     async fn open_via_broker(&self, broker: &Path, pod: &PodUid, file: &SocketFile) -> Result<OwnedFd, BrokerError> {
@@ -197,10 +187,8 @@ mod tests {
         }
         assert_eq!(fixture.count("overloaded"), 1);
         let mut dial = std::pin::pin!(fixture.dial(Duration::from_secs(60)));
-        assert!(
-            timeout(Duration::from_millis(20), dial.as_mut()).await.is_err(),
-            "dial should wait while the backlog is full"
-        );
+        let early = timeout(Duration::from_millis(20), dial.as_mut()).await;
+        assert!(early.is_err(), "dial should wait while the backlog is full");
         let _accepted = listener.accept().unwrap();
         dial.await.unwrap();
     }

@@ -170,11 +170,9 @@ mod tests {
     fn backs_off_while_backlog_is_full() {
         let (mut waited, mut attempts) = (Duration::ZERO, 0);
         while waited < TIMEOUT {
-            assert!(
-                retry_delay(waited) <= waited.max(RETRY_DELAY_BOUNDS.0),
-                "the delay should not exceed the time already waited"
-            );
-            waited += retry_delay(waited);
+            let delay = retry_delay(waited);
+            assert!(delay <= waited.max(RETRY_DELAY_BOUNDS.0), "the delay should not exceed the time already waited");
+            waited += delay;
             attempts += 1;
         }
         assert!(attempts < 30, "{attempts}");

@@ -19,9 +19,7 @@ pub(crate) async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> 
 /// Connects to a configured host, provided that all of its addresses pass the SSRF guard.
 ///
 /// This excludes loopback and link-local addresses, such as metadata services. Only the checked addresses are dialed.
-///
-/// # Errors
-/// Returns [`io::ErrorKind::PermissionDenied`] if any address is forbidden.
+/// Fails with [`io::ErrorKind::PermissionDenied`] if any address is forbidden.
 pub(crate) async fn connect_tcp_guarded(host: &str, port: u16, guard: &AddressGuard) -> io::Result<TcpStream> {
     let addresses: Vec<_> = tokio::net::lookup_host((host.trim_matches(['[', ']']), port)).await?.collect();
     if let Some(forbidden) = addresses.iter().find(|addr| !guard.allows(addr.ip(), DestinationKind::Literal)) {
@@ -33,10 +31,8 @@ pub(crate) async fn connect_tcp_guarded(host: &str, port: u16, guard: &AddressGu
     Ok(stream)
 }
 
-/// Connects to a configured Unix socket.
-///
-/// # Errors
-/// Returns [`io::ErrorKind::PermissionDenied`] if `uid` is set and the server runs as neither that user nor root.
+/// Connects to a configured Unix socket. Fails with [`io::ErrorKind::PermissionDenied`] if `uid` is set and the server
+/// runs as neither that user nor root.
 pub(crate) async fn connect_unix(path: &Path, uid: Option<u32>) -> io::Result<UnixStream> {
     match uid {
         None => UnixStream::connect(path).await,

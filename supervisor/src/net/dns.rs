@@ -103,7 +103,6 @@ impl Resolver {
         Ok(Self { hosts, servers, timeout: config.timeout })
     }
 
-    /// Returns whether any DNS server is configured.
     pub(crate) fn has_servers(&self) -> bool {
         !self.servers.is_empty()
     }

@@ -39,7 +39,6 @@ pub enum OpenError {
     /// The guest, or the app inside it, could not be reached.
     #[error(transparent)]
     Guest(#[from] DialError),
-    /// The node-local app's socket could not be opened.
     #[error("failed to connect to the app's socket on the node: {}", .0.as_str())]
     Socket(BrokerError),
 }
@@ -85,11 +84,7 @@ enum AppLocation<'a> {
 }
 
 impl AppConnector {
-    /// Connects to the endpoint's app. `target` applies only to apps in a guest.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`OpenError`] within 33 seconds.
+    /// Connects to the endpoint's app, or fails within 33 seconds. `target` applies only to apps in a guest.
     pub async fn open(&self, endpoint: &EndpointSpec, target: &PortTarget) -> Result<GuestStream, OpenError> {
         self.connect(endpoint, target, BACKLOG_TIMEOUT).await
     }
@@ -147,7 +142,7 @@ pub(crate) fn audit_reason(error: &OpenError) -> (Reason, &'static str) {
     match error {
         // EACCES from the kernel has an OS error code, while a failed VMM uid check does not.
         OpenError::Guest(DialError::Transport(error))
-            if error.kind() == std::io::ErrorKind::PermissionDenied && error.raw_os_error().is_none() =>
+            if error.kind() == ErrorKind::PermissionDenied && error.raw_os_error().is_none() =>
         {
             (Reason::GuestUnreachable, "wrong_peer")
         }

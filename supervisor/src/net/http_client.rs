@@ -28,6 +28,8 @@ use crate::net::direct;
 use crate::net::ssrf_guard::AddressGuard;
 use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_external};
 
+type Sender = http1::SendRequest<Full<Bytes>>;
+
 /// The location of an HTTP service and how to authenticate it.
 #[derive(Debug, Clone)]
 pub(crate) struct RemoteService {
@@ -46,7 +48,6 @@ pub(crate) struct FetchLimits {
     pub connect_timeout: Duration,
     /// Timeout for receiving the complete response, measured from when the connection is established.
     pub response_timeout: Duration,
-    /// Maximum response body size.
     pub max_body_bytes: u64,
 }
 
@@ -78,21 +79,13 @@ pub(crate) enum FetchError {
 
 impl RemoteService {
     /// Sends a GET request for the configured path.
-    ///
-    /// # Errors
-    ///
-    /// Fails if no response is received. An HTTP error status is not a failure.
     pub(crate) async fn get(&self, headers: HeaderMap, limits: FetchLimits) -> Result<FetchResponse, FetchError> {
         let mut request = Request::get(self.url.path.as_str()).body(Bytes::new()).map_err(unreachable_error)?;
         *request.headers_mut() = headers;
         self.send(request, limits).await
     }
 
-    /// Sends a request with an origin-form target.
-    ///
-    /// # Errors
-    ///
-    /// Same as [`Self::get`].
+    /// Sends a request with an origin-form target. Fails if no response is received, but not on an HTTP error status.
     pub(crate) async fn send(&self, request: Request<Bytes>, limits: FetchLimits) -> Result<FetchResponse, FetchError> {
         let request = self.with_host_header(request)?;
         let connect = tokio::time::timeout(limits.connect_timeout, self.connect());
@@ -129,7 +122,7 @@ impl RemoteService {
 
     /// Opens a new connection for each request. A long poll would occupy one anyway, and reconnecting picks up a
     /// replaced server.
-    async fn connect(&self) -> Result<http1::SendRequest<Full<Bytes>>, FetchError> {
+    async fn connect(&self) -> Result<Sender, FetchError> {
         match &self.url.transport {
             ServiceTransport::Unix(path) => {
                 handshake(direct::connect_unix(path, self.uid).await.map_err(unreachable_error)?).await
@@ -160,10 +153,7 @@ impl RemoteService {
     }
 }
 
-async fn handshake<S>(stream: S) -> Result<http1::SendRequest<Full<Bytes>>, FetchError>
-where
-    S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-{
+async fn handshake(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Result<Sender, FetchError> {
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(unreachable_error)?;
     // The task exits when the sender is dropped, at the latest when the request times out.
     tokio::spawn(connection);

@@ -35,7 +35,6 @@ pub(crate) enum ConnectError {
     /// The socket could not be bound to the workload's address.
     #[error("the workload's address is not usable on this node: {0}")]
     Source(#[source] io::Error),
-    /// Ephemeral ports are exhausted for this source and destination.
     #[error("no ephemeral port available for this destination")]
     PortsExhausted,
     #[error("connection timed out")]
@@ -59,8 +58,7 @@ pub(crate) async fn connect(from: IpAddr, to: SocketAddr) -> Result<TcpStream, C
             result => break result.map_err(ConnectError::Source)?,
         }
     };
-    let connected = tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(to)).await;
-    match connected {
+    match tokio::time::timeout(CONNECT_TIMEOUT, socket.connect(to)).await {
         Err(_) => Err(ConnectError::TimedOut),
         Ok(Err(error)) if error.kind() == io::ErrorKind::AddrNotAvailable => Err(ConnectError::PortsExhausted),
         Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut => Err(ConnectError::TimedOut),
@@ -104,14 +102,19 @@ pub(crate) fn is_local(address: IpAddr) -> io::Result<bool> {
     }
 }
 
-/// Encodes an `RTM_GETROUTE` request, equivalent to `ip route get`.
-fn encode_route_request(to: IpAddr) -> Vec<u8> {
+/// Returns a route message whose destination is exactly `to`.
+pub(super) fn host_route(to: IpAddr) -> RouteMessage {
     let mut route = RouteMessage::default();
     let (family, prefix_len) = if to.is_ipv4() { (AddressFamily::Inet, 32) } else { (AddressFamily::Inet6, 128) };
     route.header.address_family = family;
     route.header.destination_prefix_length = prefix_len;
     route.attributes.push(RouteAttribute::Destination(to.into()));
-    let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetRoute(route));
+    route
+}
+
+/// Encodes an `RTM_GETROUTE` request, equivalent to `ip route get`.
+fn encode_route_request(to: IpAddr) -> Vec<u8> {
+    let mut request = NetlinkMessage::from(RouteNetlinkMessage::GetRoute(host_route(to)));
     request.header.flags = NLM_F_REQUEST;
     request.finalize();
     let mut bytes = vec![0; request.buffer_len()];

@@ -20,7 +20,6 @@ const ECHO_REPLY: u8 = 0;
 /// An error sending an echo request.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PingError {
-    /// The process is not permitted to create ping sockets.
     #[error(
         "ping is not permitted: add this process's group to net.ipv4.ping_group_range in its network namespace ({0})"
     )]
@@ -95,9 +94,8 @@ mod tests {
         assert!(!is_matching_reply(&reply, 7), "an echo request is not a reply");
         reply[0] = ECHO_REPLY;
         assert!(is_matching_reply(&reply, 7) && !is_matching_reply(&reply, 8));
-        assert!(
-            !is_matching_reply(&reply[..reply.len() - 1], 7) && !is_matching_reply(&[&reply[..], b"x"].concat(), 7)
-        );
+        assert!(!is_matching_reply(&reply[..reply.len() - 1], 7));
+        assert!(!is_matching_reply(&[&reply[..], b"x"].concat(), 7));
         let last = reply.len() - 1;
         reply[last] ^= 1;
         assert!(!is_matching_reply(&reply, 7), "different payload");

@@ -13,13 +13,11 @@ use super::run_dir::{RunDir, open_lock, try_lock};
 /// An error acquiring a slot.
 #[derive(Debug, Error)]
 pub enum SlotError {
-    /// Another instance holds the slot for this port.
     #[error(
         "another supervisor is already serving these guests on port {0}; set [node] slot = 1 for one of \
          them, or stop the other"
     )]
     InUse(u32),
-    /// The lock file could not be opened or locked.
     #[error("failed to lock a file in [node] run_dir")]
     Lock(#[from] io::Error),
 }
@@ -67,6 +65,7 @@ mod tests {
             std::thread::sleep(Duration::from_millis(10));
         }
     }
+
     #[test]
     fn distinguishes_long_workload_names() {
         let dir = tempfile::tempdir().unwrap();

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use bytes::Bytes;
 use nova_daemon::guest::GuestStream;
 use nova_daemon::sys;
 use rustls_pki_types::CertificateDer;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::{client, server};
 
@@ -23,7 +24,6 @@ use crate::tls::Callee;
 
 /// A connection over any supported transport.
 pub enum Stream {
-    /// Plain TCP.
     Tcp(TcpStream),
     /// TCP to an external destination, with its reservation against the endpoint's limit for that destination.
     Dialled(TcpStream, DestinationPermit),
@@ -52,7 +52,6 @@ impl Stream {
         }
     }
 
-    /// Returns the negotiated ALPN protocol.
     pub fn alpn(&self) -> Option<&[u8]> {
         match self {
             Self::TlsServer(tls) => tls.get_ref().1.alpn_protocol(),
@@ -107,7 +106,7 @@ impl Stream {
     /// Closes the connection with a reset, if the transport supports one.
     pub async fn abort(mut self) {
         if let Some(tcp) = self.tcp() {
-            reset_on_close(tcp);
+            set_reset_on_close(tcp, true);
         }
         if let Some(GuestStream::Framed(framed)) = self.guest_mut() {
             // Do not block on a guest that is not reading. It will see a truncated stream, which it also treats as a
@@ -117,9 +116,15 @@ impl Stream {
     }
 }
 
-fn reset_on_close(tcp: &TcpStream) {
+/// Writes all of `bytes` and flushes them.
+pub(crate) async fn write_and_flush(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
+}
+
+fn set_reset_on_close(tcp: &TcpStream, reset: bool) {
     // Fails only if the socket is already dead.
-    let _ = socket2::SockRef::from(tcp).set_linger(Some(Duration::ZERO));
+    let _ = socket2::SockRef::from(tcp).set_linger(reset.then_some(Duration::ZERO));
 }
 
 /// Reads from a TLS stream and flushes any records that rustls has queued on its own.
@@ -200,7 +205,7 @@ impl AsyncWrite for Stream {
 
 /// A [`Stream`] that replays bytes already read from it, and times out stalled writes.
 pub struct PrefixedStream {
-    prefix: bytes::Bytes,
+    prefix: Bytes,
     inner: Stream,
     stall_timer: LazyTimer,
 }
@@ -211,7 +216,7 @@ const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl PrefixedStream {
     /// Creates a stream that yields `prefix` before reading from `inner`.
-    pub fn new(prefix: bytes::Bytes, inner: Stream) -> Self {
+    pub fn new(prefix: Bytes, inner: Stream) -> Self {
         Self { prefix, inner, stall_timer: LazyTimer::default() }
     }
 
@@ -246,7 +251,7 @@ impl PrefixedStream {
     }
 
     /// Returns the unconsumed prefix and the underlying stream.
-    pub fn into_parts(self) -> (bytes::Bytes, Stream) {
+    pub fn into_parts(self) -> (Bytes, Stream) {
         (self.prefix, self.inner)
     }
 
@@ -255,8 +260,7 @@ impl PrefixedStream {
     /// Applies only to plain TCP, since TLS signals a clean close with `close_notify`.
     pub(crate) fn set_reset_on_drop(&self, reset: bool) {
         if let Stream::Tcp(tcp) = &self.inner {
-            // Fails only if the socket is already dead.
-            let _ = socket2::SockRef::from(tcp).set_linger(reset.then_some(Duration::ZERO));
+            set_reset_on_close(tcp, reset);
         }
     }
 
@@ -268,7 +272,7 @@ impl PrefixedStream {
 
 impl From<Stream> for PrefixedStream {
     fn from(inner: Stream) -> Self {
-        Self::new(bytes::Bytes::new(), inner)
+        Self::new(Bytes::new(), inner)
     }
 }
 

@@ -10,21 +10,12 @@ use tokio::sync::watch;
 use crate::endpoint::{Endpoint, EndpointStage};
 
 /// Holds the active policy. While it is empty, everything is denied.
+#[derive(Default)]
 pub struct PolicyCell {
     active: ArcSwapOption<Policy>,
     /// Whether the audit log is unwritable, so that decisions cannot be recorded.
     audit_unavailable: AtomicBool,
     changed: watch::Sender<u64>,
-}
-
-impl Default for PolicyCell {
-    fn default() -> Self {
-        Self {
-            active: ArcSwapOption::empty(),
-            audit_unavailable: AtomicBool::new(false),
-            changed: watch::Sender::new(0),
-        }
-    }
 }
 
 impl PolicyCell {
@@ -97,8 +88,8 @@ pub(crate) mod testing {
     use nova_policy::publish::{PublishOptions, build_bundle};
 
     use super::PolicyCell;
-    use crate::endpoint::table::tests::endpoint;
-    use crate::endpoint::{Endpoint, EndpointSpec};
+    use crate::endpoint::Endpoint;
+    use crate::endpoint::table::tests::spec;
     use crate::limits::budget::ConnectionBudget;
 
     const NOW: u64 = 1_800_000_000;
@@ -134,8 +125,8 @@ pub(crate) mod testing {
 
     #[test]
     fn defers_egress_only_to_more_capable_peer() {
-        let (budget, spec) = (ConnectionBudget::unlimited(), endpoint("a", "10.0.0.1", 3).spec());
-        let (cell, endpoint) = (PolicyCell::default(), Endpoint::with_budget(&budget, EndpointSpec::clone(&spec)));
+        let (budget, spec) = (ConnectionBudget::unlimited(), spec());
+        let (cell, endpoint) = (PolicyCell::default(), Endpoint::with_budget(&budget, spec.clone()));
         cell.activate(Some(policy(1, NodeData::default())));
         assert!(cell.serves(&endpoint), "there is no peer to defer to");
         budget.set_live_slots(2);

@@ -7,6 +7,7 @@ use std::net::{SocketAddr, TcpListener as StdTcpListener};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
 use nova_daemon::guest::GuestSocket;
@@ -74,7 +75,6 @@ pub enum EgressSocket {
 
 /// An outbound connection that was admitted under the endpoint's connection limits.
 pub struct GuestConnection {
-    /// The connection's reservation.
     pub admission: Admission,
     /// The delay that the endpoint's connection rate limit imposes.
     pub delay: Duration,
@@ -89,7 +89,7 @@ enum Job {
     Listen { port: PortListener, socket: StdTcpListener },
     Guest(GuestConnection),
     Ping(oneshot::Sender<()>),
-    Stop(std::sync::mpsc::SyncSender<()>),
+    Stop(SyncSender<()>),
 }
 
 /// A handle to the worker threads.
@@ -112,11 +112,10 @@ impl Workers {
         let mut threads = Vec::with_capacity(count);
         for index in 0..count {
             let (jobs, queue) = mpsc::channel(JOB_QUEUE_CAPACITY);
-            let (started, wait) = std::sync::mpsc::sync_channel(1);
+            let (started, wait) = sync_channel(1);
             let new_service = new_service.clone();
-            std::thread::Builder::new()
-                .name(format!("data-{index}"))
-                .spawn(move || run(queue, new_service, &started))?;
+            let thread = std::thread::Builder::new().name(format!("data-{index}"));
+            thread.spawn(move || run(queue, new_service, &started))?;
             wait.recv().map_err(|_| io::Error::other("a data-plane thread exited during startup"))??;
             threads.push(jobs);
         }
@@ -179,7 +178,7 @@ impl Workers {
     /// exits.
     pub async fn stop(&self) {
         for thread in &*self.threads {
-            let (done, wait) = std::sync::mpsc::sync_channel(1);
+            let (done, wait) = sync_channel(1);
             let sent = tokio::time::timeout(STOP_TIMEOUT, thread.send(Job::Stop(done))).await;
             if matches!(sent, Ok(Ok(()))) {
                 // A thread that misses the timeout is stuck, and the process exits without it.
@@ -192,7 +191,7 @@ impl Workers {
 fn run<S: Service>(
     mut queue: mpsc::Receiver<Job>,
     new_service: impl Fn() -> io::Result<S>,
-    started: &std::sync::mpsc::SyncSender<io::Result<()>>,
+    started: &SyncSender<io::Result<()>>,
 ) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -236,9 +235,8 @@ fn start_job<S: Service>(service: &Rc<S>, job: Job) {
         },
         Job::Guest(GuestConnection { admission, delay, pending, stream, socket }) => {
             if let Ok(stream) = UnixStream::new(stream) {
-                tokio::task::spawn_local(
-                    pending.run(Rc::clone(service).serve_outbound(admission, delay, stream, socket)),
-                );
+                let task = Rc::clone(service).serve_outbound(admission, delay, stream, socket);
+                tokio::task::spawn_local(pending.run(task));
             }
         }
         Job::Ping(reply_tx) => drop(reply_tx.send(())),

@@ -52,10 +52,8 @@ pub(super) fn identify_cached(
         return Ok(peer);
     }
     let peer = identify(leaf, intermediates, bundles, usage, now)?;
-    insert(
-        CacheEntry { chain_hash, usage, bundles: Arc::clone(bundles), verified_at: now.as_secs(), peer: peer.clone() },
-        now,
-    );
+    let (bundles, verified_at) = (Arc::clone(bundles), now.as_secs());
+    insert(CacheEntry { chain_hash, usage, bundles, verified_at, peer: peer.clone() }, now);
     Ok(peer)
 }
 

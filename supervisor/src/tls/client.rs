@@ -13,9 +13,7 @@ use rustls::{CertificateError, ClientConfig, Error, PeerIncompatible};
 use super::chain_cache::identify_cached;
 use super::failure::{WorkloadVerifyError, other_certificate_error, to_rustls};
 use super::web::web_roots;
-use super::{
-    SvidCell, TLS12_AND_TLS13, TLS13_ONLY, TlsVersions, TrustCell, alpn_protocols, provider, signature_methods,
-};
+use super::{SvidCell, TlsVersions, TrustCell, alpn_protocols, provider, signature_methods};
 use crate::identity::{CertUsage, HostRoots, RootSet, verify_host};
 
 /// Builds the client configuration for one callee, which must present exactly `expected` under our own trust bundle.
@@ -33,7 +31,7 @@ pub fn client_config_for_workload(
 ) -> Result<Arc<ClientConfig>, Error> {
     let verifier = WorkloadVerifier { svid: Arc::clone(&svid), trust, expected };
     let mut config = ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(TLS13_ONLY)?
+        .with_protocol_versions(TlsVersions::Tls13.protocol_versions())?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_client_cert_resolver(svid);
@@ -71,10 +69,7 @@ pub fn client_config_for_external(
         return Err(Error::General("no currently valid CA certificate to verify the host".to_owned()));
     }
     let mut config = ClientConfig::builder_with_provider(provider())
-        .with_protocol_versions(match versions {
-            TlsVersions::Tls13 => TLS13_ONLY,
-            TlsVersions::Tls12And13 => TLS12_AND_TLS13,
-        })?
+        .with_protocol_versions(versions.protocol_versions())?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(HostVerifier(roots.clone())))
         .with_no_client_auth();
@@ -107,10 +102,8 @@ impl ServerCertVerifier for WorkloadVerifier {
         let peer =
             identify_cached(leaf, intermediates, &self.trust.load_full(), CertUsage::Server, now).map_err(to_rustls)?;
         if peer.ca.is_some() || peer.spiffe_id.as_ref() != Some(&self.expected) {
-            return Err(other_certificate_error(WorkloadVerifyError::UnexpectedIdentity {
-                found: peer.label(),
-                expected: self.expected.clone(),
-            }));
+            let (found, expected) = (peer.label(), self.expected.clone());
+            return Err(other_certificate_error(WorkloadVerifyError::UnexpectedIdentity { found, expected }));
         }
         Ok(ServerCertVerified::assertion())
     }

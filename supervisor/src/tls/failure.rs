@@ -45,7 +45,6 @@ pub enum HandshakeError {
     RejectedByPeer,
     /// There is no valid SVID to present.
     NoSvid,
-    /// A TLS protocol error.
     Protocol,
     Timeout,
     /// The peer closed the connection.

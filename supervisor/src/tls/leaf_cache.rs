@@ -59,10 +59,8 @@ impl LeafCache {
         if leaves.len() >= MAX_LEAVES {
             evict_oldest(leaves);
         }
-        leaves.insert(
-            host.to_owned(),
-            CachedLeaf { config: Arc::clone(&config), issued_at: now, renew_after: leaf.renew_after },
-        );
+        let cached = CachedLeaf { config: Arc::clone(&config), issued_at: now, renew_after: leaf.renew_after };
+        leaves.insert(host.to_owned(), cached);
         Ok(config)
     }
 }
@@ -121,13 +119,8 @@ mod tests {
             cache.config(&one, &format!("n{number}.test"), &[]).unwrap();
         }
         assert!(cache.endpoints.borrow().values().all(|endpoint| endpoint.leaves.len() <= MAX_LEAVES));
-        assert!(
-            Arc::ptr_eq(
-                &other_config,
-                &cache.config(&other, "a.test", &[]).expect("another endpoint's leaf should not be evicted")
-            ),
-            "another endpoint's stays"
-        );
+        let cached = cache.config(&other, "a.test", &[]).unwrap();
+        assert!(Arc::ptr_eq(&other_config, &cached), "another endpoint's leaf should not be evicted");
         drop(one);
         cache.config(&ca("*.test"), "a.test", &[]).unwrap();
         assert!(cache.endpoints.borrow().len() <= 2, "a dropped CA's leaves should be removed");

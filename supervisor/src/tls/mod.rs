@@ -40,19 +40,11 @@ pub use self::trust_cell::TrustCell;
 pub use self::web::web_roots_warning;
 pub use crate::identity::PeerIdentity;
 
-/// The default TLS versions, always used between workloads.
-static TLS13_ONLY: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13];
-/// TLS versions for external hosts and for ports that opt in to TLS 1.2.
-static TLS12_AND_TLS13: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS13, &rustls::version::TLS12];
-
-/// ALPN protocol ID for HTTP/2.
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
-/// ALPN protocol ID for HTTP/1.1.
 pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// ALPN protocol ID for HTTP/1.0, for clients that offer nothing newer.
 pub(crate) const ALPN_HTTP1_0: &[u8] = b"http/1.0";
 
-/// Returns the shared aws-lc-rs crypto provider.
 fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> =
         LazyLock::new(|| Arc::new(rustls::crypto::aws_lc_rs::default_provider()));

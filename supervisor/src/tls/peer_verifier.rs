@@ -11,7 +11,7 @@ use rustls::{DistinguishedName, Error, ServerConnection};
 use super::chain_cache::identify_cached;
 use super::failure::to_rustls;
 use super::{HandshakeError, PeerIdentity, TrustCell, signature_methods};
-use crate::identity::CertUsage;
+use crate::identity::{CertUsage, IdentifyError};
 
 /// Accepts exactly the clients that [`identify`](crate::identity::identify) accepts under the current trust bundles.
 #[derive(Debug)]
@@ -24,7 +24,6 @@ pub struct PeerVerifier {
 pub const DEFAULT_PEER_GRACE: Duration = Duration::from_secs(60);
 
 impl PeerVerifier {
-    /// Creates a verifier that uses `trust` and the default grace period.
     pub fn new(trust: Arc<TrustCell>) -> Arc<Self> {
         Self::with_grace(trust, DEFAULT_PEER_GRACE)
     }
@@ -53,7 +52,7 @@ impl PeerVerifier {
         leaf: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
-    ) -> Result<PeerIdentity, crate::identity::IdentifyError> {
+    ) -> Result<PeerIdentity, IdentifyError> {
         identify_cached(leaf, intermediates, &self.trust.load_full(), CertUsage::Client, now)
     }
 }

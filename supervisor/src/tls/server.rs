@@ -4,15 +4,15 @@ use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
-use rustls::ServerConfig;
 use rustls::server::{NoServerSessionStorage, ResolvesServerCert};
+use rustls::version::{TLS12, TLS13};
+use rustls::{ServerConfig, SupportedProtocolVersion};
 
-use super::{PeerVerifier, SvidCell, TLS12_AND_TLS13, TLS13_ONLY, alpn_protocols, provider};
+use super::{PeerVerifier, SvidCell, alpn_protocols, provider};
 
 /// The client authentication requirement.
 #[derive(Debug, Clone)]
 pub enum ClientAuth {
-    /// A client certificate is required.
     Required(Arc<PeerVerifier>),
     /// No client certificate is requested. Clients are anonymous or authenticated by other means.
     Anonymous,
@@ -21,11 +21,22 @@ pub enum ClientAuth {
 /// The accepted TLS protocol versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum TlsVersions {
-    /// TLS 1.3 only.
+    /// The default, always used between workloads.
     Tls13,
     /// TLS 1.2 and 1.3. For 1.2, rustls supports only ECDHE with AEAD suites, and no renegotiation. Tickets are
     /// disabled.
     Tls12And13,
+}
+
+impl TlsVersions {
+    pub(super) fn protocol_versions(self) -> &'static [&'static SupportedProtocolVersion] {
+        static TLS13_ONLY: &[&SupportedProtocolVersion] = &[&TLS13];
+        static TLS12_AND_TLS13: &[&SupportedProtocolVersion] = &[&TLS13, &TLS12];
+        match self {
+            Self::Tls13 => TLS13_ONLY,
+            Self::Tls12And13 => TLS12_AND_TLS13,
+        }
+    }
 }
 
 /// Builds the configuration for an endpoint's `mtls` ports: TLS 1.3, a mandatory client certificate and no resumption.
@@ -52,11 +63,8 @@ pub fn port_config(
     versions: TlsVersions,
     alpn: &[&[u8]],
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
-    let versions = match versions {
-        TlsVersions::Tls13 => TLS13_ONLY,
-        TlsVersions::Tls12And13 => TLS12_AND_TLS13,
-    };
-    let builder = ServerConfig::builder_with_provider(provider()).with_protocol_versions(versions)?;
+    let builder =
+        ServerConfig::builder_with_provider(provider()).with_protocol_versions(versions.protocol_versions())?;
     let builder = match client_auth {
         ClientAuth::Required(verifier) => builder.with_client_cert_verifier(verifier),
         ClientAuth::Anonymous => builder.with_no_client_auth(),

@@ -1,6 +1,5 @@
 //! An endpoint's current SVID, resolved on every handshake and replaced on rotation.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -13,7 +12,7 @@ use rustls::sign::CertifiedKey;
 use crate::identity::Svid;
 
 /// Holds one endpoint's SVID, if it has one.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub struct SvidCell(ArcSwapOption<Svid>);
 
 impl SvidCell {
@@ -61,11 +60,5 @@ impl ResolvesClientCert for SvidCell {
 
     fn has_certs(&self) -> bool {
         self.current().is_some()
-    }
-}
-
-impl fmt::Debug for SvidCell {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("SvidCell").field(&self.0.load().as_deref()).finish()
     }
 }

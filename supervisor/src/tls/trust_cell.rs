@@ -1,6 +1,5 @@
 //! The node's current trust bundles, shared by all TLS configurations.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,6 +12,7 @@ use super::failure::HandshakeError;
 use crate::identity::{CertUsage, IdentifyError, PeerIdentity, TrustBundles, reidentify};
 
 /// Holds the current trust bundles and notifies watchers when they change.
+#[derive(Debug)]
 pub struct TrustCell {
     current: ArcSwap<TrustBundles>,
     version: AtomicU64,
@@ -24,7 +24,6 @@ impl TrustCell {
         Self::from(Arc::new(bundles))
     }
 
-    /// Returns the current bundles.
     pub fn load_full(&self) -> Arc<TrustBundles> {
         self.current.load_full()
     }
@@ -49,8 +48,7 @@ impl TrustCell {
             result => result,
         };
         let current = current.map_err(|error| match HandshakeError::from(&error) {
-            // The peer's chain was valid at handshake time, so this error concerns a certificate that was never part of
-            // it.
+            // The chain was valid at handshake time, so this concerns a certificate that was never part of it.
             HandshakeError::PeerExpired => HandshakeError::UnknownIssuer,
             other => other,
         })?;
@@ -72,11 +70,5 @@ impl TrustCell {
 impl From<Arc<TrustBundles>> for TrustCell {
     fn from(bundles: Arc<TrustBundles>) -> Self {
         Self { current: ArcSwap::from(bundles), version: AtomicU64::new(0), changed: watch::Sender::new(0) }
-    }
-}
-
-impl fmt::Debug for TrustCell {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("TrustCell").field(&self.current.load()).finish()
     }
 }

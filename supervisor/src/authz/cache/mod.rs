@@ -31,7 +31,6 @@ pub(super) struct DecisionCache {
     clock: u64,
 }
 
-/// The cached decisions of one endpoint.
 #[derive(Default)]
 struct EndpointDecisions {
     granted: HashMap<Arc<Input>, Decision>,
@@ -72,8 +71,8 @@ impl DecisionCache {
         }
         if !self.endpoints.contains_key(endpoint) {
             self.evict_if_full();
-            self.endpoints
-                .insert(endpoint.into(), EndpointDecisions { last_used: self.clock, ..EndpointDecisions::default() });
+            let decisions = EndpointDecisions { last_used: self.clock, ..EndpointDecisions::default() };
+            self.endpoints.insert(endpoint.into(), decisions);
         }
         let Some(decisions) = self.endpoints.get_mut(endpoint) else { return };
         let entries = if decision.allow { &mut decisions.granted } else { &mut decisions.denied };
@@ -88,9 +87,8 @@ impl DecisionCache {
         if self.endpoints.len() < MAX_ENDPOINTS {
             return;
         }
-        let oldest =
-            self.endpoints.iter().min_by_key(|(_, decisions)| decisions.last_used).map(|(name, _)| name.clone());
-        if let Some(oldest) = oldest {
+        let oldest = self.endpoints.iter().min_by_key(|(_, decisions)| decisions.last_used);
+        if let Some(oldest) = oldest.map(|(name, _)| name.clone()) {
             self.endpoints.remove(&oldest);
         }
     }

@@ -32,14 +32,9 @@ pub enum BodyError {
     /// The response contains the secret that was injected into the request.
     #[error("the response echoes the request's credential")]
     CredentialEchoed,
-    /// The trailers failed validation.
+    /// The trailers violate a rule. `source` has the error code with which the stream is reset.
     #[error("invalid trailers: {}", .reason.as_str())]
-    InvalidTrailers {
-        /// The rule that they violate.
-        reason: RejectReason,
-        /// The error code with which the stream is reset.
-        source: h2::Error,
-    },
+    InvalidTrailers { reason: RejectReason, source: h2::Error },
 }
 
 impl BodyError {

@@ -13,7 +13,7 @@ pub use self::expect::ContinueSignal;
 pub use self::request::{BufferBodyError, InboundBody, RequestBody, RequestBodyMeter};
 pub use self::response::{ForwardedBody, InFlight, ResponseBody, ReturnToPool, is_bodiless};
 pub use self::upstream::{H2ResponseBody, UploadTask, UpstreamBody};
-pub use super::paced::BodyRules;
+pub use super::limits::BodyRules;
 
 /// Returns the `content-length` of an HTTP/2 header section, if present.
 fn content_length(headers: &http::HeaderMap) -> Option<u64> {

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use super::expect::{ContinueSignal, ContinueWaiter};
 use super::{BodyError, StreamDrain, content_length};
 use crate::cause::log_cause;
-use crate::conn::paced::{BodyRules, PacedBody};
+use crate::conn::limits::{BodyRules, PacedBody};
 use crate::credentials::sigv4::ChunkSigner;
 use crate::protocol::framing::{MessageLimits, RejectReason, check_trailers};
 use crate::protocol::headers::strip_trailers;
@@ -80,7 +80,6 @@ impl RequestBodyMeter {
         self.bad_chunks.get()
     }
 
-    /// Records that the request has made progress.
     pub(crate) fn touch(&self) {
         self.last_progress.set(Some(Instant::now()));
     }
@@ -109,11 +108,8 @@ pub enum InboundBody {
 /// An error from buffering a request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BufferBodyError {
-    /// The body exceeds the size limit.
     TooLong,
-    /// The client stalled.
     TimedOut,
-    /// The body ended with an error.
     Aborted,
 }
 
@@ -133,10 +129,8 @@ impl InboundBody {
     pub(crate) fn from_h2(stream: h2::RecvStream, headers: &HeaderMap) -> (Self, Rc<StreamDrain>) {
         let remaining = if stream.is_end_stream() { Some(0) } else { content_length(headers) };
         let drain = Rc::new(StreamDrain::new(stream));
-        (
-            Self::Http2(Http2RequestBody { drain: Rc::clone(&drain), data_done: false, remaining, first_chunk: None }),
-            drain,
-        )
+        let body = Http2RequestBody { drain: Rc::clone(&drain), data_done: false, remaining, first_chunk: None };
+        (Self::Http2(body), drain)
     }
 
     pub(crate) fn is_end_stream(&self) -> bool {
@@ -250,10 +244,11 @@ impl RequestBody {
         let inner = inner.into();
         let meter = Rc::new(RequestBodyMeter::default());
         meter.done.set(inner.is_complete());
-        (
-            Self { inner, meter: Rc::clone(&meter), paced: PacedBody::default(), signer: None, continue_wait: None },
-            meter,
-        )
+        (Self::with_meter(inner, &meter), meter)
+    }
+
+    fn with_meter(inner: InboundBody, meter: &Rc<RequestBodyMeter>) -> Self {
+        Self { inner, meter: Rc::clone(meter), paced: PacedBody::default(), signer: None, continue_wait: None }
     }
 
     /// Applies a bandwidth limit and a progress timeout.
@@ -299,13 +294,7 @@ impl RequestBody {
     /// may be longer after credential injection.
     pub fn buffered(bytes: Bytes, meter: &Rc<RequestBodyMeter>, permit: OwnedSemaphorePermit) -> Self {
         meter.done.set(bytes.is_empty());
-        Self {
-            inner: InboundBody::Buffered(bytes, permit),
-            meter: Rc::clone(meter),
-            paced: PacedBody::default(),
-            signer: None,
-            continue_wait: None,
-        }
+        Self::with_meter(InboundBody::Buffered(bytes, permit), meter)
     }
 
     /// Defers reading the body until `signal` releases it.
@@ -334,9 +323,7 @@ impl RequestBody {
                     strip_trailers(trailers);
                 }
             }
-            Some(Err(BodyError::InvalidTrailers { reason: rejection, .. })) => {
-                self.meter.rejection.set(Some(*rejection))
-            }
+            Some(Err(BodyError::InvalidTrailers { reason, .. })) => self.meter.rejection.set(Some(*reason)),
             Some(Err(BodyError::TimedOut)) => self.meter.timed_out.set(true),
             Some(Err(_)) | None => {}
         }

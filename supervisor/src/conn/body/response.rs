@@ -16,7 +16,7 @@ use super::{BodyError, RequestBodyMeter, UpstreamBody, is_out_of_memory};
 use crate::audit::SentRecord;
 use crate::cause::log_cause;
 use crate::conn::interim::InterimResponses;
-use crate::conn::paced::{BodyRules, PacedBody};
+use crate::conn::limits::{BodyRules, PacedBody};
 use crate::credentials::{EchoError, EchoScanner, Secret};
 use crate::protocol::framing::{InsertQueue, MessageLimits, check_trailers};
 use crate::protocol::headers::strip_trailers;
@@ -42,7 +42,6 @@ impl InFlight {
         self.response_rules.as_ref().and_then(BodyRules::timeout).unwrap_or(Duration::MAX)
     }
 
-    /// Marks the start of an exchange.
     pub fn start(&self) {
         self.active.set(true);
         self.interims.reset();
@@ -68,7 +67,6 @@ impl InFlight {
         self.abort_reason.set(Some(reason));
     }
 
-    /// Returns whether the exchange was aborted.
     pub fn is_aborted(&self) -> bool {
         self.abort_reason.get().is_some()
     }
@@ -298,9 +296,8 @@ impl Drop for ForwardedBody {
             return self.finish(Reason::Done);
         }
         // The response is incomplete, so it counts as aborted even if the connection closed cleanly.
-        let reason =
-            self.in_flight.abort_reason.get().filter(|reason| *reason != Reason::Done).unwrap_or(Reason::Aborted);
-        self.finish(reason);
+        let reason = self.in_flight.abort_reason.get().filter(|reason| *reason != Reason::Done);
+        self.finish(reason.unwrap_or(Reason::Aborted));
     }
 }
 

@@ -19,9 +19,7 @@ const UPLOAD_LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An upstream response body, over either HTTP version.
 pub enum UpstreamBody {
-    /// An HTTP/1 body from hyper.
     Http1(Incoming),
-    /// An HTTP/2 stream from h2.
     Http2(H2ResponseBody),
 }
 
@@ -44,12 +42,10 @@ pub struct H2ResponseBody {
 pub struct UploadTask(Option<JoinHandle<()>>);
 
 impl UploadTask {
-    /// Wraps an upload that is in progress.
     pub fn running(task: JoinHandle<()>) -> Self {
         Self(Some(task))
     }
 
-    /// Returns an upload that has already finished.
     pub fn done() -> Self {
         Self(None)
     }
@@ -73,7 +69,6 @@ impl Drop for UploadTask {
 }
 
 impl H2ResponseBody {
-    /// Wraps the body of a response with the given headers.
     pub fn new(stream: RecvStream, headers: &HeaderMap, upload: UploadTask, streams: OpenedStreams) -> Self {
         Self { stream, data_done: false, is_complete: false, remaining: content_length(headers), upload, streams }
     }

@@ -31,9 +31,6 @@ use super::update::{EndpointError, EndpointKey, EndpointResult, Update};
 const MAX_DELIVERY_LEN: usize = 63 + 1 + 255;
 
 /// Converts a stream update. `dedicated` is this instance's workload, or `None` for a shared supervisor.
-///
-/// # Errors
-/// `StreamError::NoOperation` if the update has no operation known to this build.
 pub fn update(message: proto::EndpointUpdate, dedicated: Option<&WorkloadId>) -> Result<Update, StreamError> {
     use proto::endpoint_update::Op;
     // `live_slots` does not affect endpoints and is handled by the client.
@@ -158,9 +155,7 @@ fn other_ip(first: Option<IpAddr>, addresses: &[String]) -> Result<Option<IpAddr
         [address] => {
             nova_model::parse_other_pod_ip(first, address).map(Some).map_err(|error| format!("additional_ips: {error}"))
         }
-        _ => {
-            Err(String::from("additional_ips has more than one address; only one, of the other IP family, is allowed"))
-        }
+        _ => Err("additional_ips has more than one address; only one, of the other IP family, is allowed".into()),
     }
 }
 
@@ -179,10 +174,8 @@ fn state(state: i32, diagnostics: &mut Diagnostics) -> Option<State> {
 fn backend(backend: Option<ProtoBackend>, diagnostics: &mut Diagnostics) -> Option<Backend> {
     match backend {
         None => {
-            diagnostics.add(
-                PhaseReason::WaitingForBackend,
-                "endpoint has no backend yet; send the guest's CID or socket with the next upsert",
-            );
+            let message = "endpoint has no backend yet; send the guest's CID or socket with the next upsert";
+            diagnostics.add(PhaseReason::WaitingForBackend, message);
             None
         }
         Some(ProtoBackend::VsockCid(cid)) => diagnostics.check(PhaseReason::BadCid, Backend::vsock(cid)),
@@ -208,11 +201,11 @@ fn limits(message: Option<proto::Limits>, diagnostics: &mut Diagnostics) -> Limi
     let Ok(Value::Object(fields)) = serde_json::to_value(message.unwrap_or_default()) else { return limits };
     for (key, value) in fields.iter().filter(|(_, value)| *value != &Value::from(0) && *value != &Value::from(false)) {
         if let Err(diagnostic) = limits.set(key, value) {
-            diagnostics.add_diagnostic(PhaseReason::BadLimit, "", &diagnostic);
+            diagnostics.add(PhaseReason::BadLimit, diagnostic.to_string());
         }
     }
     if let Some(diagnostic) = limits.validate() {
-        diagnostics.add_diagnostic(PhaseReason::BadLimit, "", &diagnostic);
+        diagnostics.add(PhaseReason::BadLimit, diagnostic.to_string());
     }
     limits
 }
@@ -220,10 +213,8 @@ fn limits(message: Option<proto::Limits>, diagnostics: &mut Diagnostics) -> Limi
 fn drain_timeout(millis: Option<u32>, diagnostics: &mut Diagnostics) -> Duration {
     let Some(millis) = millis.map(u64::from) else { return DEFAULT_DRAIN_TIMEOUT };
     if !DRAIN_TIMEOUT_RANGE_MS.contains(&millis) {
-        diagnostics.add(
-            PhaseReason::BadLimit,
-            format!("drain_timeout_ms {millis} exceeds the maximum of {}", DRAIN_TIMEOUT_RANGE_MS.end()),
-        );
+        let max = DRAIN_TIMEOUT_RANGE_MS.end();
+        diagnostics.add(PhaseReason::BadLimit, format!("drain_timeout_ms {millis} exceeds the maximum of {max}"));
     }
     Duration::from_millis(millis)
 }
@@ -238,7 +229,7 @@ fn dependencies(messages: Vec<proto::Dependency>, diagnostics: &mut Diagnostics)
         let parsed = dependency(&message).map_err(|error| format!("{prefix}{error}"));
         let Some(dependency) = diagnostics.check(PhaseReason::BadDependency, parsed) else { continue };
         if let Some(diagnostic) = dependency.check_conflict(&dependencies) {
-            diagnostics.add_diagnostic(PhaseReason::BadDependency, &prefix, &diagnostic);
+            diagnostics.add(PhaseReason::BadDependency, format!("{prefix}{diagnostic}"));
         }
         dependencies.push(dependency);
     }

@@ -35,7 +35,7 @@ pub(super) fn ports(
             errors.add_diagnostic(&diagnostic);
         }
         for diagnostic in port.check_conflicts(&ports) {
-            errors.diagnostics.add_diagnostic(PhaseReason::DuplicatePort, "", &diagnostic);
+            errors.diagnostics.add(PhaseReason::DuplicatePort, diagnostic.to_string());
         }
         ports.push(port);
     }
@@ -59,7 +59,7 @@ impl PortDiagnostics<'_> {
             "proxy_protocol_v2" => PhaseReason::UnsupportedFeature,
             _ => PhaseReason::BadPort,
         };
-        self.diagnostics.add_diagnostic(reason, self.prefix, diagnostic);
+        self.diagnostics.add(reason, format!("{}{diagnostic}", self.prefix));
     }
 }
 
@@ -90,10 +90,8 @@ fn port(
     let protocol = errors.check(PhaseReason::UnsupportedProtocol, known.ok_or_else(|| unknown("protocol", protocol)));
     let certificate = (!certificate.is_empty()).then_some(certificate);
     let certificate = certificate.and_then(|name| {
-        errors.check(
-            PhaseReason::BadPort,
-            parse_certificate_name(&name).map_err(|error| format!("certificate {name:?}: {error}")),
-        )
+        let parsed = parse_certificate_name(&name).map_err(|error| format!("certificate {name:?}: {error}"));
+        errors.check(PhaseReason::BadPort, parsed)
     });
     let trusted_proxies = self::trusted_proxies(&trusted_proxies, errors);
     let target = errors.check(PhaseReason::BadTarget, self::target(target_port, &target_unix, socket));

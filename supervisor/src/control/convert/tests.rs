@@ -90,9 +90,7 @@ fn allows_one_address_per_family() {
         let bad: Vec<String> = bad.iter().map(ToString::to_string).collect();
         assert_eq!(rejection_reason(|m| m.additional_ips = bad.clone()), PhaseReason::BadIp, "{bad:?}");
     }
-    let mut dual_stack = message();
-    dual_stack.additional_ips = vec!["fd00::1".into()];
-    let spec = endpoint(dual_stack).unwrap();
+    let spec = endpoint(proto::Endpoint { additional_ips: vec!["fd00::1".into()], ..message() }).unwrap();
     assert_eq!(spec.ips().map(|ip| ip.to_string()).collect::<Vec<_>>(), ["10.64.3.21", "fd00::1"]);
 }
 
@@ -233,19 +231,14 @@ fn rejects_invalid_health_checks() {
 fn validates_tokens_sockets_dependencies() {
     assert_eq!(rejection_reason(|m| m.boot_token = vec![7; 15]), PhaseReason::BadToken);
     assert_eq!(rejection_reason(|m| m.image_digest = "latest".into()), PhaseReason::BadImage);
-    assert_eq!(
-        rejection_reason(|m| m.credentials = (0..65).map(|n| format!("c{n}")).collect()),
-        PhaseReason::BadCredential
-    );
+    let too_many = (0..65).map(|n| format!("c{n}")).collect();
+    assert_eq!(rejection_reason(|m| m.credentials = too_many), PhaseReason::BadCredential);
     assert_eq!(rejection_reason(|m| m.boot_token = Vec::new()), PhaseReason::BadToken);
     assert_eq!(rejection_reason(|m| m.boot_token = vec![0; 16]), PhaseReason::BadToken);
     for file in ["", "../v.sock", "a/v.sock", ".", &"v".repeat(65)] {
         let hybrid = proto::HybridVsock { file: file.into(), ..proto::HybridVsock::default() };
-        assert_eq!(
-            rejection_reason(|m| m.backend = Some(ProtoBackend::Hybrid(hybrid))),
-            PhaseReason::BadSocket,
-            "{file:?}"
-        );
+        let backend = Some(ProtoBackend::Hybrid(hybrid));
+        assert_eq!(rejection_reason(|m| m.backend = backend), PhaseReason::BadSocket, "{file:?}");
     }
     for (host, port, guest_ip) in [
         ("", 1, ""),
@@ -256,21 +249,15 @@ fn validates_tokens_sockets_dependencies() {
         ("db", 1, "10.0.0.1"),
     ] {
         let dependency = proto::Dependency { host: host.into(), port, guest_ip: guest_ip.into() };
-        assert_eq!(
-            rejection_reason(|m| m.dependencies = vec![dependency]),
-            PhaseReason::BadDependency,
-            "{host:?} {port} {guest_ip:?}"
-        );
+        let reason = rejection_reason(|m| m.dependencies = vec![dependency]);
+        assert_eq!(reason, PhaseReason::BadDependency, "{host:?} {port} {guest_ip:?}");
     }
 }
 
 #[test]
 fn reports_all_errors_together() {
     assert_eq!(rejection_reason(|m| m.backend = None), PhaseReason::WaitingForBackend);
-    let mut bad = message();
-    bad.backend = None;
-    bad.workload_ip = "nowhere".into();
-    bad.boot_token = Vec::new();
+    let bad = proto::Endpoint { backend: None, workload_ip: "nowhere".into(), boot_token: Vec::new(), ..message() };
     let rejection = endpoint(bad).expect_err("should be rejected");
     assert_eq!(rejection.reason, PhaseReason::BadIp);
     for part in ["nowhere", "boot token has 0 bytes", "has no backend yet"] {
@@ -326,10 +313,8 @@ fn converts_optional_fields() {
     assert_eq!(spec.limits, Limits { max_connections: 5, max_handshakes: 6, ..Limits::default() });
     assert_eq!(spec.limits.destination_connections(), 5, "should default to max_connections");
     assert_eq!(spec.drain_timeout, Duration::from_millis(1500));
-    assert_eq!(
-        spec.dependencies,
-        [Dependency { host: Host::parse("db.t.nova").unwrap(), port: 5432, guest_ip: "127.0.1.1".parse().ok() }]
-    );
+    let (host, guest_ip) = (Host::parse("db.t.nova").unwrap(), "127.0.1.1".parse().ok());
+    assert_eq!(spec.dependencies, [Dependency { host, port: 5432, guest_ip }]);
     assert_eq!(spec.workload.ports[0].target, PortTarget::Socket("app.sock".into()));
     assert_eq!(spec.workload.ports[0].health, HealthCheck::Http("/healthz".into()));
     let plan =

@@ -28,14 +28,8 @@ pub(super) struct EventSources {
 
 impl EventSources {
     pub(super) fn new(desired_rx: watch::Receiver<DesiredState>, policy: watch::Receiver<u64>) -> Self {
-        Self {
-            desired_rx: Some(desired_rx),
-            policy,
-            svids: None,
-            request: None,
-            route: None,
-            other_instance: stream::pending().boxed(),
-        }
+        let other_instance = stream::pending().boxed();
+        Self { desired_rx: Some(desired_rx), policy, svids: None, request: None, route: None, other_instance }
     }
 
     /// Stops watching the SVID and the other instance.
@@ -57,7 +51,7 @@ impl EventSources {
             event = complete(&mut self.route) => event,
             event = complete(&mut self.request) => event,
             Some(serves) = self.other_instance.next() => Event::OtherInstance(serves),
-            () = next_bundle(&mut self.policy) => Event::Policy,
+            Ok(()) = self.policy.changed() => Event::Policy,
             () = timer(deadline) => Event::Timeout,
         }
     }
@@ -83,12 +77,6 @@ async fn svid_changed(svids: &mut Option<Subscription>) -> &mut Subscription {
         return pending().await;
     }
     svids
-}
-
-async fn next_bundle(policy: &mut watch::Receiver<u64>) {
-    if policy.changed().await.is_err() {
-        pending::<()>().await;
-    }
 }
 
 async fn complete(slot: &mut Option<BoxFuture<'static, Event>>) -> Event {

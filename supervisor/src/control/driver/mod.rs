@@ -1,7 +1,6 @@
 //! The per-endpoint task that executes the actions of [`EndpointStateMachine`] and feeds it events. It makes no
 //! decisions of its own.
 
-mod check;
 mod inputs;
 mod ports;
 mod report;
@@ -14,21 +13,24 @@ use futures_util::future::BoxFuture;
 use nova_model::Port;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use self::inputs::EventSources;
 use self::ports::Ports;
 pub(crate) use self::report::StatusReporter;
 use super::phase::PhaseReason;
-use super::plane::Services;
+use super::plane::{DataPlane, Services};
 use super::presence::PresenceChanges;
-use super::state_machine::{Action, Conditions, DesiredState, EndpointStateMachine, Event, OpenError, SvidStatus};
+use super::state_machine::{
+    Action, Conditions, DesiredState, EndpointStateMachine, Event, OpenError, PortCheckError, SvidStatus,
+};
 use super::update::EndpointKey;
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::identity::{IdentityRequest, Subscription, SvidState};
+use crate::net::guest::HealthError;
 use crate::net::routes::RouteError;
+use crate::reason::Reason;
 
-/// The driver task of one endpoint.
 pub(super) struct EndpointTask {
     pub endpoint: Arc<Endpoint>,
     pub services: Services,
@@ -50,8 +52,8 @@ impl EndpointTask {
     pub(super) async fn run(self) -> EndpointKey {
         let mut desired_rx = self.desired.clone();
         let desired = desired_rx.borrow_and_update().clone();
-        let (mut sockets, mut inputs) =
-            (Sockets::default(), EventSources::new(desired_rx, self.services.policy.watch()));
+        let mut sockets = Sockets::default();
+        let mut inputs = EventSources::new(desired_rx, self.services.policy.watch());
         let (mut machine, actions) = EndpointStateMachine::new(desired, self.services.timing, &self.now());
         self.execute_all(actions, &mut machine, &mut sockets, &mut inputs);
         while !machine.is_terminated() {
@@ -117,7 +119,7 @@ impl EndpointTask {
             }
             Action::Check(spec) => {
                 let (plane, endpoint) = (Arc::clone(&self.services.plane), Arc::clone(&self.endpoint));
-                inputs.request = Some(check::check(plane, endpoint, spec).boxed());
+                inputs.request = Some(check(plane, endpoint, spec).boxed());
             }
             Action::Advertise(is_serving) => {
                 let (pair, ip) = (&self.services.pair, self.endpoint.spec().ip);
@@ -170,22 +172,22 @@ impl EndpointTask {
         }
     }
 
-    /// Installs the subscription's current SVID on the endpoint.
     fn install_svid(&self, svids: &mut Subscription) -> SvidStatus {
-        let (svid, status) = match svids.borrow_and_update().clone() {
-            SvidState::Ready { svid, update_error: rejected } => (Some(svid), SvidStatus::Ready { rejected }),
-            SvidState::Requested => (None, SvidStatus::Missing("the identity source has not responded yet".to_owned())),
-            SvidState::Pending(reason) => (None, SvidStatus::Missing(reason)),
-            SvidState::Revoked(reason) => (None, SvidStatus::Revoked(reason)),
+        let state = svids.borrow_and_update().clone();
+        let status = match state {
+            SvidState::Ready { svid, update_error } => {
+                if let Some(error) = &update_error {
+                    // Other SVID errors are reported through the endpoint's phase.
+                    tracing::warn!(endpoint = %self.reporter.key(), error, "failed to renew SVID");
+                }
+                self.endpoint.svid.replace(svid);
+                return SvidStatus::Ready { rejected: update_error };
+            }
+            SvidState::Requested => SvidStatus::Missing("the identity source has not responded yet".to_owned()),
+            SvidState::Pending(reason) => SvidStatus::Missing(reason),
+            SvidState::Revoked(reason) => SvidStatus::Revoked(reason),
         };
-        if let SvidStatus::Ready { rejected: Some(error) } = &status {
-            // Other SVID errors are reported through the endpoint's phase.
-            tracing::warn!(endpoint = %self.reporter.key(), error, "failed to renew SVID");
-        }
-        match svid {
-            Some(svid) => self.endpoint.svid.replace(svid),
-            None => self.endpoint.svid.clear(),
-        }
+        self.endpoint.svid.clear();
         status
     }
 
@@ -220,4 +222,40 @@ impl EndpointTask {
         });
         event.boxed()
     }
+}
+
+/// Checks every port and, if the app is unreachable, probes whether its guest has exited. An endpoint without ports is
+/// always healthy.
+async fn check(plane: Arc<dyn DataPlane>, endpoint: Arc<Endpoint>, spec: Arc<EndpointSpec>) -> Event {
+    let result = check_ports(plane.as_ref(), &endpoint, &spec).await;
+    let is_unreachable = spec.workload.ports.is_empty()
+        || result.is_err_and(|failure: PortCheckError| failure.reason == Reason::GuestUnreachable);
+    let is_gone = is_unreachable && timeout(spec.health.timeout, plane.is_gone(&endpoint)).await.unwrap_or(false);
+    Event::Checked { result, is_gone }
+}
+
+async fn check_ports(
+    plane: &dyn DataPlane,
+    endpoint: &Arc<Endpoint>,
+    spec: &EndpointSpec,
+) -> Result<(), PortCheckError> {
+    let check_timeout = spec.health.timeout;
+    let check_port = async |port| {
+        let check = timeout(check_timeout, plane.check_health(endpoint, port));
+        check.await.unwrap_or(Err(Reason::GuestUnreachable.into()))
+    };
+    for (index, port) in spec.workload.ports.iter().enumerate() {
+        let Err(HealthError { reason, remedy }) = check_port(port).await else { continue };
+        let others = async {
+            for other in &spec.workload.ports[index + 1..] {
+                if check_port(other).await.is_ok() {
+                    return true;
+                }
+            }
+            false
+        };
+        let others_healthy = index > 0 || timeout(check_timeout, others).await.unwrap_or(false);
+        return Err(PortCheckError { port: port.port, reason, others_healthy, remedy });
+    }
+    Ok(())
 }

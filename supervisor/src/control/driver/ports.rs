@@ -59,7 +59,6 @@ impl Ports {
         }
     }
 
-    /// Starts listening on all bound ports.
     pub(super) fn listen(&mut self, plane: &dyn DataPlane, endpoint: &Arc<Endpoint>) -> Result<(), OpenError> {
         let mut result = Ok(());
         for entry in &mut self.0 {
@@ -88,8 +87,6 @@ fn bind_error(spec: &Port, operation: &str, error: &std::io::Error) -> OpenError
         std::io::ErrorKind::AddrInUse => " (in use by another process; see ss -ltnp)",
         _ => "",
     };
-    OpenError {
-        reason: PhaseReason::BindFailed,
-        message: format!("failed to {operation} port {} ({}): {error}{hint}", spec.port, spec.name),
-    }
+    let message = format!("failed to {operation} port {} ({}): {error}{hint}", spec.port, spec.name);
+    OpenError { reason: PhaseReason::BindFailed, message }
 }

@@ -1,13 +1,13 @@
 //! Publishes each status change of an endpoint once, to the node agent, the admin socket and the log.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use crate::control::phase::{Phase, PhaseReason};
 use crate::control::status_queue::{Status, StatusQueue};
 use crate::control::update::EndpointKey;
 use crate::endpoint::{Endpoint, EndpointStatus};
+use crate::sync::lock;
 
-/// Publishes the status of one endpoint.
 pub(crate) struct StatusReporter {
     endpoint: Arc<Endpoint>,
     key: EndpointKey,
@@ -17,8 +17,7 @@ pub(crate) struct StatusReporter {
 
 impl StatusReporter {
     pub(crate) fn new(endpoint: Arc<Endpoint>, statuses: Arc<StatusQueue>) -> Self {
-        let spec = endpoint.spec();
-        let key = EndpointKey { pod: spec.pod_uid.clone(), generation: spec.generation };
+        let key = EndpointKey::from_spec(&endpoint.spec());
         Self { endpoint, key, statuses, last: Mutex::new(None) }
     }
 
@@ -37,22 +36,20 @@ impl StatusReporter {
         self.publish(Phase::Drained, reason, "", aborted);
     }
 
-    /// Resends the last status to the node agent.
     pub(crate) fn resend(&self) {
-        if let Some(status) = self.last().clone() {
+        if let Some(status) = lock(&self.last).clone() {
             self.statuses.push(status);
         }
     }
 
-    /// Resends the last status if it is `Drained`.
     pub(crate) fn resend_if_drained(&self) {
-        if self.last().as_ref().is_some_and(|last| last.phase == Phase::Drained) {
+        if lock(&self.last).as_ref().is_some_and(|last| last.phase == Phase::Drained) {
             self.resend();
         }
     }
 
     fn publish(&self, phase: Phase, reason: PhaseReason, message: &str, open: usize) {
-        let mut last = self.last();
+        let mut last = lock(&self.last);
         let is_unchanged =
             last.as_ref().is_some_and(|last| last.phase == phase && last.reason == reason && last.message == message);
         if is_unchanged {
@@ -82,9 +79,5 @@ impl StatusReporter {
         };
         self.endpoint.status.store(Some(Arc::new(admin_status)));
         self.statuses.push(status);
-    }
-
-    fn last(&self) -> MutexGuard<'_, Option<Status>> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -24,7 +24,6 @@ pub(super) struct AppMonitor {
     spec: Arc<EndpointSpec>,
     health: HealthTracker,
     listeners: ListenerState,
-    /// The last reported phase.
     phase: Phase,
     /// Whether the guest has ever been seen. A guest that has not may still be starting.
     guest_seen: bool,
@@ -43,10 +42,8 @@ enum ListenerState {
     HandedOver,
 }
 
-/// The operation in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum PendingOperation {
-    /// A health check.
     Check,
     /// Updating the bound ports to match the spec.
     Ports,
@@ -72,7 +69,6 @@ impl AppMonitor {
         (monitor, check)
     }
 
-    /// Starts a health check using `spec`.
     pub(super) fn check(&mut self, spec: &Arc<EndpointSpec>) -> Action {
         self.spec = Arc::clone(spec);
         (self.pending, self.is_outdated) = (PendingOperation::Check, false);

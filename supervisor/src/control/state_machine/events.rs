@@ -51,7 +51,6 @@ pub(crate) struct PortCheckError {
 /// The state of an endpoint's SVID at the identity source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum SvidStatus {
-    /// An SVID is installed.
     Ready {
         /// The reason a newer SVID was rejected, if one was.
         rejected: Option<String>,
@@ -72,10 +71,8 @@ impl SvidStatus {
     }
 }
 
-/// An input to the state machine.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// The desired state has changed.
     Desired(DesiredState),
     /// An update from the identity source. The first is the result of [`Action::WatchSvid`].
     Svid(SvidStatus),
@@ -132,7 +129,6 @@ pub(crate) enum Action {
         /// Whether to start listening on all bound ports.
         listen: bool,
     },
-    /// Closes the guest acceptor.
     CloseGuest,
     /// Sets whether a lost guest may reconnect.
     AwaitGuest(bool),

@@ -31,7 +31,6 @@
 mod app;
 mod events;
 mod failover;
-mod route;
 mod shutdown;
 #[cfg(test)]
 mod tests;
@@ -47,10 +46,10 @@ pub(crate) use self::events::{
     Action, Conditions, DesiredState, Event, OpenError, PortCheckError, StopMode, SvidStatus,
 };
 use self::failover::FailoverState;
-use self::route::RouteState;
 use super::phase::{Phase, PhaseReason};
 use super::plane::Timing;
 use crate::endpoint::EndpointStage;
+use crate::net::routes::RouteError;
 
 /// Initial and maximum interval for polling the connection count, which has no change notification. The interval
 /// doubles each time, because thousands of endpoints may drain at once for minutes.
@@ -90,6 +89,14 @@ enum LifecycleState {
     Terminated,
 }
 
+/// Whether this endpoint holds its route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RouteState {
+    None,
+    Requested,
+    Held,
+}
+
 /// Exponential backoff state for a retried action.
 #[derive(Debug)]
 struct Retry {
@@ -109,7 +116,6 @@ impl Retry {
     }
 }
 
-/// The lifecycle state machine of one endpoint.
 #[derive(Debug)]
 pub(crate) struct EndpointStateMachine {
     timing: Timing,
@@ -187,10 +193,7 @@ impl EndpointStateMachine {
     fn on_desired_state(&mut self, desired: DesiredState, now: &Conditions) {
         self.desired = desired;
         match (&self.state, self.desired.stop) {
-            (LifecycleState::Draining { reason, .. }, Some(StopMode::Abort(_))) => {
-                let reason = *reason;
-                self.close(reason, now);
-            }
+            (&LifecycleState::Draining { reason, .. }, Some(StopMode::Abort(_))) => self.close(reason, now),
             (
                 LifecycleState::Draining { .. }
                 | LifecycleState::Closing { .. }
@@ -199,12 +202,8 @@ impl EndpointStateMachine {
                 _,
             ) => {}
             (_, Some(end)) => self.termination(end, now),
-            (LifecycleState::Gone, None) => {}
-            (LifecycleState::Suspended(deadline), None) => {
-                if deadline.is_none() {
-                    self.resume();
-                }
-            }
+            (LifecycleState::Gone | LifecycleState::Suspended(Some(_)), None) => {}
+            (LifecycleState::Suspended(None), None) => self.resume(),
             (_, None) if self.desired.suspended => self.on_guest_lost(now),
             (LifecycleState::New, None) => self.open(),
             (_, None) if self.backend != self.desired.spec.guest.backend => {
@@ -262,10 +261,7 @@ impl EndpointStateMachine {
                 self.state = LifecycleState::AwaitingSvid(Some(now.time + self.timing.svid_timeout));
                 self.check_svid(now);
             }
-            LifecycleState::Draining { reason, .. } if is_revoked => {
-                let reason = *reason;
-                self.close(reason, now);
-            }
+            &LifecycleState::Draining { reason, .. } if is_revoked => self.close(reason, now),
             _ => {}
         }
     }
@@ -281,6 +277,39 @@ impl EndpointStateMachine {
         let reason = if deadline.is_none() { PhaseReason::SvidTimeout } else { PhaseReason::WaitingForSvid };
         let message = self.svid.error().unwrap_or_default().to_owned();
         self.report(Phase::Waiting, reason, message);
+    }
+
+    /// Adds the route to the endpoint's addresses or, with external routes, waits for it to appear.
+    fn add_route(&mut self) {
+        self.state = LifecycleState::AddingRoute(Retry::new(&self.timing));
+        self.request_route();
+    }
+
+    fn request_route(&mut self) {
+        // A request that is already in flight will do.
+        if self.route != RouteState::Requested {
+            self.route = RouteState::Requested;
+            self.actions.push(Action::AddRoute);
+        }
+    }
+
+    fn route_result(&mut self, routed: Result<(), RouteError>, now: &Conditions) {
+        self.route = if routed.is_ok() { RouteState::Held } else { RouteState::None };
+        match &mut self.state {
+            LifecycleState::AddingRoute(retry) => match routed {
+                Ok(()) => {
+                    self.state = LifecycleState::FetchingCredentials;
+                    self.actions.push(Action::FetchCredentials);
+                }
+                Err(error) => {
+                    retry.schedule(&self.timing, now);
+                    // Report SVID_READY, because an external route manager waits for it before adding the route.
+                    self.report(Phase::SvidReady, PhaseReason::RouteMissing, error.to_string());
+                }
+            },
+            LifecycleState::Releasing { .. } => self.release(),
+            _ => {}
+        }
     }
 
     fn enable_egress(&mut self) {

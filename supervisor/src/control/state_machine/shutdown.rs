@@ -25,12 +25,8 @@ impl EndpointStateMachine {
                 self.actions.push(Action::Stage(EndpointStage::Draining));
                 let deadline = now.time + self.desired.spec.drain_timeout;
                 // Poll immediately, but only after the data plane has seen the new stage.
-                self.state = LifecycleState::Draining {
-                    reason,
-                    deadline,
-                    next_poll: now.time,
-                    poll_interval: DRAIN_POLL_INTERVAL.0,
-                };
+                let poll_interval = DRAIN_POLL_INTERVAL.0;
+                self.state = LifecycleState::Draining { reason, deadline, next_poll: now.time, poll_interval };
                 self.report(Phase::Draining, reason, "waiting for open connections to finish");
             }
             StopMode::Drain(reason) => {

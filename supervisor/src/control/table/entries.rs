@@ -7,7 +7,7 @@ use nova_model::Backend;
 use nova_proto::ids::{PodUid, WorkloadId};
 
 use super::EntryState;
-use super::conflict::conflict;
+use crate::control::phase::PhaseReason;
 use crate::control::update::EndpointKey;
 use crate::endpoint::EndpointSpec;
 
@@ -17,7 +17,6 @@ pub(super) struct Entry {
     /// The newer generation to start once this one has terminated.
     next: Option<EndpointSpec>,
     pub(super) state: EntryState,
-    /// Whether the guest is lost.
     pub(super) suspended: bool,
     /// Another generation that was removed before it started. It is reported as drained only after this one terminates,
     /// because until then the pod still holds resources.
@@ -36,6 +35,10 @@ impl Entry {
 
     pub(super) fn next(&self) -> Option<&EndpointSpec> {
         self.next.as_ref()
+    }
+
+    pub(super) fn key(&self) -> EndpointKey {
+        EndpointKey::from_spec(&self.spec)
     }
 
     pub(super) fn newest(&self) -> &EndpointSpec {
@@ -98,7 +101,6 @@ impl Entries {
         self.by_pod.insert(pod, entry);
     }
 
-    /// Replaces an entry's spec in place.
     pub(super) fn update(&mut self, spec: EndpointSpec) {
         let pod = spec.pod_uid.clone();
         self.modify(&pod, |entry| entry.spec = spec);
@@ -115,7 +117,6 @@ impl Entries {
         Some(entry)
     }
 
-    /// Returns whether the entries and all indexes are empty.
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
         self.by_pod.is_empty() && self.ips.is_empty() && self.cids.is_empty() && self.workloads.is_empty()
@@ -160,5 +161,29 @@ impl Entries {
             }
         }
         self.changed.push(entry.spec.pod_uid.clone());
+    }
+}
+
+/// Returns the conflict, if any, between `spec` and `owner`, another pod's spec. An address or CID belongs to one
+/// endpoint, and a workload ID to one tenant. Hybrid sockets cannot conflict, since their paths contain the pod UID.
+pub(super) fn conflict(spec: &EndpointSpec, owner: &EndpointSpec) -> Option<(PhaseReason, String)> {
+    let held_by = || format!("by {} until it is drained and removed", EndpointKey::from_spec(owner));
+    let shared_ip = spec.ips().find(|ip| owner.ips().any(|other| other == *ip));
+    if let Some(ip) = shared_ip {
+        return Some((PhaseReason::IpInUse, format!("{ip} is held {}", held_by())));
+    }
+    let (id, tenant) = (&spec.workload.id, &owner.workload.tenant);
+    if *id == owner.workload.id && spec.workload.tenant != *tenant {
+        // Endpoint files have the same rule. Without it, a dedicated instance would serve both tenants.
+        let held_by = held_by();
+        let message =
+            format!("workload {id} of tenant {tenant} is held {held_by}; rename one: policy is keyed by workload id");
+        return Some((PhaseReason::WorkloadInUse, message));
+    }
+    match (&spec.guest.backend, &owner.guest.backend) {
+        (Backend::Vsock { cid }, Backend::Vsock { cid: other }) if cid == other => {
+            Some((PhaseReason::CidInUse, format!("CID {cid} is held {}", held_by())))
+        }
+        _ => None,
     }
 }

@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 
 use nova_proto::ids::PodUid;
 
-use super::rules::{older_generation, reject};
+use super::rules::older_generation;
 use crate::control::phase::PhaseReason;
 use crate::control::update::{EndpointError, EndpointKey};
 use crate::endpoint::EndpointSpec;
@@ -45,13 +45,8 @@ impl History {
         }
         if spec.generation == tombstone.generation && tombstone.guest_lost {
             let message = format!("the guest of generation {} was lost; send a newer generation", tombstone.generation);
-            return Err(reject(spec, PhaseReason::PresenceLost, message));
+            return Err(EndpointError::new(spec, PhaseReason::PresenceLost, message));
         }
         Ok(())
-    }
-
-    pub(super) fn clear(&mut self) {
-        self.tombstones.clear();
-        self.insertion_order.clear();
     }
 }

@@ -14,33 +14,31 @@
 //! update rejected because another endpoint holds its IP, CID or workload ID is retried once that endpoint is gone.
 //! Sockets cannot conflict, since each is in its own pod's directory.
 
-mod conflict;
 mod entries;
 mod history;
 mod parked;
 mod rules;
-mod snapshot;
 #[cfg(test)]
 mod tests;
+
+use std::collections::HashSet;
 
 use nova_model::State;
 use nova_proto::ids::PodUid;
 
-use self::conflict::conflict;
-use self::entries::Entries;
+use self::entries::{Entries, conflict};
 use self::history::History;
 use self::parked::ParkedSpecs;
-use self::rules::{check_in_place, drained, is_different_generation, older_generation, reject};
-use super::phase::{Phase, PhaseReason};
+use self::rules::{check_in_place, drained, is_different_generation, older_generation};
+use super::phase::PhaseReason;
+use super::status_queue::Status;
 use super::update::{EndpointError, EndpointKey, EndpointResult, Update};
 use crate::endpoint::EndpointSpec;
 
 /// An effect for the control service to execute.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Starts the task for a new endpoint.
     Start(EndpointSpec),
-    /// Updates an endpoint in place.
     Update(EndpointSpec),
     /// Terminates the endpoint after its connections finish.
     Drain(EndpointKey, PhaseReason),
@@ -50,26 +48,11 @@ pub enum Action {
     Suspend(EndpointKey),
     /// Resumes serving after the guest has returned.
     Resume(EndpointKey),
-    /// Resends the endpoint's last status.
     Resend(EndpointKey),
     /// Removes the endpoint from all tables.
     Forget(PodUid),
-    /// Sends a status to the source.
-    Report(PodStatus),
-}
-
-/// A status for a pod that has no task to report it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PodStatus {
-    /// The pod UID as sent.
-    pub pod: String,
-    /// The generation as sent.
-    pub generation: u64,
-    /// `Rejected`, `Waiting` or `Drained`.
-    pub phase: Phase,
-    pub reason: PhaseReason,
-    /// Human-readable description of `reason`.
-    pub message: String,
+    /// Sends the source a `Rejected`, `Waiting` or `Drained` status for a pod that has no task to report it.
+    Report(Status),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,8 +88,7 @@ impl AssignmentTable {
     /// Handles the exit of an endpoint's task, which has released all of its resources.
     pub(crate) fn on_task_exit(&mut self, key: &EndpointKey) -> Vec<Action> {
         let mut actions = Vec::new();
-        let Some(entry) = self.entries.get_mut(&key.pod).filter(|entry| EndpointKey::from_spec(entry.spec()) == *key)
-        else {
+        let Some(entry) = self.entries.get_mut(&key.pod).filter(|entry| entry.key() == *key) else {
             return actions;
         };
         // Drop a successor from an earlier epoch that the source has not mentioned since.
@@ -127,37 +109,17 @@ impl AssignmentTable {
         actions
     }
 
-    /// Suspends a live endpoint whose guest is lost.
-    pub fn presence_lost(&mut self, key: &EndpointKey) -> Vec<Action> {
+    /// Suspends a live endpoint whose guest is lost, or resumes it once the guest reconnects with the same boot token.
+    pub fn set_presence(&mut self, key: &EndpointKey, is_present: bool) -> Vec<Action> {
         match self.entries.get_mut(&key.pod) {
-            Some(entry)
-                if EndpointKey::from_spec(entry.spec()) == *key
-                    && entry.state == EntryState::Live
-                    && !entry.suspended =>
-            {
-                entry.suspended = true;
-                vec![Action::Suspend(key.clone())]
+            Some(entry) if entry.key() == *key && entry.state == EntryState::Live && entry.suspended == is_present => {
+                entry.suspended = !is_present;
+                vec![if is_present { Action::Resume(key.clone()) } else { Action::Suspend(key.clone()) }]
             }
             _ => Vec::new(),
         }
     }
 
-    /// Resumes an endpoint whose guest has reconnected with the same boot token.
-    pub fn presence_restored(&mut self, key: &EndpointKey) -> Vec<Action> {
-        match self.entries.get_mut(&key.pod) {
-            Some(entry)
-                if EndpointKey::from_spec(entry.spec()) == *key
-                    && entry.state == EntryState::Live
-                    && entry.suspended =>
-            {
-                entry.suspended = false;
-                vec![Action::Resume(key.clone())]
-            }
-            _ => Vec::new(),
-        }
-    }
-
-    /// Drains every endpoint for supervisor shutdown.
     pub(crate) fn drain_all(&mut self) -> Vec<Action> {
         self.parked.clear();
         let mut actions = Vec::new();
@@ -166,10 +128,51 @@ impl AssignmentTable {
             self.entries.set_next(pod, None);
             if let Some(entry) = self.entries.get_mut(pod).filter(|entry| entry.state == EntryState::Live) {
                 entry.state = EntryState::Closing;
-                actions.push(Action::Drain(EndpointKey::from_spec(entry.spec()), PhaseReason::Shutdown));
+                actions.push(Action::Drain(entry.key(), PhaseReason::Shutdown));
             }
         }
         actions
+    }
+
+    fn apply_snapshot(&mut self, epoch: u64, rows: Vec<EndpointResult>, actions: &mut Vec<Action>) {
+        self.parked.clear();
+        // A rejected row counts as present, so that an invalid change does not remove the existing endpoint.
+        let present: HashSet<&str> = rows.iter().map(pod_uid).collect();
+        let missing = self.entries.iter().filter(|(pod, _)| !present.contains(pod.as_str()));
+        let mut missing: Vec<_> = missing.map(|(_, entry)| EndpointKey::from_spec(entry.newest())).collect();
+        missing.sort_by(|a, b| a.pod.cmp(&b.pod));
+        for key in missing {
+            self.remove(&key, actions);
+        }
+        if epoch > self.epoch {
+            self.epoch = epoch;
+            self.history = History::default();
+        }
+        for row in rows {
+            self.row(row, actions);
+        }
+    }
+
+    fn row(&mut self, row: EndpointResult, actions: &mut Vec<Action>) {
+        match row {
+            Ok(spec) => self.upsert(spec, actions),
+            Err(rejection) => {
+                if rejection.reason.is_for_other_instance() {
+                    self.relinquish(&rejection.pod, actions);
+                }
+                actions.push(Action::Report(rejection.into()));
+            }
+        }
+    }
+
+    /// Terminates the pod's endpoint, if any, after it has moved to another instance. That instance needs the address
+    /// and must be the only holder of the private key.
+    fn relinquish(&mut self, pod: &str, actions: &mut Vec<Action>) {
+        let Ok(pod) = PodUid::new(pod) else { return };
+        self.parked.remove(&pod);
+        if let Some(key) = self.entries.get(&pod).map(|entry| EndpointKey::from_spec(entry.newest())) {
+            self.remove(&key, actions);
+        }
     }
 
     fn upsert(&mut self, spec: EndpointSpec, actions: &mut Vec<Action>) {
@@ -209,7 +212,7 @@ impl AssignmentTable {
             Some(entry) if entry.state != EntryState::Drained => {
                 if entry.state != EntryState::Closing {
                     entry.state = EntryState::Closing;
-                    actions.push(Action::Close(EndpointKey::from_spec(entry.spec()), PhaseReason::Superseded));
+                    actions.push(Action::Close(entry.key(), PhaseReason::Superseded));
                 }
                 entry.latest = (self.epoch, spec.generation);
                 self.entries.set_next(&spec.pod_uid, Some(spec.clone()));
@@ -252,7 +255,7 @@ impl AssignmentTable {
 
     fn check_conflict(&self, spec: &EndpointSpec) -> Result<(), EndpointError> {
         match self.entries.find_conflicting(spec).and_then(|holder| conflict(spec, holder)) {
-            Some((reason, message)) => Err(reject(spec, reason, message)),
+            Some((reason, message)) => Err(EndpointError::new(spec, reason, message)),
             None => Ok(()),
         }
     }
@@ -288,7 +291,7 @@ impl AssignmentTable {
             entry.removed_successor = Some(key.clone());
             entry.latest = version.max(entry.latest);
         }
-        let current = EndpointKey::from_spec(entry.spec());
+        let current = entry.key();
         match entry.state {
             // A source that wants open connections to finish sends DRAINING first.
             EntryState::Live | EntryState::Draining => {
@@ -344,9 +347,9 @@ pub(super) fn pod_uid(row: &EndpointResult) -> &str {
     }
 }
 
-impl From<EndpointError> for PodStatus {
+impl From<EndpointError> for Status {
     fn from(rejection: EndpointError) -> Self {
         let EndpointError { pod, generation, reason, message } = rejection;
-        Self { pod, generation, phase: reason.phase(), reason, message }
+        Self { pod, generation, phase: reason.phase(), reason, message, open_connections: 0 }
     }
 }

@@ -3,8 +3,9 @@
 use nova_model::State;
 
 use super::entries::Entry;
-use super::{Action, EntryState, PodStatus};
+use super::{Action, EntryState};
 use crate::control::phase::{Phase, PhaseReason};
+use crate::control::status_queue::Status;
 use crate::control::update::{EndpointError, EndpointKey};
 use crate::endpoint::EndpointSpec;
 
@@ -23,15 +24,15 @@ pub(super) fn check_in_place(entry: &Entry, spec: &EndpointSpec) -> Result<(), E
     ];
     if let Some((field, _)) = changed.into_iter().find(|(_, changed)| *changed) {
         let message = format!("{field} cannot change within generation {}; send a newer generation", new.generation);
-        return Err(reject(spec, PhaseReason::ImmutableField, message));
+        return Err(EndpointError::new(spec, PhaseReason::ImmutableField, message));
     }
     if entry.state != EntryState::Live && spec.state != State::Draining {
         let message = format!("generation {} is already draining; send a newer generation", new.generation);
-        return Err(reject(spec, PhaseReason::DrainingAlready, message));
+        return Err(EndpointError::new(spec, PhaseReason::DrainingAlready, message));
     }
     if spec.state < current.state {
         let message = format!("generation {} is already ready and cannot return to pending", new.generation);
-        return Err(reject(spec, PhaseReason::InvalidTransition, message));
+        return Err(EndpointError::new(spec, PhaseReason::InvalidTransition, message));
     }
     Ok(())
 }
@@ -50,19 +51,16 @@ pub(super) fn older_generation(spec: &EndpointSpec, known: u64) -> EndpointError
         spec.generation,
         known.saturating_add(1),
     );
-    reject(spec, PhaseReason::OlderGeneration, message)
-}
-
-pub(super) fn reject(spec: &EndpointSpec, reason: PhaseReason, message: String) -> EndpointError {
-    EndpointError { pod: spec.pod_uid.to_string(), generation: spec.generation, reason, message }
+    EndpointError::new(spec, PhaseReason::OlderGeneration, message)
 }
 
 pub(super) fn drained(key: &EndpointKey) -> Action {
-    Action::Report(PodStatus {
+    Action::Report(Status {
         pod: key.pod.to_string(),
         generation: key.generation,
         phase: Phase::Drained,
         reason: PhaseReason::Requested,
         message: String::from("no resources are held"),
+        open_connections: 0,
     })
 }

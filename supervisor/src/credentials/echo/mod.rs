@@ -86,7 +86,6 @@ impl Secret {
         Some(Self { encodings })
     }
 
-    /// Returns whether any header value contains the secret.
     pub(crate) fn appears_in_headers(&self, headers: &HeaderMap) -> bool {
         headers.values().any(|value| self.appears_in(value.as_bytes()))
     }

@@ -35,7 +35,6 @@ impl EchoScanner {
         Self { secret, window: Zeroizing::default(), withheld: 0 }
     }
 
-    /// Returns whether the trailers contain the secret.
     pub(crate) fn appears_in_headers(&self, trailers: &HeaderMap) -> bool {
         self.secret.appears_in_headers(trailers)
     }

@@ -25,11 +25,8 @@ fn is_detected(file: &str, form: &CredentialForm, text: &str) -> bool {
         (http::header::LOCATION, HeaderValue::from_str(text).unwrap()),
     ]);
     let found = secret_for(file, form).is_some_and(|secret| secret.appears_in_headers(&headers));
-    assert_eq!(
-        found,
-        scan_chunked(file, form, text.as_bytes(), 1).is_err(),
-        "{text}: bytewise body scan disagrees with header scan"
-    );
+    let found_in_body = scan_chunked(file, form, text.as_bytes(), 1).is_err();
+    assert_eq!(found, found_in_body, "{text}: bytewise body scan disagrees with header scan");
     found
 }
 
@@ -81,6 +78,7 @@ fn detects_every_encoding() {
 
 #[test]
 fn detects_basic_password() {
+    let detects = |value, text| is_detected(value, &CredentialForm::Basic, text);
     for text in [
         "Basic dXNlcjpwYXNzd29yZD4/",
         "Basic dXNlcjpwYXNzd29yZD4_",
@@ -89,16 +87,10 @@ fn detects_basic_password() {
         r#"{"user": "user", "password": "password>?"}"#,
         r#"{"password": "password\u003e?"}"#,
     ] {
-        assert!(is_detected("user:password>?", &CredentialForm::Basic, text), "{text}");
+        assert!(detects("user:password>?", text), "{text}");
     }
-    assert!(
-        is_detected("user:short", &CredentialForm::Basic, "Basic dXNlcjpzaG9ydA=="),
-        "user and password together are long enough"
-    );
-    assert!(
-        !is_detected("user:password>?", &CredentialForm::Basic, r#"{"user": "user"}"#),
-        "the user name is not secret"
-    );
+    assert!(detects("user:short", "Basic dXNlcjpzaG9ydA=="), "user and password together are long enough");
+    assert!(!detects("user:password>?", r#"{"user": "user"}"#), "the user name is not secret");
     assert!(is_detected("token s3cr3t-of-mine", &header(), r#"{"token": "s3cr3t-of-mine"}"#));
 }
 
@@ -114,10 +106,8 @@ fn detects_key_without_fixed_parts() {
         ("key=a1b2c3d4e5f6", header()),
     ] {
         assert!(is_detected(value, &form, "the key a1b2c3d4e5f6 is known"), "{value}");
-        assert!(
-            !is_detected(value, &form, "api_token, x-oauth-basic, Token token="),
-            "{value}: fixed parts are not secret"
-        );
+        let fixed_parts = "api_token, x-oauth-basic, Token token=";
+        assert!(!is_detected(value, &form, fixed_parts), "{value}: fixed parts are not secret");
     }
 }
 
@@ -146,12 +136,8 @@ fn releases_only_short_prefix() {
         assert!(!output.contains("sk_li"), "{length}: {output}");
     }
     let mut scanner = EchoScanner::new(Arc::new(secret_for("sk_live_0123456789", &CredentialForm::Bearer).unwrap()));
-    for chunk in ["event: s\n\n", "ends in s", "sk_l", " and more text"] {
-        assert_eq!(
-            scanner.scan(&Bytes::from(chunk), false),
-            Ok(Bytes::from(chunk)),
-            "a short prefix must not be withheld"
-        );
+    for chunk in ["event: s\n\n", "ends in s", "sk_l", " and more text"].map(Bytes::from) {
+        assert_eq!(scanner.scan(&chunk, false), Ok(chunk), "a short prefix must not be withheld");
     }
     assert_eq!(scanner.scan(&Bytes::from("a sk_live_01"), false), Ok(Bytes::from("a ")));
     assert!(scanner.is_withholding());

@@ -128,10 +128,7 @@ impl Injection<'_> {
         Ok(substituted)
     }
 
-    /// Signs a request whose body has been buffered.
-    ///
-    /// # Errors
-    /// Fails if the credential is not of the `sigv4` form.
+    /// Signs a request whose body has been buffered. Fails if the credential is not of the `sigv4` form.
     pub fn sign(&self, head: &mut Parts, body: &[u8]) -> Result<(), InjectionError> {
         set_length(head, body.len());
         self.sign_payload(head, &PayloadHash::from_body(body))
@@ -171,7 +168,6 @@ impl Injection<'_> {
     }
 }
 
-/// Rejects a head that still contains a placeholder.
 pub(super) fn reject_placeholders(head: &Parts) -> Result<(), InjectionError> {
     if placeholder::find_in_head(head).is_some() { Err(InjectionError::Placeholder) } else { Ok(()) }
 }

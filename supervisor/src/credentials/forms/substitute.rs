@@ -24,14 +24,10 @@ pub(super) fn substitute_head(
     let header_values = header_name.map(|header_name| (take_header(&mut head.headers, &header_name), header_name));
     let target = head.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned();
     let (path, query) = target.split_once('?').map_or((&*target, None), |(path, query)| (path, Some(query)));
-    let (mut untouched, mut substituted) = (Vec::new(), None);
-    if let (Some(query), Some(parameter)) = (query, &points.parameter) {
-        let result = substitute_query(query, parameter, (name, text), &mut budget)?;
-        untouched = result.untouched;
-        substituted = result.substituted;
-    } else {
-        untouched.extend(query.map(str::to_owned));
-    }
+    let SubstitutedQuery { untouched, substituted } = match (query, &points.parameter) {
+        (Some(query), Some(parameter)) => substitute_query(query, parameter, (name, text), &mut budget)?,
+        _ => SubstitutedQuery { untouched: query.map(str::to_owned).into_iter().collect(), substituted: None },
+    };
     if placeholder::find_in_headers(&head.headers).is_some()
         || [path].into_iter().chain(untouched.iter().map(String::as_str)).any(contains_placeholder)
     {

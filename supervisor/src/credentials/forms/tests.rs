@@ -12,9 +12,8 @@ fn credential() -> Credential {
 }
 
 fn head(target: &str, headers: &[(&str, &str)]) -> Parts {
-    let request = headers.iter().fold(Request::builder().method(Method::POST).uri(target), |request, (name, value)| {
-        request.header(*name, *value)
-    });
+    let request = Request::builder().method(Method::POST).uri(target);
+    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     request.body(()).unwrap().into_parts().0
 }
 
@@ -91,10 +90,8 @@ fn substitutes_at_declared_points() {
     let basic = format!("Basic {}", STANDARD.encode("user:nova_credential_key"));
     let mut in_basic = head("/a", &[("authorization", &basic)]);
     assert_eq!(inject(&placeholder_form(Some("authorization"), None, &[]), &mut in_basic), Ok(BodyAction::Pass));
-    assert_eq!(
-        header_values(&in_basic, "authorization"),
-        [format!("Basic {}", STANDARD.encode(format!("user:{SECRET}")))]
-    );
+    let expected = format!("Basic {}", STANDARD.encode(format!("user:{SECRET}")));
+    assert_eq!(header_values(&in_basic, "authorization"), [expected]);
 
     let mut in_query = head("/a?x=1&k%65y=a.nova_credential_key&y", &[]);
     assert_eq!(inject(&placeholder_form(None, Some("key"), &[]), &mut in_query), Ok(BodyAction::Pass));
@@ -103,10 +100,8 @@ fn substitutes_at_declared_points() {
     // Without a placeholder, the app's own values are left alone.
     let mut unchanged = head("/a?key=own", &[("x-api-key", "own")]);
     assert_eq!(inject(&placeholder_form(Some("x-api-key"), Some("key"), &[]), &mut unchanged), Ok(BodyAction::Pass));
-    assert_eq!(
-        (header_values(&unchanged, "x-api-key"), unchanged.uri.to_string()),
-        (vec!["own".to_owned()], "/a?key=own".to_owned())
-    );
+    assert_eq!(header_values(&unchanged, "x-api-key"), ["own"]);
+    assert_eq!(unchanged.uri.to_string(), "/a?key=own");
 }
 
 #[test]
@@ -131,13 +126,7 @@ fn rejects_misplaced_placeholder() {
     for form in &forms {
         for case in &misplaced {
             let mut head = case.clone();
-            assert_eq!(
-                inject(form, &mut head),
-                Err(InjectionError::Placeholder),
-                "{form:?} {} {:?}",
-                head.uri,
-                head.headers
-            );
+            assert_eq!(inject(form, &mut head), Err(InjectionError::Placeholder), "{form:?} {case:?}");
             assert!(!format!("{:?} {}", header_values(&head, "x-api-key"), head.uri).contains("hunter2"));
         }
     }
@@ -147,12 +136,8 @@ fn rejects_misplaced_placeholder() {
     }
     // At the declared injection point, but naming another credential.
     for other in ["nova_credential_other", "nova_credential_key nova_credential_other", "nova_credential_key2"] {
-        let mut head = head("/a", &[("x-api-key", other)]);
-        assert_eq!(
-            inject(&placeholder_form(Some("x-api-key"), None, &[]), &mut head),
-            Err(InjectionError::Placeholder),
-            "{other}"
-        );
+        let result = inject(&placeholder_form(Some("x-api-key"), None, &[]), &mut head("/a", &[("x-api-key", other)]));
+        assert_eq!(result, Err(InjectionError::Placeholder), "{other}");
     }
     // An app that must supply a value may use a placeholder, since that value is replaced anyway.
     let mut own = head("/a?key=nova_credential_key", &[("x-api-key", "nova_credential_key")]);
@@ -168,16 +153,10 @@ fn rejects_growth_beyond_limits() {
     let many = |count: usize| "nova_credential_key ".repeat(count);
     for kind in [BodyKind::Json, BodyKind::Form, BodyKind::Text] {
         let mut head = head("/", &[]);
-        let result = injection.substitute_body(&mut head, kind, many(255).into_bytes(), 1 << 20).unwrap();
-        assert_eq!(result.len(), 255 * 4097);
-        assert_eq!(
-            injection.substitute_body(&mut head, kind, many(300).into_bytes(), 1 << 30).err(),
-            Some(InjectionError::BodySize)
-        );
-        assert_eq!(
-            injection.substitute_body(&mut head, kind, many(256).into_bytes(), 1 << 20).err(),
-            Some(InjectionError::BodySize)
-        );
+        let mut substitute = |count, limit| injection.substitute_body(&mut head, kind, many(count).into_bytes(), limit);
+        assert_eq!(substitute(255, 1 << 20).unwrap().len(), 255 * 4097);
+        assert_eq!(substitute(300, 1 << 30).err(), Some(InjectionError::BodySize));
+        assert_eq!(substitute(256, 1 << 20).err(), Some(InjectionError::BodySize));
     }
     let basic = |count| format!("Basic {}", STANDARD.encode(format!("u:{}", many(count))));
     let (few, too_many, four) = (many(17), many(18), many(4));
@@ -197,14 +176,8 @@ fn rejects_growth_beyond_limits() {
         (format!("/{}", "a".repeat(60_000)), vec![four.as_str()], false),
     ] {
         let headers: Vec<_> = headers.into_iter().map(|value| ("authorization", value)).collect();
-        let mut head = head(&target, &headers);
-        let result = injection.apply(&mut head);
-        assert_eq!(
-            result,
-            if fits { Ok(BodyAction::Pass) } else { Err(InjectionError::HeadSize) },
-            "{:.40} {headers:.40?}",
-            target
-        );
+        let expected = if fits { Ok(BodyAction::Pass) } else { Err(InjectionError::HeadSize) };
+        assert_eq!(injection.apply(&mut head(&target, &headers)), expected, "{target:.40} {headers:.40?}");
     }
 }
 
@@ -256,11 +229,8 @@ fn rejects_incompatible_value() {
         (CredentialForm::Header { header: "a b".to_owned() }, false, false),
         (placeholder_form(Some("transfer-encoding"), None, &[]), false, false),
     ] {
-        assert_eq!(
-            (Injection::is_compatible(&credential(), &form), Injection::is_compatible(&keys, &form)),
-            (fits_text, fits_keys),
-            "{form:?}"
-        );
+        assert_eq!(Injection::is_compatible(&credential(), &form), fits_text, "{form:?}");
+        assert_eq!(Injection::is_compatible(&keys, &form), fits_keys, "{form:?}");
         if !fits_text {
             assert_eq!(inject(&form, &mut head("/", &[])), Err(InjectionError::Form));
         }

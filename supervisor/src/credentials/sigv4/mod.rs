@@ -55,7 +55,6 @@ const PRESIGNATURES: [&[&str]; 2] = [
 pub(crate) struct PayloadHash(String);
 
 impl PayloadHash {
-    /// Hashes a complete body.
     pub(super) fn from_body(body: &[u8]) -> Self {
         Self(sha256_hex(body))
     }
@@ -204,14 +203,10 @@ fn canonical_query(query: &str) -> String {
         percent_encode(&decoded, encode::ESCAPED).to_string()
     };
     let params = query.split('&').filter(|param| !param.is_empty());
-    let pairs: BTreeSet<(String, String, usize)> = params
-        .enumerate()
-        .map(|(index, param)| {
-            let (name, value) = param.split_once('=').unwrap_or((param, ""));
-            (encode(name), encode(value), index)
-        })
-        .collect();
-    pairs.iter().map(|(name, value, _)| format!("{name}={value}")).collect::<Vec<_>>().join("&")
+    let pairs = params.map(|param| param.split_once('=').unwrap_or((param, "")));
+    let mut pairs: Vec<_> = pairs.map(|(name, value)| (encode(name), encode(value))).collect();
+    pairs.sort();
+    pairs.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join("&")
 }
 
 fn is_signed(name: &HeaderName) -> bool {

@@ -20,9 +20,8 @@ fn credential(session: &str) -> Credential {
 }
 
 fn head(method: &str, target: &str, headers: &[(&str, &str)]) -> Parts {
-    let request = headers
-        .iter()
-        .fold(Request::builder().method(method).uri(target), |request, (name, value)| request.header(*name, *value));
+    let request = Request::builder().method(method).uri(target);
+    let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     request.header("host", "example.amazonaws.com").body(()).unwrap().into_parts().0
 }
 
@@ -48,52 +47,30 @@ fn matches_aws_test_suite() {
         ("x-amz-content-sha256", "9095672bbd1f56dfc5b65f3e153adc8731a4a654192329106275f4c7b24d0b6e"),
     ];
     let unreserved = "/-._~0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+    let single = [("my-header1", "value1")];
     let spaces = [("my-header1", " value1"), ("my-header2", " \"a   b   c\"")];
-    for (head, session, body, expected) in [
-        (head("GET", "/", &[]), "", "", "5fa00fa31553b73ebf1942676e86291e8372ff2a2260956d9b8aae1d763fbf31"),
+    for (target, expected) in [
+        ("/", "5fa00fa31553b73ebf1942676e86291e8372ff2a2260956d9b8aae1d763fbf31"),
+        ("/?Param1=value1", "a67d582fa61cc504c4bae71f336f98b97f1ea3c7a6bfe1b6e45aec72011b9aeb"),
         (
-            head("GET", "/?Param1=value1", &[]),
-            "",
-            "",
-            "a67d582fa61cc504c4bae71f336f98b97f1ea3c7a6bfe1b6e45aec72011b9aeb",
-        ),
-        (
-            head("GET", "/?Param-3=Value3&Param=Value2&%E1%88%B4=Value1", &[]),
-            "",
-            "",
+            "/?Param-3=Value3&Param=Value2&%E1%88%B4=Value1",
             "371d3713e185cc334048618a97f809c9ffe339c62934c032af5a0e595648fcac",
         ),
-        (
-            head("GET", "/?%E1%88%B4=bar", &[]),
-            "",
-            "",
-            "2cdec8eed098649ff3a119c94853b13c643bcf08f8b0a1d91e12c9027818dd04",
-        ),
-        (head("GET", "/%E1%88%B4", &[]), "", "", "8318018e0b0f223aa2bbf98705b62bb787dc9c0e678f255a891fd03141be5d85"),
-        (
-            head("GET", "/example%20space/", &[]),
-            "",
-            "",
-            "652487583200325589f1fba4c7e578f72c47cb61beeca81406b39ddec1366741",
-        ),
-        (head("GET", unreserved, &[]), "", "", "07ef7494c76fa4850883e2b006601f940f8a34d404d0cfa977f52a65bbf5f24f"),
-        (head("GET", "/", &spaces), "", "", "acc3ed3afb60bb290fc8d2dd0098b9911fcaa05412b367055dee359757a9c736"),
-        (head("GET", "/", &[]), session, "", "07ec1639c89043aa0e3e2de82b96708f198cceab042d4a97044c66dd9f74e7f8"),
-        (
-            head("POST", "/", &[("my-header1", "value1")]),
-            "",
-            "",
-            "c5410059b04c1ee005303aed430f6e6645f61f4dc9e1461ec8f8916fdf18852c",
-        ),
-        (
-            head("POST", "/", &form),
-            "",
-            "Param1=value1",
-            "d3875051da38690788ef43de4db0d8f280229d82040bfac253562e56c3f20e0b",
-        ),
+        ("/?%E1%88%B4=bar", "2cdec8eed098649ff3a119c94853b13c643bcf08f8b0a1d91e12c9027818dd04"),
+        ("/%E1%88%B4", "8318018e0b0f223aa2bbf98705b62bb787dc9c0e678f255a891fd03141be5d85"),
+        ("/example%20space/", "652487583200325589f1fba4c7e578f72c47cb61beeca81406b39ddec1366741"),
+        (unreserved, "07ef7494c76fa4850883e2b006601f940f8a34d404d0cfa977f52a65bbf5f24f"),
     ] {
-        let debug = format!("{} {} {:?}", head.method, head.uri, head.headers);
-        assert_eq!(sign_all_headers(head, session, body.as_bytes()), expected, "{debug}");
+        assert_eq!(sign_all_headers(head("GET", target, &[]), "", b""), expected, "{target}");
+    }
+    for (method, headers, session, body, expected) in [
+        ("GET", &spaces[..], "", "", "acc3ed3afb60bb290fc8d2dd0098b9911fcaa05412b367055dee359757a9c736"),
+        ("GET", &[], session, "", "07ec1639c89043aa0e3e2de82b96708f198cceab042d4a97044c66dd9f74e7f8"),
+        ("POST", &single, "", "", "c5410059b04c1ee005303aed430f6e6645f61f4dc9e1461ec8f8916fdf18852c"),
+        ("POST", &form, "", "Param1=value1", "d3875051da38690788ef43de4db0d8f280229d82040bfac253562e56c3f20e0b"),
+    ] {
+        let signature = sign_all_headers(head(method, "/", headers), session, body.as_bytes());
+        assert_eq!(signature, expected, "{method} {headers:?}");
     }
 }
 
@@ -109,10 +86,8 @@ fn replaces_signature_and_hides_secrets() {
     let prefix = "AWS4-HMAC-SHA256 Credential=AKIDEXAMPLE/20150830/eu-west-1/s3/aws4_request, \
                  SignedHeaders=host;x-amz-content-sha256;x-amz-date;x-amz-security-token, Signature=";
     assert!(header_value("authorization").starts_with(prefix), "{}", header_value("authorization"));
-    assert_eq!(
-        (header_value("x-amz-date"), header_value("x-amz-content-sha256")),
-        ("20150830T123600Z".into(), "UNSIGNED-PAYLOAD".into())
-    );
+    assert_eq!(header_value("x-amz-date"), "20150830T123600Z");
+    assert_eq!(header_value("x-amz-content-sha256"), "UNSIGNED-PAYLOAD");
     assert_eq!(head.headers.get_all("x-amz-date").iter().count(), 1);
     assert!(head.headers["authorization"].is_sensitive() && head.headers["x-amz-security-token"].is_sensitive());
     let debug = format!("{head:?}");

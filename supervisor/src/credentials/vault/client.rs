@@ -8,8 +8,7 @@ use serde::Deserialize;
 
 use crate::config::VaultConfig;
 use crate::credentials::value::{CredentialValue, InvalidCredentialError, StoredSecret};
-use crate::net::http_client;
-use crate::net::http_client::{FetchLimits, FetchResponse, RemoteService};
+use crate::net::http_client::{FetchError, FetchLimits, FetchResponse, RemoteService};
 
 /// The body limit fits the largest value plus its metadata.
 const FETCH_LIMITS: FetchLimits = FetchLimits {
@@ -22,7 +21,6 @@ const LOOKUP_SELF_PATH: &str = "auth/token/lookup-self";
 /// Maximum number of characters quoted from an error response.
 const MAX_ERROR_CHARS: usize = 200;
 
-/// An error from reading a secret.
 pub(super) enum VaultError {
     /// The store is unavailable. Cached values remain usable.
     Unavailable(String),
@@ -47,7 +45,6 @@ struct SecretVersion {
     data: StoredSecret,
 }
 
-/// The body of a Vault error response.
 #[derive(Deserialize)]
 pub(super) struct ErrorResponse {
     errors: Option<Vec<String>>,
@@ -67,7 +64,6 @@ impl VaultClient {
         self.0.origin()
     }
 
-    /// Reads the secret at `path`.
     pub(super) async fn read(&self, path: &str, token: Option<&HeaderValue>) -> Result<CredentialValue, VaultError> {
         let response = self.send(Method::GET, path, token, Bytes::new()).await?;
         if response.status == StatusCode::OK {
@@ -114,7 +110,7 @@ impl VaultClient {
         }
         self.0.send(request, FETCH_LIMITS).await.map_err(|error| match error {
             // Not an outage: the writer of one oversized secret must not be able to block other secrets.
-            http_client::FetchError::TooLarge(_) => VaultError::InvalidValue(InvalidCredentialError::TooLong),
+            FetchError::TooLarge(_) => VaultError::InvalidValue(InvalidCredentialError::TooLong),
             error => unavailable(error.to_string()),
         })
     }
@@ -266,13 +262,10 @@ mod tests {
 
     #[tokio::test]
     async fn denial_counts_when_token_lookup_fails() {
+        const DENIED: &str = r#"{"errors":["permission denied"]}"#;
         let (_dir, config) = fake::serve(|path| {
             // No HTTP status has five digits, so the request fails.
-            Some(if path.ends_with(LOOKUP_SELF_PATH) {
-                (10_000, "")
-            } else {
-                (403, r#"{"errors":["permission denied"]}"#)
-            })
+            Some(if path.ends_with(LOOKUP_SELF_PATH) { (10_000, "") } else { (403, DENIED) })
         });
         let outcome = VaultClient::new(&config).read("secret", Some(&HeaderValue::from_static("token"))).await;
         assert!(matches!(outcome, Err(VaultError::Rejected(_))));
@@ -286,10 +279,8 @@ mod tests {
         };
         let nbf_error = "error validating token: invalid not before (nbf) claim";
         assert_eq!(message(&[nbf_error]).as_deref(), Some(nbf_error));
-        assert_eq!(
-            message(&["1 error occurred:\n\t* denied\n\n", "b"]).as_deref(),
-            Some("1 error occurred: * denied ; b")
-        );
+        let multi_line = message(&["1 error occurred:\n\t* denied\n\n", "b"]);
+        assert_eq!(multi_line.as_deref(), Some("1 error occurred: * denied ; b"));
         assert_eq!(message(&["bad signature c2lnbmVk"]), None);
         assert_eq!(message(&[]), None);
         assert_eq!(message(&["x".repeat(5000).as_str()]).map(|line| line.len()), Some(MAX_ERROR_CHARS));
@@ -297,10 +288,8 @@ mod tests {
 
     #[test]
     fn classifies_outage_statuses() {
-        for (status, expected) in
-            [(307, true), (408, true), (412, true), (429, true), (500, true), (503, true), (400, false), (405, false)]
-        {
-            assert_eq!(is_unavailable(StatusCode::from_u16(status).unwrap()), expected, "{status}");
-        }
+        let is_outage = |status| is_unavailable(StatusCode::from_u16(status).unwrap());
+        assert_eq!([307, 408, 412, 429, 500, 503].map(is_outage), [true; 6]);
+        assert_eq!([400, 405].map(is_outage), [false; 2]);
     }
 }

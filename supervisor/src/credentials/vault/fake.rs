@@ -20,12 +20,9 @@ pub(super) fn serve(handler: Handler) -> (tempfile::TempDir, VaultConfig) {
             tokio::spawn(serve_connection(stream, handler));
         }
     });
+    let transport = ServiceTransport::Unix(socket);
     let config = VaultConfig {
-        url: ServiceUrl {
-            transport: ServiceTransport::Unix(socket),
-            authority: "localhost".to_owned(),
-            path: "/".to_owned(),
-        },
+        url: ServiceUrl { transport, authority: "localhost".to_owned(), path: "/".to_owned() },
         uid: None,
         ca: None,
         path: "secret/data/{tenant}/{workload}/{name}".to_owned(),

@@ -60,7 +60,6 @@ struct CacheKey {
     name: String,
 }
 
-/// The cached result for one credential.
 #[derive(Clone)]
 struct CacheEntry {
     value: Option<Arc<Credential>>,
@@ -203,7 +202,6 @@ impl Component for VaultSource {
 #[cfg(test)]
 mod tests {
     use futures_util::poll;
-    use nova_proto::ids::SpiffeId;
 
     use super::*;
 
@@ -211,23 +209,13 @@ mod tests {
     async fn waits_for_first_fetch_or_outage() {
         let (_dir, config) = fake::serve(|_| None);
         let vault = VaultSource::new(config);
-        let workload = Workload {
-            id: WorkloadId::new("x").unwrap(),
-            tenant: TenantId::new("t").unwrap(),
-            spiffe_id: SpiffeId::new("spiffe://nova.test/t/t/w/x").unwrap(),
-            labels: Default::default(),
-            ports: Vec::new(),
-        };
+        let workload = crate::endpoint::table::tests::spec().workload;
         vault.wait_for_fetch(&workload, &BTreeSet::new()).await;
         let names = BTreeSet::from(["db".to_owned()]);
         let mut fetched = vault.wait_for_fetch(&workload, &names);
         assert!(poll!(&mut fetched).is_pending());
-        let no_value = CacheEntry {
-            value: None,
-            fetched_at: Instant::now(),
-            is_missing: true,
-            error: Some("not found".to_owned()),
-        };
+        let error = Some("not found".to_owned());
+        let no_value = CacheEntry { value: None, fetched_at: Instant::now(), is_missing: true, error };
         vault.publish(&Cache { entries: [(CacheKey::new(&workload, "db"), no_value)].into(), store_error: None });
         fetched.await;
         vault.publish(&Cache { entries: BTreeMap::new(), store_error: Some("unreachable".to_owned()) });

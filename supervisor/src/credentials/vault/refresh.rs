@@ -172,20 +172,27 @@ mod tests {
         CacheKey { tenant: TenantId::new("t").unwrap(), workload: WorkloadId::new("x").unwrap(), name: name.to_owned() }
     }
 
-    #[tokio::test]
-    async fn publishes_values_before_round_ends() {
-        let (_dir, config) = fake::serve(|path| {
-            let body = r#"{"data": {"data": {"value": "s3cr3t"}}}"#;
-            (!path.ends_with("/slow")).then_some((200, body))
-        });
-        let (client, vault) = (VaultClient::new(&config), VaultSource::new(config));
+    const SECRET: &str = r#"{"data": {"data": {"value": "s3cr3t"}}}"#;
+
+    /// Returns a full round of `count` keys that start with `prefix`.
+    fn full_round(prefix: &str, count: usize) -> RefreshRound {
+        RefreshRound { keys: (0..count).map(|number| key(&format!("{prefix}-{number:02}"))).collect(), is_full: true }
+    }
+
+    /// Fetches `round` into an empty cache, and returns the cache along with the failed keys.
+    async fn fetch(vault: &VaultSource, round: &RefreshRound) -> (Cache, BTreeSet<CacheKey>) {
         let identity = DevSource::new(true, DevCa::generate().unwrap()).unwrap();
         let mut session = VaultSession::new(vault.config.login.clone(), Arc::new(identity));
-        let mut keys: Vec<CacheKey> =
-            (0..MAX_CONCURRENT_REQUESTS).map(|number| key(&format!("quick-{number}"))).collect();
-        keys.push(key("slow"));
-        let round = RefreshRound { keys, is_full: true };
         let mut cache = Cache::default();
+        let failed = fetch_round(vault, &VaultClient::new(&vault.config), &mut session, round, &mut cache).await;
+        (cache, failed)
+    }
+
+    #[tokio::test]
+    async fn publishes_values_before_round_ends() {
+        let (_dir, config) = fake::serve(|path| (!path.ends_with("/slow")).then_some((200, SECRET)));
+        let (vault, mut round) = (VaultSource::new(config), full_round("quick", MAX_CONCURRENT_REQUESTS));
+        round.keys.push(key("slow"));
         let first_values = async {
             while vault.cache.load().entries.len() < MAX_CONCURRENT_REQUESTS {
                 tokio::task::yield_now().await;
@@ -194,25 +201,17 @@ mod tests {
         tokio::select! {
             biased;
             () = first_values => {}
-            _ = fetch_round(&vault, &client, &mut session, &round, &mut cache) => unreachable!("the round should still be waiting for the slow key"),
+            _ = fetch(&vault, &round) => unreachable!("the round should still be waiting for the slow key"),
         }
     }
 
     #[tokio::test]
     async fn failing_paths_do_not_block_others() {
-        let (_dir, config) = fake::serve(|path| {
-            let body = r#"{"data": {"data": {"value": "s3cr3t"}}}"#;
-            Some(if path.contains("/bad-") { (429, "") } else { (200, body) })
-        });
-        let (client, vault) = (VaultClient::new(&config), VaultSource::new(config));
-        let identity = DevSource::new(true, DevCa::generate().unwrap()).unwrap();
-        let mut session = VaultSession::new(vault.config.login.clone(), Arc::new(identity));
+        let (_dir, config) = fake::serve(|path| Some(if path.contains("/bad-") { (429, "") } else { (200, SECRET) }));
         // More than one batch of failing keys, ahead of the good one.
-        let mut keys: Vec<CacheKey> =
-            (0..2 * MAX_CONCURRENT_REQUESTS).map(|number| key(&format!("bad-{number:02}"))).collect();
-        keys.push(key("good"));
-        let (round, mut cache) = (RefreshRound { keys, is_full: true }, Cache::default());
-        let failed = fetch_round(&vault, &client, &mut session, &round, &mut cache).await;
+        let mut round = full_round("bad", 2 * MAX_CONCURRENT_REQUESTS);
+        round.keys.push(key("good"));
+        let (cache, failed) = fetch(&VaultSource::new(config), &round).await;
         assert_eq!((failed.len(), cache.store_error.clone()), (2 * MAX_CONCURRENT_REQUESTS, None));
         assert!(cache.entries[&key("good")].value.is_some());
         assert!(cache.entries[&key("bad-00")].error.is_some() && !cache.entries[&key("bad-00")].is_missing);
@@ -221,11 +220,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reports_hung_store_early() {
         let (_dir, config) = fake::serve(|_| None);
-        let (client, vault) = (VaultClient::new(&config), VaultSource::new(config));
-        let identity = DevSource::new(true, DevCa::generate().unwrap()).unwrap();
-        let mut session = VaultSession::new(vault.config.login.clone(), Arc::new(identity));
-        let keys = (0..2 * MAX_CONCURRENT_REQUESTS).map(|number| key(&format!("slow-{number}"))).collect();
-        let (round, mut cache) = (RefreshRound { keys, is_full: true }, Cache::default());
+        let (vault, round) = (VaultSource::new(config), full_round("slow", 2 * MAX_CONCURRENT_REQUESTS));
         let reported = async {
             while vault.cache.load().store_error.is_none() {
                 tokio::time::sleep(Duration::from_millis(100)).await;
@@ -234,7 +229,7 @@ mod tests {
         tokio::select! {
             biased;
             () = reported => {}
-            _ = fetch_round(&vault, &client, &mut session, &round, &mut cache) => unreachable!("the outage should be reported before the round ends"),
+            _ = fetch(&vault, &round) => unreachable!("the outage should be reported before the round ends"),
         }
     }
 

@@ -27,13 +27,8 @@ pub(super) struct RefreshRound {
 
 impl RefreshSchedule {
     pub(super) fn new(refresh: Duration, now: Instant) -> Self {
-        Self {
-            refresh,
-            next_refresh: now,
-            next_retry: now,
-            retry_delay: MIN_RETRY_DELAY.min(refresh),
-            failures: BTreeMap::new(),
-        }
+        let retry_delay = MIN_RETRY_DELAY.min(refresh);
+        Self { refresh, next_refresh: now, next_retry: now, retry_delay, failures: BTreeMap::new() }
     }
 
     /// Returns the keys in `wanted` that are due, if any.
@@ -76,18 +71,13 @@ impl RefreshSchedule {
 
 #[cfg(test)]
 mod tests {
-    use nova_proto::ids::{TenantId, WorkloadId};
 
     use super::*;
 
     const REFRESH: Duration = Duration::from_secs(30);
 
     fn key(tenant: &str) -> CacheKey {
-        CacheKey {
-            tenant: TenantId::new(tenant).unwrap(),
-            workload: WorkloadId::new("x").unwrap(),
-            name: "db".to_owned(),
-        }
+        CacheKey { tenant: tenant.parse().unwrap(), workload: "x".parse().unwrap(), name: "db".to_owned() }
     }
 
     #[test]

@@ -62,7 +62,6 @@ impl VaultSession {
         self.token.as_ref().map(|token| &token.value)
     }
 
-    /// Returns when the token is due for renewal.
     pub(super) fn next_renewal(&self) -> Option<Instant> {
         self.token.as_ref()?.renew_at
     }
@@ -88,10 +87,8 @@ impl VaultSession {
         let value =
             read_secret(file).map_err(|error| VaultError::Unavailable(error_chain::format_error_chain(&error)))?;
         let invalid = || {
-            VaultError::Unavailable(format!(
-                "{} does not contain a valid token: write only the token to the file",
-                file.display()
-            ))
+            let remedy = "write only the token to the file";
+            VaultError::Unavailable(format!("{} does not contain a valid token: {remedy}", file.display()))
         };
         let value = secret_header(b"", value.trim_ascii()).map_err(|_| invalid())?;
         if value.is_empty() {

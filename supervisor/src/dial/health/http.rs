@@ -1,9 +1,10 @@
 //! HTTP health check. Sends a GET and reads only as far as the final status code.
 
 use nova_daemon::guest::GuestStream;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 
 use super::check_failed;
+use crate::net::stream::write_and_flush;
 use crate::reason::Reason;
 
 /// Length of `HTTP/1.1 200`.
@@ -14,17 +15,14 @@ const MAX_RESPONSE_LEN: usize = 16 * 1024;
 /// Succeeds if `path` returns 2xx. The caller applies the timeout.
 pub(super) async fn check(mut stream: GuestStream, host: &str, path: &str) -> Result<(), Reason> {
     let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.map_err(check_failed)?;
-    stream.flush().await.map_err(check_failed)?;
+    write_and_flush(&mut stream, request.as_bytes()).await.map_err(check_failed)?;
     let mut response = Vec::with_capacity(256);
     while response.len() < MAX_RESPONSE_LEN {
         let eof = stream.read_buf(&mut response).await.map_err(check_failed)? == 0;
         match parse_status(&response, eof) {
             ParsedStatus::Final(200..=299) => return Ok(()),
             ParsedStatus::Incomplete if !eof => {}
-            ParsedStatus::Final(_) | ParsedStatus::Incomplete | ParsedStatus::Invalid => {
-                return Err(Reason::GuestRefused);
-            }
+            ParsedStatus::Final(_) | ParsedStatus::Incomplete | ParsedStatus::Invalid => break,
         }
     }
     Err(Reason::GuestRefused)
@@ -33,7 +31,6 @@ pub(super) async fn check(mut stream: GuestStream, host: &str, path: &str) -> Re
 #[derive(Debug, PartialEq, Eq)]
 enum ParsedStatus {
     Final(u16),
-    /// More input is needed.
     Incomplete,
     /// The response is not HTTP/1.
     Invalid,
@@ -100,10 +97,6 @@ mod tests {
         ] {
             assert_eq!(parse_status(response.as_bytes(), false), expected, "{response:?}");
         }
-        assert_eq!(
-            parse_status(b"HTTP/1.1 200", true),
-            ParsedStatus::Final(200),
-            "EOF should complete the status line"
-        );
+        assert_eq!(parse_status(b"HTTP/1.1 200", true), ParsedStatus::Final(200), "EOF should complete the line");
     }
 }

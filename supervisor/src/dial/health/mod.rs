@@ -6,12 +6,12 @@ mod http;
 use std::time::Duration;
 
 use nova_model::{Backend, HealthCheck, Port};
-use tokio::io::AsyncWriteExt;
 use tracing::Instrument;
 
 use crate::cause::log_cause;
 use crate::endpoint::EndpointSpec;
 use crate::net::guest::{AppConnector, HealthError};
+use crate::net::stream::write_and_flush;
 use crate::protocol::proxy_v2;
 use crate::reason::Reason;
 
@@ -26,9 +26,8 @@ pub async fn check_health(
     timeout: Duration,
 ) -> Result<(), HealthError> {
     let span = tracing::debug_span!("health_check", pod_uid = spec.pod_uid.as_str(), port = port.name.as_str());
-    tokio::time::timeout(timeout, check(links, spec, port).instrument(span))
-        .await
-        .unwrap_or(Err(Reason::UpstreamTimeout.into()))
+    let check = check(links, spec, port).instrument(span);
+    tokio::time::timeout(timeout, check).await.unwrap_or(Err(Reason::UpstreamTimeout.into()))
 }
 
 async fn check(links: &AppConnector, spec: &EndpointSpec, port: &Port) -> Result<(), HealthError> {
@@ -36,8 +35,7 @@ async fn check(links: &AppConnector, spec: &EndpointSpec, port: &Port) -> Result
         links.probe(spec, &port.target).await.inspect_err(|error| log_cause!(error, "guest dial failed"))?;
     if port.proxy_v2 {
         // An app that expects the PROXY protocol rejects connections without the header.
-        stream.write_all(&proxy_v2::LOCAL).await.map_err(check_failed)?;
-        stream.flush().await.map_err(check_failed)?;
+        write_and_flush(&mut stream, &proxy_v2::LOCAL).await.map_err(check_failed)?;
     }
     let host = match spec.guest.backend {
         // The conventional host name for HTTP over a Unix socket.

@@ -14,7 +14,6 @@ use tracing::Instrument;
 use super::http2::{Http2SendError, InterimHandler};
 use super::multiplexed::{Http2Connection, StreamReservation, ZERO_STREAMS_TIMEOUT};
 use super::retry_copy::{ExchangeFailureKind, RetryCopy};
-use super::send_marker::SendMarker;
 use super::version;
 use crate::cause::log_cause;
 use crate::conn::body::{RequestBody, RequestBodyMeter, UpstreamBody, is_out_of_memory};
@@ -22,7 +21,7 @@ use crate::endpoint::quota::{Lease, SharedLease, UpstreamQuota};
 use crate::limits::memory;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::framing::io::GatedIo;
-use crate::protocol::framing::{GateHandle, MessageLimits, RejectReason};
+use crate::protocol::framing::{GateHandle, MessageLimits, OpenedStreams, RejectReason};
 use crate::reason::Reason;
 use crate::tls::{Callee, until_distrusted};
 
@@ -86,15 +85,10 @@ impl HttpUpstream {
     pub(super) fn reserve_http2(connection: &Http2Connection) -> Option<Self> {
         let reservation = connection.try_reserve()?;
         let (addr, expires_at) = (connection.addr(), connection.expires_at());
-        Some(Self {
-            kind: UpstreamKind::Http2 { connection: connection.clone(), _reservation: reservation },
-            pinned_to: None,
-            addr,
-            expires_at,
-        })
+        let kind = UpstreamKind::Http2 { connection: connection.clone(), _reservation: reservation };
+        Some(Self { kind, pinned_to: None, addr, expires_at })
     }
 
-    /// Returns the peer's socket address, if it has one.
     pub(crate) fn addr(&self) -> Option<SocketAddr> {
         self.addr
     }
@@ -114,7 +108,6 @@ impl HttpUpstream {
         self.expires_at
     }
 
-    /// Returns whether the connection is pinned to one client connection.
     pub(super) fn is_pinned(&self) -> bool {
         self.pinned_to.is_some()
     }
@@ -174,6 +167,26 @@ impl HttpUpstream {
     }
 }
 
+/// A snapshot of a connection's progress, taken before a request is sent on it, so that the audit record never reports
+/// a possibly processed request as denied.
+pub enum SendMarker {
+    /// The request has the connection to itself. `writes` counts the earlier writes.
+    Http1 { gate: GateHandle, writes: u32 },
+    /// Other requests share the connection. `last_id` is the last stream opened before the request.
+    Http2 { streams: OpenedStreams, last_id: u32 },
+}
+
+impl SendMarker {
+    /// Returns whether any of the request may have been sent. On HTTP/2, any newly opened stream is assumed to be the
+    /// request's.
+    pub(crate) fn was_sent(&self) -> bool {
+        match self {
+            Self::Http1 { gate, writes } => gate.write_count() != *writes,
+            Self::Http2 { streams, last_id } => streams.last_id() != *last_id,
+        }
+    }
+}
+
 /// An error from sending a request upstream.
 pub enum SendError {
     /// None of the request was sent, so it can be retried on another connection.
@@ -192,9 +205,6 @@ pub enum SendError {
 ///
 /// `timeout` runs from the last body byte seen by `meter`. `was_idle` means that the connection came from a pool, so
 /// the upstream may already have closed it.
-///
-/// # Errors
-/// Returns a [`SendError`], which holds the request if it can be retried.
 pub async fn send(
     upstream: &mut HttpUpstream,
     request: Request<RequestBody>,
@@ -281,16 +291,14 @@ async fn send_http2(
     if response.is_some() {
         connection.on_response();
     }
-    if let Some(Err(Http2SendError::Failed(error))) = &response {
-        log_cause!(error, "upstream HTTP/2 request failed");
-    }
     match response {
         Some(Ok(response)) => Ok(response),
         Some(Err(Http2SendError::Unsent(request))) => Err(SendError::Unsent(request)),
-        Some(Err(Http2SendError::Failed(error))) if is_out_of_memory(&error) => {
-            Err(SendError::Failed(Reason::LimitMemory, ""))
-        }
         Some(Err(Http2SendError::Failed(error))) => {
+            log_cause!(&error, "upstream HTTP/2 request failed");
+            if is_out_of_memory(&error) {
+                return Err(SendError::Failed(Reason::LimitMemory, ""));
+            }
             Err(ExchangeFailureKind::from_h2(&error).into_send_failure(retry_copy, was_idle))
         }
         Some(Err(Http2SendError::UnexpectedUpgrade)) => {

@@ -1,12 +1,9 @@
-use std::rc::Rc;
-
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::conn::body::InboundBody;
 use crate::dial::{ConnectionRequirements, Pools, UpstreamProtocol};
-use crate::endpoint::quota::UpstreamQuota;
 use crate::endpoint::table::tests::endpoint;
 
 const HEADERS: u8 = 1;
@@ -42,12 +39,10 @@ async fn times_out_early_at_zero_stream_limit() {
     let scenario = async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let pool = Pools::default().new_private(
-            (&endpoint("a", "10.0.0.1", 3).spec().pod_uid, 1),
-            UpstreamProtocol::Http2,
-            MessageLimits::default(),
-        );
-        let quota = UpstreamQuota::new(&endpoint("a", "10.0.0.1", 3));
+        let endpoint = endpoint("a", "10.0.0.1", 3);
+        let pod = endpoint.spec().pod_uid.clone();
+        let pool = Pools::default().new_private((&pod, 1), UpstreamProtocol::Http2, MessageLimits::default());
+        let quota = UpstreamQuota::new(&endpoint);
         let needs = ConnectionRequirements { quota: &quota, non_retryable: false, newer_than: None };
         let dial = async { TcpStream::connect(addr).await.map(Stream::Tcp).map_err(|_| Reason::UpstreamRefused) };
         let mut first = pool.open(needs, dial).await.unwrap();

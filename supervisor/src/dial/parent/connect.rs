@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls_pki_types::ServerName;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
 use super::{ParentProxy, ProxyFiles};
 use crate::cause::log_cause;
 use crate::dial::UpstreamDialError;
-use crate::net::stream::Stream;
+use crate::net::stream::{Stream, write_and_flush};
 use crate::reason::Reason;
 use crate::tls::HandshakeError;
 
@@ -77,7 +77,7 @@ impl TunnelError {
 
 async fn connect_tls(parent: &ParentProxy, files: &ProxyFiles, stream: Stream) -> Result<Stream, TunnelError> {
     let Some(config) = &files.tls else { return Ok(stream) };
-    let name = ServerName::try_from(parent.url().host.as_str().to_owned()).map_err(|_| TunnelError::Identity)?;
+    let name = ServerName::try_from(parent.config.url.host.as_str().to_owned()).map_err(|_| TunnelError::Identity)?;
     let connected = TlsConnector::from(Arc::clone(config)).connect(name, stream).await;
     match connected.inspect_err(|error| log_cause!(error, "TLS handshake with the proxy failed")) {
         Ok(tls) => Ok(Stream::TlsClient(Box::new(tls), None)),
@@ -88,11 +88,8 @@ async fn connect_tls(parent: &ParentProxy, files: &ProxyFiles, stream: Stream) -
 
 async fn send_connect(stream: &mut Stream, files: &ProxyFiles, host: &str, port: u16) -> Result<(), TunnelError> {
     let request = connect_request(files, host, port);
-    let sent = async {
-        stream.write_all(&request).await?;
-        stream.flush().await
-    };
-    sent.await.inspect_err(|error| log_cause!(error, "failed to send CONNECT")).map_err(|_| TunnelError::Closed)?;
+    let sent = write_and_flush(stream, &request).await;
+    sent.inspect_err(|error| log_cause!(error, "failed to send CONNECT")).map_err(|_| TunnelError::Closed)?;
     let head = read_head(stream).await?;
     match parse_status(&head).ok_or(TunnelError::Malformed)? {
         200..=299 => Ok(()),
@@ -104,11 +101,8 @@ async fn send_connect(stream: &mut Stream, files: &ProxyFiles, host: &str, port:
 }
 
 fn connect_request(files: &ProxyFiles, host: &str, port: u16) -> Zeroizing<Vec<u8>> {
-    let authority = if host.contains(':') && !host.starts_with('[') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    };
+    let needs_brackets = host.contains(':') && !host.starts_with('[');
+    let authority = if needs_brackets { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
     let login = files.login.as_ref().map_or(&[][..], |login| login.encoded());
     // Allocate once, because a reallocation would leave copies of the login behind.
     let mut request = Zeroizing::new(Vec::with_capacity(2 * authority.len() + login.len() + 128));

@@ -30,7 +30,7 @@ use rustls::ClientConfig;
 
 use super::resolve::SourceAddrs;
 use super::{Dialer, UpstreamDialError};
-use crate::config::{EgressConfig, ProxyBypass, ProxyConfig, ProxyUrl};
+use crate::config::{EgressConfig, ProxyBypass, ProxyConfig};
 use crate::endpoint::Endpoint;
 use crate::identity::{IdentityError, RootSet};
 use crate::reason::Reason;
@@ -44,21 +44,11 @@ use self::login::ProxyLogin;
 pub enum ParentProxyError {
     /// The CA or credential file is unusable.
     #[error("proxy {name}")]
-    File {
-        name: String,
-        #[source]
-        source: IdentityError,
-    },
-    /// The credential file does not contain a valid login.
+    File { name: String, source: IdentityError },
     #[error("proxy {name}: {} must contain one line of the form user:password, without control characters", path.display())]
     Login { name: String, path: PathBuf },
-    /// There is no currently valid CA certificate with which to verify the proxy.
     #[error("proxy {name}: no currently valid CA certificate to verify it with")]
-    Roots {
-        name: String,
-        #[source]
-        source: rustls::Error,
-    },
+    Roots { name: String, source: rustls::Error },
 }
 
 /// The node's parent proxies.
@@ -84,10 +74,7 @@ struct ProxyFiles {
 }
 
 impl ParentProxies {
-    /// Loads the files of all configured proxies.
-    ///
-    /// # Errors
-    /// Returns the error of the first proxy that fails to load.
+    /// Loads the files of all configured proxies, failing on the first that is unusable.
     pub fn open(config: &EgressConfig) -> Result<Self, ParentProxyError> {
         let open = |config: &ProxyConfig| Ok((config.name.clone(), Arc::new(ParentProxy::open(config)?)));
         let by_name: BTreeMap<_, _> = config.proxies.iter().map(open).collect::<Result<_, _>>()?;
@@ -104,16 +91,15 @@ impl ParentProxies {
         self.by_name.values()
     }
 
-    /// Selects the next hop for a destination.
     pub(super) fn next_hop(&self, target: &EgressTarget, host: &str) -> NextHop<'_> {
-        let default_hop =
-            || self.default.as_ref().filter(|_| !self.is_direct(host)).map_or(NextHop::Direct, NextHop::Proxy);
         match target {
             EgressTarget::Workload { .. } => NextHop::Direct,
             EgressTarget::External { via: Some(name), .. } => {
                 self.by_name.get(name).map_or(NextHop::Unknown, NextHop::Proxy)
             }
-            EgressTarget::External { via: None, .. } | EgressTarget::Cidr { .. } => default_hop(),
+            EgressTarget::External { via: None, .. } | EgressTarget::Cidr { .. } => {
+                self.default.as_ref().filter(|_| !self.is_direct(host)).map_or(NextHop::Direct, NextHop::Proxy)
+            }
         }
     }
 
@@ -138,7 +124,7 @@ impl Dialer {
         } else {
             Self::check_proxied_name(parent.name(), host, target, caller).await?;
         }
-        let url = parent.url();
+        let url = &parent.config.url;
         // A configured proxy may have a private address, like a target named in a rule, but never that of one of our
         // own listeners.
         let any_address = EgressTarget::Cidr { cidr: IpNet::default(), port: url.port };
@@ -200,10 +186,6 @@ impl ParentProxy {
 
     pub(super) fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
-    }
-
-    fn url(&self) -> &ProxyUrl {
-        &self.config.url
     }
 }
 

@@ -22,12 +22,12 @@ const PROBE_LIFETIME: Duration = Duration::from_secs(60);
 
 /// An intermediate CA and its chain, loaded from files.
 pub(super) struct Intermediate {
-    issuer: Issuer<'static, EcKey>,
+    pub(super) issuer: Issuer<'static, EcKey>,
     /// The intermediate and any CAs between it and the root, in handshake order.
-    chain: Vec<CertificateDer<'static>>,
-    root: CertificateDer<'static>,
+    pub(super) chain: Vec<CertificateDer<'static>>,
+    pub(super) root: CertificateDer<'static>,
     /// The earliest expiry in the chain, including the root.
-    not_after: SystemTime,
+    pub(super) not_after: SystemTime,
 }
 
 impl Intermediate {
@@ -54,22 +54,6 @@ impl Intermediate {
             .self_test()
             .map_err(|error| invalid(format!("a test certificate issued by it does not verify ({error})")))?;
         Ok(intermediate)
-    }
-
-    pub(super) fn issuer(&self) -> &Issuer<'static, EcKey> {
-        &self.issuer
-    }
-
-    pub(super) fn chain(&self) -> &[CertificateDer<'static>] {
-        &self.chain
-    }
-
-    pub(super) fn root(&self) -> &CertificateDer<'static> {
-        &self.root
-    }
-
-    pub(super) fn not_after(&self) -> SystemTime {
-        self.not_after
     }
 
     /// Issues a test CA and leaf and verifies them as a client would, to catch an unusable intermediate at load time.

@@ -33,7 +33,7 @@ use tokio::sync::watch;
 pub use self::cell::{CaExpiry, PodCaCell, TrustSnapshot};
 use self::intermediate::Intermediate;
 use self::params::{ca_params, is_in_any_subtree, leaf_params, minimal_subtrees};
-use super::signing::EcKey;
+use super::signing::{EcKey, sign_error};
 use super::{IdentityError, pem};
 
 /// Clock skew allowance, so that a guest with a slow clock accepts a new certificate.
@@ -70,7 +70,6 @@ pub struct PodCa {
 
 /// A leaf certificate issued by a pod CA.
 pub struct PodLeaf {
-    /// The chain and signing key used by rustls.
     pub certified_key: Arc<CertifiedKey>,
     /// The time after which the leaf should be replaced.
     pub renew_after: SystemTime,
@@ -86,7 +85,6 @@ impl PodCaIssuer {
     /// root last, and `key` is the intermediate's key.
     ///
     /// # Errors
-    ///
     /// Fails if a file is unreadable, the key file is readable by others, or a test certificate fails verification.
     pub fn signed_by(chain: &Path, key: &Path, lifetime: Duration) -> Result<Self, IdentityError> {
         let intermediate = ArcSwapOption::from_pointee(Intermediate::read(chain, key)?);
@@ -108,11 +106,7 @@ impl PodCaIssuer {
     }
 
     /// Creates a CA for `workload`, valid from `now` and constrained to `names`. Each name is a host or a `*.suffix`
-    /// pattern.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a name is invalid, or if key generation or signing fails.
+    /// pattern. Fails if a name is invalid, or if key generation or signing fails.
     pub(crate) fn create_ca(
         &self,
         workload: &str,
@@ -137,18 +131,13 @@ impl Component for PodCaIssuer {
 
     fn warnings(&self, now: SystemTime) -> Vec<String> {
         let intermediate = self.intermediate.load();
-        let warning = intermediate
-            .as_deref()
-            .map(Intermediate::not_after)
-            .filter(|expiry| *expiry < now + EXPIRY_WARNING_PERIOD)
-            .map(|expiry| {
-                let expiry = humantime::format_rfc3339_seconds(expiry);
-                format!(
-                    "[interception] the intermediate or a CA above it expires at {expiry}: replace the chain and \
-                 key; no restart is needed"
-                )
-            });
-        warning.into_iter().collect()
+        let expiry = intermediate.as_deref().map(|intermediate| intermediate.not_after);
+        let Some(expiry) = expiry.filter(|expiry| *expiry < now + EXPIRY_WARNING_PERIOD) else { return Vec::new() };
+        let expiry = humantime::format_rfc3339_seconds(expiry);
+        vec![format!(
+            "[interception] the intermediate or a CA above it expires at {expiry}: replace the chain and \
+             key; no restart is needed"
+        )]
     }
 
     fn watched_files(&self) -> FileVersions {
@@ -159,8 +148,7 @@ impl Component for PodCaIssuer {
         let Some([chain, key]) = &self.files else { return Ok(()) };
         let new = Intermediate::read(chain, key).map_err(IntermediateReloadError)?;
         // Notify guests only if the certificates actually changed.
-        if self.intermediate.load().as_deref().is_none_or(|old| old.chain() != new.chain() || old.root() != new.root())
-        {
+        if self.intermediate.load().as_deref().is_none_or(|old| old.chain != new.chain || old.root != new.root) {
             self.intermediate.store(Some(Arc::new(new)));
             self.version.send_modify(|version| *version += 1);
         }
@@ -178,15 +166,14 @@ impl PodCa {
     ) -> Result<Self, IdentityError> {
         let names = minimal_subtrees(names);
         let key = EcKey::generate()?;
-        let not_after = intermediate
-            .map_or(created_at + lifetime, |intermediate| intermediate.not_after().min(created_at + lifetime));
+        let not_after = created_at + lifetime;
+        let not_after = intermediate.map_or(not_after, |intermediate| intermediate.not_after.min(not_after));
         let params = ca_params(workload, &names, created_at - BACKDATE, not_after)?;
-        let sign_error = |_| IdentityError::Crypto { operation: "sign a certificate" };
         let (trust_anchor, chain) = match intermediate {
             None => (params.self_signed(&key).map_err(sign_error)?.into(), Vec::new()),
             Some(intermediate) => {
-                let certificate = params.signed_by(&key, intermediate.issuer()).map_err(sign_error)?.into();
-                (intermediate.root().clone(), [&[certificate], intermediate.chain()].concat())
+                let certificate = params.signed_by(&key, &intermediate.issuer).map_err(sign_error)?.into();
+                (intermediate.root.clone(), [&[certificate], intermediate.chain.as_slice()].concat())
             }
         };
         Ok(Self { issuer: Issuer::new(params, key), chain, trust_anchor, names, created_at, not_after, version: 0 })
@@ -207,12 +194,10 @@ impl PodCa {
         minimal_subtrees(names).iter().all(|name| self.covers(name))
     }
 
-    /// Returns the creation time.
     pub(crate) fn created_at(&self) -> SystemTime {
         self.created_at
     }
 
-    /// Returns the expiry time.
     pub fn not_after(&self) -> SystemTime {
         self.not_after
     }
@@ -244,7 +229,6 @@ impl PodCa {
     /// Issues a leaf for exactly `host`, with a fresh key.
     ///
     /// # Errors
-    ///
     /// Fails if the CA is not currently valid or does not cover `host`, or if key generation or signing fails.
     pub fn issue(&self, host: &str) -> Result<PodLeaf, IdentityError> {
         let now = SystemTime::now();
@@ -254,7 +238,6 @@ impl PodCa {
         let key = EcKey::generate()?;
         let not_after = self.not_after.min(now + LEAF_LIFETIME);
         let params = leaf_params(host, now - BACKDATE, not_after)?;
-        let sign_error = |_| IdentityError::Crypto { operation: "sign a certificate" };
         let leaf = params.signed_by(&key, &self.issuer).map_err(sign_error)?.into();
         let pkcs8 = key.to_pkcs8()?;
         let signing_key = any_ecdsa_type(&PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(pkcs8.as_slice())))

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 use rcgen::{
-    BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
-    GeneralSubtree, IsCa, KeyUsagePurpose, NameConstraints, SanType,
+    BasicConstraints, CertificateParams, CidrSubnet, DnType, ExtendedKeyUsagePurpose, GeneralSubtree, IsCa,
+    KeyUsagePurpose, NameConstraints, SanType,
 };
 
 use crate::identity::IdentityError;
-use crate::identity::signing::{random_hex, set_validity};
+use crate::identity::signing::{self, base_params, random_hex};
 
 /// Returns the smallest set of DNS subtrees that covers `names`.
 ///
@@ -22,14 +22,8 @@ pub(super) fn minimal_subtrees(names: &BTreeSet<String>) -> BTreeSet<String> {
 }
 
 pub(super) fn is_in_any_subtree(names: &BTreeSet<String>, host: &str) -> bool {
-    let mut rest = Some(host);
-    while let Some(name) = rest {
-        if names.contains(name) {
-            return true;
-        }
-        rest = name.split_once('.').map(|(_, parent)| parent);
-    }
-    false
+    let mut suffixes = std::iter::successors(Some(host), |name| name.split_once('.').map(|(_, parent)| parent));
+    suffixes.any(|name| names.contains(name))
 }
 
 pub(super) fn ca_params(
@@ -38,10 +32,11 @@ pub(super) fn ca_params(
     not_before: SystemTime,
     not_after: SystemTime,
 ) -> Result<CertificateParams, IdentityError> {
-    let mut params = CertificateParams::default();
-    params.distinguished_name = DistinguishedName::new();
+    // The common name is limited to 64 characters.
+    let workload: String = workload.chars().take(48).collect();
+    let mut params = base_params(not_before, not_after);
     params.distinguished_name.push(DnType::OrganizationName, "nova interception");
-    params.distinguished_name.push(DnType::CommonName, format!("{} {}", truncate_name(workload), random_hex()?));
+    params.distinguished_name.push(DnType::CommonName, format!("{workload} {}", random_hex()?));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -54,13 +49,7 @@ pub(super) fn ca_params(
             GeneralSubtree::IpAddress(CidrSubnet::V6([0; 16], [0; 16])),
         ],
     });
-    set_validity(&mut params, not_before, not_after);
     Ok(params)
-}
-
-/// Truncates the workload name so that the common name stays within its 64-character limit.
-fn truncate_name(workload: &str) -> String {
-    workload.chars().take(48).collect()
 }
 
 pub(super) fn leaf_params(
@@ -68,16 +57,9 @@ pub(super) fn leaf_params(
     not_before: SystemTime,
     not_after: SystemTime,
 ) -> Result<CertificateParams, IdentityError> {
-    let mut params = CertificateParams::default();
-    params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::OrganizationName, "nova interception");
+    let mut params = signing::leaf_params("nova interception", not_before, not_after);
     let dns = host.try_into().map_err(|_| IdentityError::NotCovered { host: host.to_owned() })?;
     params.subject_alt_names = vec![SanType::DnsName(dns)];
-    params.is_ca = IsCa::ExplicitNoCa;
-    // Strict clients, such as Python 3.13 and later, reject certificates without an authority key identifier.
-    params.use_authority_key_identifier_extension = true;
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    set_validity(&mut params, not_before, not_after);
     Ok(params)
 }

@@ -6,7 +6,7 @@ use rustls::pki_types::UnixTime;
 
 use super::*;
 
-fn names(list: &[&str]) -> BTreeSet<String> {
+pub(super) fn names(list: &[&str]) -> BTreeSet<String> {
     list.iter().map(|name| (*name).to_owned()).collect()
 }
 
@@ -27,15 +27,9 @@ fn verify(ca: &PodCa, leaf: &PodLeaf) -> Result<(), webpki::Error> {
 #[test]
 fn enforces_name_constraints() {
     let pod_ca = ca(&["api.test", "*.files.test"]);
-    for (host, covered) in [
-        ("api.test", true),
-        ("v1.api.test", true),
-        ("a.b.files.test", true),
-        ("xapi.test", false),
-        ("test", false),
-        ("evil.test", false),
-        ("", false),
-    ] {
+    let covered = ["api.test", "v1.api.test", "a.b.files.test"].map(|host| (host, true));
+    let uncovered = ["xapi.test", "test", "evil.test", ""].map(|host| (host, false));
+    for (host, covered) in covered.into_iter().chain(uncovered) {
         assert_eq!(pod_ca.covers(host), covered, "{host}");
         assert_eq!(pod_ca.issue(host).is_ok_and(|leaf| verify(&pod_ca, &leaf).is_ok()), covered, "{host}");
     }
@@ -61,11 +55,8 @@ fn expired_ca_cannot_issue() {
 
 #[test]
 fn accepts_long_workload_name() {
-    let pod_ca = PodCaIssuer::self_signed(Duration::from_secs(60)).create_ca(
-        &"w".repeat(63),
-        &names(&["api.test"]),
-        SystemTime::now(),
-    );
+    let issuer = PodCaIssuer::self_signed(Duration::from_secs(60));
+    let pod_ca = issuer.create_ca(&"w".repeat(63), &names(&["api.test"]), SystemTime::now());
     assert!(pod_ca.unwrap().issue("api.test").is_ok());
 }
 
@@ -225,11 +216,8 @@ fn rotates_intermediate_and_root() {
     assert!(!cell.uses_current_intermediate(&ca_issuer));
     renew();
     let second = signer();
-    assert!(
-        second.chain[1] != first.chain[1]
-            && second.trust_anchor == first.trust_anchor
-            && cell.uses_current_intermediate(&ca_issuer)
-    );
+    assert!(second.chain[1] != first.chain[1] && second.trust_anchor == first.trust_anchor);
+    assert!(cell.uses_current_intermediate(&ca_issuer));
     files.write(&[&three, &other], &three.key, 0o400);
     ca_issuer.reload().unwrap();
     renew();

@@ -35,7 +35,6 @@ impl DevSource {
     /// Creates the source and logs a warning.
     ///
     /// # Errors
-    ///
     /// Always fails outside dev mode.
     pub fn new(is_dev: bool, ca: DevCa) -> Result<Self, IdentityError> {
         if !is_dev {
@@ -54,7 +53,6 @@ impl DevSource {
     /// Issues a new SVID for a workload.
     ///
     /// # Errors
-    ///
     /// Fails if the requested SPIFFE ID is not the one derived from the tenant and workload.
     pub fn issue(&self, request: &IdentityRequest) -> Result<Svid, IdentityError> {
         let expected =

@@ -15,7 +15,7 @@ use nova_daemon::file_watch::{FileWatcher, POLL_INTERVAL, ReloadReason, versions
 use tokio::sync::{Notify, watch};
 
 use crate::identity::disk::{FileAccess, display_path, read};
-use crate::identity::subscription::Subscribers;
+use crate::identity::subscription::{Subscribers, publish_bundles};
 use crate::identity::{
     DEV_TRUST_DOMAIN, IdentityError, IdentityRequest, IdentitySource, RootSet, Subscription, Svid, SvidState,
     TokenKeys, TrustBundles, TrustDomain, pem,
@@ -37,7 +37,6 @@ impl FilesSource {
     /// Loads `bundle.pem`. Each SVID is loaded when it is subscribed to.
     ///
     /// # Errors
-    ///
     /// Fails if `trust_domain` is the dev source's domain or the bundle is unusable.
     pub fn open(dir: &Path, trust_domain: TrustDomain) -> Result<Self, IdentityError> {
         if trust_domain.as_str() == DEV_TRUST_DOMAIN {
@@ -51,7 +50,6 @@ impl FilesSource {
     /// Loads a workload's SVID from disk.
     ///
     /// # Errors
-    ///
     /// Fails if there is no usable certificate and key for exactly this identity.
     pub fn read(&self, request: &IdentityRequest) -> Result<Svid, IdentityError> {
         if request.spiffe_id.trust_domain() != self.trust_domain.as_str() {
@@ -70,7 +68,8 @@ impl FilesSource {
     pub fn reload(&self, reason: ReloadReason) -> bool {
         let mut all_ok = true;
         if reason == ReloadReason::Changed || self.bundle_error.load().is_some() {
-            let bundle_error = read_bundle(&self.dir, &self.trust_domain).map(|bundles| self.store(bundles)).err();
+            let bundles = read_bundle(&self.dir, &self.trust_domain);
+            let bundle_error = bundles.map(|bundles| publish_bundles(&self.bundles, bundles)).err();
             all_ok = bundle_error.is_none();
             self.bundle_error.store(bundle_error.map(|error| Arc::new(error_chain::format_error_chain(&error))));
         }
@@ -83,16 +82,6 @@ impl FilesSource {
             current.differs_from(previous).then_some(current)
         });
         all_ok
-    }
-
-    fn store(&self, bundles: TrustBundles) {
-        self.bundles.send_if_modified(|old| {
-            let is_new = !bundles.same_as(old);
-            if is_new {
-                *old = Arc::new(bundles);
-            }
-            is_new
-        });
     }
 
     /// Reloads an SVID. If its files are unusable, the previous SVID stays in use until it expires.

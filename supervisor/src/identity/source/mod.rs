@@ -34,7 +34,6 @@ pub enum IdentityConfig {
     Files {
         /// Directory containing `<workload>.<tenant>.crt`, the matching `.key`, and `bundle.pem`.
         dir: PathBuf,
-        /// The trust domain of the SVIDs.
         trust_domain: String,
     },
     /// The SPIRE agent.
@@ -106,11 +105,7 @@ impl IdentityConfig {
         matches!(self, Self::Spire(_))
     }
 
-    /// Starts the source. `is_dev` is whether the node is in dev mode.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the source's input is unusable.
+    /// Starts the source, failing if its input is unusable. `is_dev` is whether the node is in dev mode.
     pub fn open(
         &self,
         is_dev: bool,
@@ -131,7 +126,6 @@ fn read_trust_domain(section: &mut Section<'_>) -> Option<String> {
 /// Parses a trust domain from the configuration.
 ///
 /// # Errors
-///
 /// Fails for an invalid name and for the dev source's domain, in which anyone can issue certificates.
 pub fn parse_trust_domain(value: &DeValue<'_>) -> ParseResult<String> {
     let text = text(value)?;
@@ -143,8 +137,6 @@ pub fn parse_trust_domain(value: &DeValue<'_>) -> ParseResult<String> {
     if (1..=255).contains(&text.len()) && text.bytes().all(is_allowed) {
         return Ok(text.to_owned());
     }
-    Err(InvalidValueError::new(
-        format!("{text:?} is not a trust domain"),
-        "use 1 to 255 characters from a-z, 0-9, '.', '-' and '_'",
-    ))
+    let remedy = "use 1 to 255 characters from a-z, 0-9, '.', '-' and '_'";
+    Err(InvalidValueError::new(format!("{text:?} is not a trust domain"), remedy))
 }

@@ -45,12 +45,11 @@ impl MemoryAccount {
 
     fn for_source(source_memory: Arc<SourceMemory>) -> Rc<Self> {
         source_memory.memory.update(0, CHARGE_GRANULARITY);
-        let (over_budget_since, wakers) = (Cell::default(), RefCell::default());
         Rc::new(Self {
             owner: MemoryOwner::new(),
             charged: Cell::new(CHARGE_GRANULARITY),
-            over_budget_since,
-            wakers,
+            over_budget_since: Cell::default(),
+            wakers: RefCell::default(),
             source_memory,
         })
     }
@@ -136,11 +135,8 @@ pub(crate) fn is_over_budget() -> bool {
 ///
 /// Returns `Pending` while the connection is over budget, and `OutOfMemory` if that lasts too long.
 pub(crate) fn poll_budget(cx: &Context<'_>) -> Poll<io::Result<()>> {
-    let Some((account, elapsed)) =
-        current().and_then(|account| account.over_budget_for().map(|elapsed| (account, elapsed)))
-    else {
-        return Poll::Ready(Ok(()));
-    };
+    let Some(account) = current() else { return Poll::Ready(Ok(())) };
+    let Some(elapsed) = account.over_budget_for() else { return Poll::Ready(Ok(())) };
     if elapsed >= READ_FAILURE_TIMEOUT {
         return Poll::Ready(Err(io::ErrorKind::OutOfMemory.into()));
     }
@@ -152,14 +148,8 @@ pub(crate) fn poll_budget(cx: &Context<'_>) -> Poll<io::Result<()>> {
 ///
 /// This registers no waker. It relies on a read in the same task waiting in [`poll_budget`].
 pub(crate) async fn until_over_budget_timeout() {
-    poll_fn(|_| {
-        if over_budget_for().is_some_and(|elapsed| elapsed >= OVER_BUDGET_TIMEOUT) {
-            Poll::Ready(())
-        } else {
-            Poll::Pending
-        }
-    })
-    .await;
+    let has_timed_out = || over_budget_for().is_some_and(|elapsed| elapsed >= OVER_BUDGET_TIMEOUT);
+    poll_fn(move |_| if has_timed_out() { Poll::Ready(()) } else { Poll::Pending }).await;
 }
 
 /// Wakes this thread's waiting tasks that are back within budget or have timed out.
@@ -265,11 +255,8 @@ mod tests {
             let start = Instant::now();
             account.over_budget_since.set(start.checked_sub(OVER_BUDGET_TIMEOUT));
             assert!(poll_once(until_over_budget_timeout()).is_ready());
-            let is_paused = poll_budget(&Context::from_waker(Waker::noop())).is_pending();
-            assert!(
-                is_paused || start.elapsed() >= READ_FAILURE_TIMEOUT - OVER_BUDGET_TIMEOUT,
-                "the watcher should fire before reads fail"
-            );
+            let is_paused = !may_read() || start.elapsed() >= READ_FAILURE_TIMEOUT - OVER_BUDGET_TIMEOUT;
+            assert!(is_paused, "the watcher should fire before reads fail");
             account.over_budget_since.set(Instant::now().checked_sub(READ_FAILURE_TIMEOUT));
             assert!(matches!(poll_budget(&Context::from_waker(Waker::noop())), Poll::Ready(Err(_))));
         });

@@ -111,10 +111,8 @@ mod tests {
         assert!(grow_to_limit(&other) >= 9_000, "another source should still have headroom");
         while grow_to_limit(&other) > 10 {}
         assert!(first.used() <= 60_000, "{}: one endpoint should get at most half", first.used());
-        assert!(
-            grow_to_limit(&MemoryCounter::child_of(&second)) >= 15_000,
-            "another endpoint should still have headroom"
-        );
+        let elsewhere = MemoryCounter::child_of(&second);
+        assert!(grow_to_limit(&elsewhere) >= 15_000, "another endpoint should still have headroom");
         assert!(process.used() < process.limit());
     }
 

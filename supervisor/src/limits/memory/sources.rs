@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use super::MemoryCounter;
 use crate::limits::fair_queue::Source;
+use crate::sync::lock;
 
 /// The minimum charge per connection and the granularity of updates, in bytes.
 ///
@@ -41,34 +42,26 @@ impl EndpointMemory {
 
     /// Returns whether `source` may open another connection: it has none yet, or the minimum charge still fits.
     pub(crate) fn has_capacity(&self, source: Source) -> bool {
-        let entry = self.lock().get(&source).and_then(Weak::upgrade);
+        let entry = lock(&self.sources).get(&source).and_then(Weak::upgrade);
         entry.is_none_or(|entry| entry.memory.available() >= CHARGE_GRANULARITY)
     }
 
     /// Returns the tracker for `source`, or for the guest's app if it is `None`.
     pub(super) fn for_source(self: &Arc<Self>, source: Option<IpAddr>) -> Arc<SourceMemory> {
-        let source = source.map_or(Source::GUEST, Source::from);
-        let mut sources = self.lock();
+        let source = Source::new(source);
+        let mut sources = lock(&self.sources);
         sources.get(&source).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let entry = Arc::new(SourceMemory {
-                memory: MemoryCounter::child_of(&self.total),
-                source,
-                endpoint: Arc::clone(self),
-            });
+            let memory = MemoryCounter::child_of(&self.total);
+            let entry = Arc::new(SourceMemory { memory, source, endpoint: Arc::clone(self) });
             sources.insert(source, Arc::downgrade(&entry));
             entry
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Source, Weak<SourceMemory>>> {
-        // Every critical section leaves the map consistent, so poisoning is harmless.
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for SourceMemory {
     fn drop(&mut self) {
-        let mut sources = self.endpoint.lock();
+        let mut sources = lock(&self.endpoint.sources);
         // The source may have reconnected in the meantime.
         if sources.get(&self.source).is_some_and(|entry| entry.strong_count() == 0) {
             sources.remove(&self.source);
@@ -88,8 +81,8 @@ mod tests {
             [ip("192.0.2.1"), ip("::ffff:192.0.2.1"), ip("192.0.2.2"), None].map(|source| endpoint.for_source(source));
         assert!(Arc::ptr_eq(&one, &same) && !Arc::ptr_eq(&one, &other) && !Arc::ptr_eq(&one, &app));
         drop((one, other, app));
-        assert_eq!(endpoint.lock().len(), 1);
+        assert_eq!(lock(&endpoint.sources).len(), 1);
         drop(same);
-        assert!(endpoint.lock().is_empty());
+        assert!(lock(&endpoint.sources).is_empty());
     }
 }

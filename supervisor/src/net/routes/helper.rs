@@ -35,6 +35,7 @@ use tokio::time::{Instant, sleep};
 use super::namespace::{NamespaceEvidence, ensure_forwarding_disabled};
 use super::wire::{MESSAGE_LEN, NO_IP, Op, Reply, Request, Status};
 use crate::net::listen::TCP_MIGRATE_REQ_PATH;
+use crate::net::outbound;
 use crate::net::run_dir::{open_lock, try_lock};
 
 /// Interface index of `lo`, which is the same in every network namespace.
@@ -256,17 +257,11 @@ impl RouteManager {
 
 /// `local <ip> dev lo table local proto 78 scope host metric <slot + 1>`.
 fn route_message(slot: u8, ip: IpAddr) -> RouteMessage {
-    let mut message = RouteMessage::default();
+    let mut message = outbound::host_route(ip);
     message.header.table = TABLE_LOCAL;
     message.header.protocol = RouteProtocol::Other(ROUTE_PROTOCOL);
     message.header.scope = RouteScope::Host;
     message.header.kind = RouteType::Local;
-    message.header.address_family = match ip {
-        IpAddr::V4(_) => rtnetlink::packet_route::AddressFamily::Inet,
-        IpAddr::V6(_) => rtnetlink::packet_route::AddressFamily::Inet6,
-    };
-    message.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
-    message.attributes.push(RouteAttribute::Destination(ip.into()));
     message.attributes.push(RouteAttribute::Oif(LOOPBACK_IFINDEX));
     message.attributes.push(RouteAttribute::Priority(metric(slot)));
     message

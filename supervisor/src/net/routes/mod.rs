@@ -65,31 +65,26 @@ pub enum RouteError {
          net.ipv6.conf.all.forwarding=0, as the supervisor never routes packets"
     )]
     Forwarding,
-    /// The delegated subnet contains one of the host's own addresses.
     #[error(
         "the [routes] subnet contains {0}, an address of this host; give the supervisor a dedicated subnet \
          and move the management interface's address outside it"
     )]
     SubnetInUse(IpAddr),
-    /// Another instance holds this slot.
     #[error(
         "another supervisor with the same slot is running in this network namespace; set [node] slot = 1 for \
          one of them, or stop the other first"
     )]
     SlotInUse,
-    /// The address is outside every delegated subnet.
     #[error("{0} is outside the delegated subnet; correct workload_ip and additional_ips, or the subnet in [routes]")]
     OutsideSubnet(IpAddr),
-    /// The route was not added by this helper.
     #[error("not removing the route for {0}: it was not added by this supervisor")]
     NotOwned(IpAddr),
     /// The kernel rejected the rtnetlink request.
     #[error("failed to update the route for {ip}: {cause} (managed routes need CAP_NET_ADMIN in this namespace)")]
     Kernel { ip: IpAddr, cause: io::Error },
-    /// The helper has exited.
+    /// The helper has exited or sent an invalid reply.
     #[error("the route helper has exited; restart the supervisor")]
     HelperExited,
-    /// The helper is running but did not reply in time.
     #[error(
         "timed out waiting for the route helper; the request will be applied when it resumes, and if it does \
          not, restart the supervisor"
@@ -202,7 +197,6 @@ impl RouteHelper {
         self.call(Request { op: Op::List, ip: wire::NO_IP })
     }
 
-    /// Returns the helper's process ID.
     pub fn pid(&self) -> u32 {
         self.child.lock().unwrap_or_else(PoisonError::into_inner).id()
     }
@@ -261,7 +255,6 @@ fn channel_error(error: &io::Error) -> RouteError {
     if error.kind() == io::ErrorKind::WouldBlock { RouteError::HelperTimeout } else { RouteError::HelperExited }
 }
 
-/// Converts a final reply into a result.
 fn reply_to_result(reply: Reply) -> Result<(), RouteError> {
     Err(match reply.status {
         Status::Ok => return Ok(()),
@@ -313,8 +306,7 @@ mod tests {
 
     #[test]
     fn reports_missing_route_with_remedy() {
-        let error =
-            verify_local("192.0.2.77".parse().expect("a documentation address should not be local")).unwrap_err();
+        let error = verify_local("192.0.2.77".parse().unwrap()).expect_err("a documentation address is not local");
         assert!(error.to_string().contains("ip route add local 192.0.2.77 dev lo table local"), "{error}");
         assert!(verify_local("2001:db8::77".parse().unwrap()).is_err());
     }

@@ -1,6 +1,6 @@
 //! Network namespace checks that stop a supervisor from taking over the host's network.
 
-use std::{fs, io};
+use std::fs;
 
 use super::RouteError;
 
@@ -29,10 +29,9 @@ pub(super) struct NamespaceEvidence {
 
 impl NamespaceEvidence {
     pub(super) fn gather() -> Self {
+        let has_sysctls = fs::exists(PER_NETNS_SYSCTL).unwrap_or(false);
         Self {
-            has_initial_sysctl: exists(PER_NETNS_SYSCTL)
-                .filter(|visible| *visible)
-                .and_then(|_| exists(INITIAL_NETNS_SYSCTL)),
+            has_initial_sysctl: if has_sysctls { fs::exists(INITIAL_NETNS_SYSCTL).ok() } else { None },
             shared_with_host_init: shares_netns_with_host_init(),
             own_user_namespace: link_target("/proc/self/ns/user").is_some_and(|user| user != INITIAL_USER_NAMESPACE),
         }
@@ -77,15 +76,6 @@ fn link_target(path: &str) -> Option<String> {
     fs::read_link(path).ok().map(|target| target.to_string_lossy().into_owned())
 }
 
-/// Returns whether `path` exists, or `None` if that cannot be determined.
-fn exists(path: &str) -> Option<bool> {
-    match fs::metadata(path) {
-        Ok(_) => Some(true),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Some(false),
-        Err(_) => None,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -112,10 +102,7 @@ mod tests {
     fn accepts_any_isolation_indicator() {
         assert!(is_isolated(Some(false), None, false), "container: pid 1 proves nothing");
         assert!(is_isolated(None, Some(false), false), "no sysctls mounted");
-        assert!(
-            is_isolated(None, None, true),
-            "rootless: pid 1 is unreadable, the kernel guards the initial namespace"
-        );
+        assert!(is_isolated(None, None, true), "rootless: pid 1 is unreadable, and the kernel guards the namespace");
         assert!(is_isolated(Some(false), None, true));
     }
 }

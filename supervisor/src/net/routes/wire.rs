@@ -12,7 +12,7 @@ pub(super) const MESSAGE_LEN: usize = 24;
 /// Placeholder for messages that carry no address.
 pub(super) const NO_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::FromRepr)]
 #[repr(u8)]
 pub(super) enum Op {
     Add = 1,
@@ -27,7 +27,7 @@ pub(super) struct Request {
 }
 
 /// Reply status. Every status except `Item` completes the request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::FromRepr)]
 #[repr(u8)]
 pub(super) enum Status {
     Ok = 1,
@@ -56,8 +56,7 @@ impl Request {
 
     pub(super) fn parse(bytes: &[u8; MESSAGE_LEN]) -> Option<Self> {
         let (op, errno, ip) = parse(bytes)?;
-        let op = [Op::Add, Op::Remove, Op::List].into_iter().find(|known| *known as u8 == op)?;
-        (errno == 0).then_some(Self { op, ip })
+        (errno == 0).then_some(Self { op: Op::from_repr(op)?, ip })
     }
 }
 
@@ -72,20 +71,7 @@ impl Reply {
 
     pub(super) fn parse(bytes: &[u8; MESSAGE_LEN]) -> Option<Self> {
         let (status, errno, ip) = parse(bytes)?;
-        let all = [
-            Status::Ok,
-            Status::Item,
-            Status::OutsideSubnet,
-            Status::NotOwned,
-            Status::Kernel,
-            Status::Malformed,
-            Status::InitialNamespace,
-            Status::Forwarding,
-            Status::SubnetInUse,
-            Status::SlotInUse,
-        ];
-        let status = all.into_iter().find(|known| *known as u8 == status)?;
-        Some(Self { status, errno, ip })
+        Some(Self { status: Status::from_repr(status)?, errno, ip })
     }
 }
 

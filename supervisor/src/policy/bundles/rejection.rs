@@ -12,19 +12,14 @@ use super::store::StoreError;
 /// metrics and status.
 #[derive(Debug, Error)]
 pub enum BundleLoadError {
-    /// The bundle file could not be read.
     #[error(transparent)]
     Read(ReadError),
-    /// The bundle could not be fetched from the server.
     #[error(transparent)]
     Fetch(BundleFetchError),
-    /// The verification keys could not be read.
     #[error("verifier keys: {0}")]
     Keys(ReadError),
-    /// The verification keys are malformed.
     #[error("verifier keys: {0}")]
     KeyFormat(KeyError),
-    /// The bundle failed verification.
     #[error("{0}; publish a bundle built and signed by nova-policy for this node")]
     Bundle(BundleError),
     /// The bundle is scoped to a workload that this supervisor is not dedicated to.
@@ -33,7 +28,6 @@ pub enum BundleLoadError {
          = \"{0}\"`; publish one here that was built without --only"
     )]
     ForOneWorkload(String),
-    /// The bundle's manifest has no serial.
     #[error("the manifest has no metadata.serial; build it with nova-policy")]
     NoSerial,
     /// The bundle is older than one that was active.
@@ -41,33 +35,21 @@ pub enum BundleLoadError {
         "serial {offered} is too old, {minimum} or more is needed; publish with a higher serial, even to \
          roll back to older rules"
     )]
-    Serial {
-        /// The bundle's serial.
-        offered: u64,
-        /// The lowest acceptable serial.
-        minimum: u64,
-    },
+    Serial { offered: u64, minimum: u64 },
     /// A stored bundle's serial does not match its file name.
     #[error("the stored bundle {named} contains serial {found}; remove it from the store")]
-    Misnamed {
-        /// The serial in the file name.
-        named: u64,
-        /// The serial in the manifest.
-        found: u64,
-    },
+    Misnamed { named: u64, found: u64 },
     /// The bundle selects an engine that this build does not include.
     #[error(transparent)]
     MissingEngine(LoadError),
     /// The engine could not load the bundle, or failed its test vectors.
     #[error("{0}; build it with the nova-policy of this release")]
     Load(LoadError),
-    /// The bundle could not be written to the store.
     #[error("{0}: {source}", source = cause(.0))]
     Store(StoreError),
 }
 
 impl BundleLoadError {
-    /// Returns the reason code.
     pub fn reason(&self) -> &'static str {
         match self {
             Self::Read(ReadError::Missing(_)) => "bundle_missing",

@@ -8,7 +8,6 @@ use serde::Serialize;
 
 use super::rejection::BundleLoadError;
 
-/// Metadata of the active bundle.
 pub(super) struct ActiveBundle {
     pub(super) serial: u64,
     pub(super) revision: String,
@@ -19,7 +18,6 @@ pub(super) struct ActiveBundle {
     pub(super) activated: SystemTime,
 }
 
-/// The feed's mutable state.
 #[derive(Default)]
 pub(super) struct FeedState {
     pub(super) active: Option<ActiveBundle>,
@@ -42,7 +40,6 @@ impl FeedState {
         !is_repeat
     }
 
-    /// Clears the last error.
     pub(super) fn clear_error(&mut self) {
         self.last_error = None;
     }
@@ -61,12 +58,8 @@ impl FeedState {
             (active.serial, expiry, expiry.saturating_add(active.grace.as_secs()))
         });
         metrics.gauge("nova_bundle_serial", "Serial of the active bundle.", &[], serial);
-        metrics.gauge(
-            "nova_bundle_expiry_timestamp_seconds",
-            "Unix time at which the active bundle expires.",
-            &[],
-            expiry,
-        );
+        let help = "Unix time at which the active bundle expires.";
+        metrics.gauge("nova_bundle_expiry_timestamp_seconds", help, &[], expiry);
         let help = "Unix time at which the active bundle's grace period ends and all new calls are denied.";
         metrics.gauge("nova_bundle_grace_end_timestamp_seconds", help, &[], grace_end);
         let help = "Whether the latest attempt to load a bundle failed.";
@@ -120,7 +113,6 @@ pub struct FeedStatus {
 /// The most recent bundle rejection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct LastError {
-    /// The reason code.
     pub reason: &'static str,
     /// A human-readable message with a remedy.
     pub message: String,

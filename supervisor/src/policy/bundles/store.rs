@@ -9,8 +9,8 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use nova_daemon::file_watch::ReadError;
-use nova_daemon::{file_watch, files};
+use nova_daemon::file_watch::{self, ReadError};
+use nova_daemon::files;
 use thiserror::Error;
 
 use super::MAX_BUNDLE_BYTES;
@@ -26,13 +26,11 @@ const LOCK_FILE: &str = "lock";
 /// A failure to use the bundle store.
 #[derive(Debug, Error)]
 pub enum StoreError {
-    /// An operation on the directory or one of its files failed.
     #[error("cannot {action} {path}; {remedy}", path = path.display(), remedy = files::remedy(source, "the policy.store directory must be writable by the supervisor's user"))]
     Io {
         /// The failed operation, as a verb.
         action: &'static str,
         path: PathBuf,
-        #[source]
         source: io::Error,
     },
     /// Other users could replace bundles, or delete them to allow a rollback.
@@ -42,7 +40,6 @@ pub enum StoreError {
         /// The problem with its type, owner or mode.
         reason: String,
     },
-    /// Another supervisor holds the lock.
     #[error("{path} is in use by the supervisor with pid {pid}; each instance needs its own policy.store", path = path.display())]
     InUse {
         path: PathBuf,
@@ -60,14 +57,10 @@ pub struct BundleStore {
 
 impl BundleStore {
     /// Opens and locks the store, creating it if necessary, and removes temporary files left by a crash.
-    ///
-    /// # Errors
-    /// Fails if the directory is unusable, writable by other users, or locked by another supervisor.
     pub fn open(dir: &Path) -> Result<Self, StoreError> {
         Self::create(dir)?;
         check_owner(dir)?;
-        let lock = acquire_lock(dir)?;
-        let store = Self { dir: dir.to_owned(), _lock: lock };
+        let store = Self { dir: dir.to_owned(), _lock: acquire_lock(dir)? };
         store.remove_temp_files()?;
         Ok(store)
     }
@@ -78,9 +71,6 @@ impl BundleStore {
     }
 
     /// Checks, without side effects, that [`BundleStore::open`] would succeed if the store were not locked.
-    ///
-    /// # Errors
-    /// Fails if the path is not a directory, or is writable by other users, or is not writable by us.
     pub fn check(dir: &Path) -> Result<(), StoreError> {
         if dir.symlink_metadata().is_ok() {
             check_owner(dir)?;
@@ -107,8 +97,7 @@ impl BundleStore {
 
     /// Stores a bundle atomically, and deletes the oldest ones beyond [`MAX_STORED_BUNDLES`].
     ///
-    /// # Errors
-    /// Fails on an I/O error. A failed write leaves the existing bundles untouched.
+    /// A failed write leaves the existing bundles untouched.
     pub fn save(&self, serial: u64, bytes: &[u8]) -> Result<(), StoreError> {
         let temp_path = self.dir.join(format!("{PREFIX}{serial}{TEMP_SUFFIX}"));
         let result = write_synced(&temp_path, bytes).and_then(|()| fs::rename(&temp_path, self.path(serial)));
@@ -117,7 +106,7 @@ impl BundleStore {
             let _ = fs::remove_file(&temp_path);
             return Err(io_error("write", &temp_path)(error));
         }
-        self.sync_dir()?;
+        File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io_error("sync", &self.dir))?;
         for old in self.serials()?.into_iter().skip(MAX_STORED_BUNDLES) {
             let path = self.path(old);
             fs::remove_file(&path).map_err(io_error("remove", &path))?;
@@ -144,25 +133,21 @@ impl BundleStore {
         }
         Ok(())
     }
-
-    fn sync_dir(&self) -> Result<(), StoreError> {
-        File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io_error("sync", &self.dir))
-    }
 }
 
 fn check_owner(dir: &Path) -> Result<(), StoreError> {
     let meta = fs::symlink_metadata(dir).map_err(io_error("stat", dir))?;
     let euid = nix::unistd::geteuid().as_raw();
     let reason = if !meta.is_dir() {
-        Some("it is a symlink or not a directory".to_owned())
+        "it is a symlink or not a directory".to_owned()
     } else if meta.uid() != euid && meta.uid() != 0 {
-        Some(format!("it is owned by uid {}", meta.uid()))
+        format!("it is owned by uid {}", meta.uid())
     } else if meta.mode() & 0o022 != 0 {
-        Some(format!("its mode is {:o}", meta.mode() & 0o7777))
+        format!("its mode is {:o}", meta.mode() & 0o7777)
     } else {
-        None
+        return Ok(());
     };
-    reason.map_or(Ok(()), |reason| Err(StoreError::Unsafe { path: dir.to_owned(), reason }))
+    Err(StoreError::Unsafe { path: dir.to_owned(), reason })
 }
 
 fn acquire_lock(dir: &Path) -> Result<File, StoreError> {

@@ -15,26 +15,17 @@ use super::rejection::BundleLoadError;
 
 /// The keys, scope and trust domain that bundles are verified against.
 pub(super) struct Verifier {
-    keys: PathBuf,
+    pub(super) keys: PathBuf,
     key_id: Option<String>,
     scope: String,
-    trust_domain: String,
-    dedicated: Option<WorkloadId>,
+    pub(super) trust_domain: String,
+    /// The workload that this instance is dedicated to, if any.
+    pub(super) dedicated: Option<WorkloadId>,
 }
 
 impl Verifier {
     pub(super) fn new(keys: PathBuf, key_id: Option<String>, scope: String) -> Self {
         Self { keys, key_id, scope, trust_domain: DEV_TRUST_DOMAIN.to_owned(), dedicated: None }
-    }
-
-    /// Sets the node's trust domain.
-    pub(super) fn with_trust_domain(self, trust_domain: &str) -> Self {
-        Self { trust_domain: trust_domain.to_owned(), ..self }
-    }
-
-    /// Sets the workload that this instance is dedicated to, if any.
-    pub(super) fn dedicated_to(self, dedicated: Option<WorkloadId>) -> Self {
-        Self { dedicated, ..self }
     }
 
     pub(super) fn load(&self, bundle: VerifiedBundle) -> Result<Policy, BundleLoadError> {

@@ -65,9 +65,8 @@ fn parse(mut records: &[u8]) -> Option<HelloOutcome> {
             Ok(None) => {}
             Ok(Some(accepted)) => {
                 let hello = accepted.client_hello();
-                return Some(HelloOutcome::Parsed(
-                    hello.server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase()),
-                ));
+                let name = hello.server_name().map(|name| name.trim_end_matches('.').to_ascii_lowercase());
+                return Some(HelloOutcome::Parsed(name));
             }
             Err((error, mut alert)) => {
                 log_cause!(&error, "invalid ClientHello");
@@ -105,8 +104,7 @@ pub(crate) mod tests {
     fn tls_1_1_hello_gets_alert() {
         let body = [&[3, 2][..], &[7; 32], &[0], &[0, 4, 0xc0, 0x13, 0, 0x2f], &[1, 0]].concat();
         let record = [&[HANDSHAKE, 3, 1, 0, 47, 1, 0, 0, 43][..], &body].concat();
-        assert!(
-            matches!(parse(&record), Some(HelloOutcome::Rejected(alert)) if matches!(alert[..], [0x15, 3, _, 0, 2, 2, _]))
-        );
+        let Some(HelloOutcome::Rejected(alert)) = parse(&record) else { panic!("the hello should be rejected") };
+        assert!(matches!(alert[..], [0x15, 3, _, 0, 2, 2, _]));
     }
 }

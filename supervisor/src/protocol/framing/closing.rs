@@ -32,39 +32,29 @@ enum CloseState {
 pub(super) struct LingeringClose {
     state: CloseState,
     should_drain: bool,
-    timeout: Duration,
     deadline: LazyTimer,
 }
 
 impl LingeringClose {
     /// Starts by writing `response`, which may be empty.
     pub(super) fn with_response(response: Bytes) -> Self {
-        Self {
-            state: CloseState::WriteResponse(response),
-            should_drain: true,
-            timeout: WRITE_TIMEOUT,
-            deadline: LazyTimer::default(),
-        }
+        Self { state: CloseState::WriteResponse(response), should_drain: true, ..Self::shutdown_only() }
     }
 
     /// Only shuts down the write half. For use when there is no unread input.
     pub(super) fn shutdown_only() -> Self {
-        Self {
-            state: CloseState::Shutdown,
-            should_drain: false,
-            timeout: WRITE_TIMEOUT,
-            deadline: LazyTimer::default(),
-        }
+        Self { state: CloseState::Shutdown, should_drain: false, deadline: LazyTimer::default() }
     }
 
     /// Drives the close. Fails with the stream's I/O error, or with `TimedOut` if the peer stops reading.
-    pub(super) fn poll<S>(&mut self, stream: &mut S, cx: &mut Context<'_>) -> Poll<io::Result<()>>
-    where
-        S: AsyncRead + AsyncWrite + Unpin,
-    {
+    pub(super) fn poll<S: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        stream: &mut S,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
         let closed = self.poll_steps(stream, cx);
         if closed.is_pending() && matches!(self.state, CloseState::WriteResponse(_) | CloseState::Shutdown) {
-            self.deadline.start(self.timeout);
+            self.deadline.start(WRITE_TIMEOUT);
             ready!(self.deadline.poll(cx));
             self.state = CloseState::Done;
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
@@ -72,10 +62,11 @@ impl LingeringClose {
         closed
     }
 
-    fn poll_steps<S>(&mut self, stream: &mut S, cx: &mut Context<'_>) -> Poll<io::Result<()>>
-    where
-        S: AsyncRead + AsyncWrite + Unpin,
-    {
+    fn poll_steps<S: AsyncRead + AsyncWrite + Unpin>(
+        &mut self,
+        stream: &mut S,
+        cx: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
         loop {
             match &mut self.state {
                 CloseState::WriteResponse(response) if response.is_empty() => self.state = CloseState::Shutdown,
@@ -129,31 +120,28 @@ mod tests {
         std::future::poll_fn(|cx| closing.poll(stream, cx)).await
     }
 
-    const TIMEOUT: Duration = Duration::from_millis(50);
-
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn times_out_blocked_final_response() {
         let (mut local, _remote) = tokio::io::duplex(4);
         let started_at = tokio::time::Instant::now();
-        let base = LingeringClose::with_response(Bytes::from_static(b"HTTP/1.1 400 Bad Request"));
-        let mut closing = LingeringClose { timeout: TIMEOUT, ..base };
+        let mut closing = LingeringClose::with_response(Bytes::from_static(b"HTTP/1.1 400 Bad Request"));
         let closed = close(&mut closing, &mut local).await;
         assert_eq!(closed.expect_err("write should time out").kind(), io::ErrorKind::TimedOut);
-        assert!(started_at.elapsed() >= TIMEOUT);
+        assert!(started_at.elapsed() >= WRITE_TIMEOUT);
         assert!(close(&mut closing, &mut local).await.is_ok(), "close should already be finished");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn times_out_blocked_shutdown() {
-        for closing in [LingeringClose::with_response(Bytes::new()), LingeringClose::shutdown_only()] {
+        for mut closing in [LingeringClose::with_response(Bytes::new()), LingeringClose::shutdown_only()] {
             let (local, _remote) = tokio::io::duplex(4);
             // FIN is a separate record on a framed stream, and this write leaves no room for it.
             let mut framed = nova_proto::framed::FramedStream::new(local);
             framed.write_all(b"full").await.unwrap();
             let started_at = tokio::time::Instant::now();
-            let closed = close(&mut LingeringClose { timeout: TIMEOUT, ..closing }, &mut framed).await;
+            let closed = close(&mut closing, &mut framed).await;
             assert_eq!(closed.expect_err("shutdown should time out").kind(), io::ErrorKind::TimedOut);
-            assert!(started_at.elapsed() >= TIMEOUT);
+            assert!(started_at.elapsed() >= WRITE_TIMEOUT);
         }
     }
 }

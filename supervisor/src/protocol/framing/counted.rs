@@ -113,7 +113,6 @@ impl OpenedStreams {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
-    /// Wraps a connection to `peer`.
     pub fn new(inner: S, peer: PeerRole) -> Self {
         let frames = Rc::new(RefCell::new(FrameTracker::new(peer, Instant::now())));
         let (flood_signal, rejection_notify) = (FloodSignal::default(), Rc::default());
@@ -132,12 +131,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
         Self { guard: Some(Box::new(guard)), ..self }
     }
 
-    /// Returns a handle that reports streams that never became requests.
     pub(crate) fn rejected_streams(&self) -> RejectedStreams {
         RejectedStreams { frames: Rc::clone(&self.frames), rejection_notify: Rc::clone(&self.rejection_notify) }
     }
 
-    /// Returns a handle that tracks opened streams.
     pub(crate) fn opened_streams(&self) -> OpenedStreams {
         OpenedStreams(Rc::clone(&self.frames))
     }
@@ -148,7 +145,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
         }
     }
 
-    /// Returns a handle that reports floods.
     pub(crate) fn flood_signal(&self) -> FloodSignal {
         self.flood_signal.clone()
     }

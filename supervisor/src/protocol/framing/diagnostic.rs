@@ -237,24 +237,12 @@ mod tests {
     #[test]
     fn reports_offending_position() {
         let head = "\r\nGET / HTTP/1.1\r\nHost: a\r\n";
-        for (reason, line, expected) in [
-            (
-                RejectReason::ControlByte,
-                "X-Note:  ab\x01c",
-                "header X-Note has a control character (0x01, character 3)",
-            ),
-            (
-                RejectReason::ObsFold,
-                " more",
-                "line 3 of the header section starts with whitespace: do not fold headers across lines",
-            ),
-            (
-                RejectReason::NonAscii,
-                "X\u{e9}: a",
-                "line 3 of the header section has a non-ASCII character (0xC3, character 2)",
-            ),
-        ] {
-            assert_eq!(diagnose(reason, &format!("{head}{line}\r\n\r\n")), expected);
-        }
+        let describe = |reason, line: &str| diagnose(reason, &format!("{head}{line}\r\n\r\n"));
+        let text = describe(RejectReason::ControlByte, "X-Note:  ab\x01c");
+        assert_eq!(text, "header X-Note has a control character (0x01, character 3)");
+        let text = describe(RejectReason::ObsFold, " more");
+        assert_eq!(text, "line 3 of the header section starts with whitespace: do not fold headers across lines");
+        let text = describe(RejectReason::NonAscii, "X\u{e9}: a");
+        assert_eq!(text, "line 3 of the header section has a non-ASCII character (0xC3, character 2)");
     }
 }

@@ -31,7 +31,6 @@ pub struct ExchangeTracker {
 }
 
 impl ExchangeTracker {
-    /// Creates a tracker for a new connection.
     pub fn new(limits: MessageLimits) -> Self {
         Self::with_limits(limits, limits)
     }
@@ -53,7 +52,6 @@ impl ExchangeTracker {
     /// Scans request bytes and returns how many may be forwarded. `input` starts at the first unreleased byte.
     ///
     /// # Errors
-    ///
     /// Fails if the first byte of `input` belongs to rejected data. Any valid bytes before it are released by an
     /// earlier call.
     pub fn scan_requests(&mut self, input: &[u8]) -> Result<usize, RejectReason> {
@@ -84,11 +82,7 @@ impl ExchangeTracker {
         }
     }
 
-    /// Scans response bytes, like [`Self::scan_requests`].
-    ///
-    /// # Errors
-    ///
-    /// Also fails if no request is awaiting a response.
+    /// Scans response bytes, like [`Self::scan_requests`]. Also fails if no request is awaiting a response.
     pub fn scan_responses(&mut self, input: &[u8]) -> Result<usize, RejectReason> {
         let mut release = 0;
         loop {
@@ -188,7 +182,6 @@ impl ExchangeTracker {
             && !self.requests.is_closed()
     }
 
-    /// Returns whether [`Self::take_replacement`] would return a value.
     pub(super) fn has_replacement(&self) -> bool {
         self.replacement.is_some()
     }

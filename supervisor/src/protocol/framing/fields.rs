@@ -31,7 +31,7 @@ pub fn check_request(head: &request::Parts, limits: &MessageLimits) -> Result<()
         check_field(name, value, true)?;
     }
     check_at_most_once(&head.headers, header::HOST, RejectReason::DuplicateHost)?;
-    content_length(&head.headers)?;
+    check_content_length(&head.headers)?;
     check_at_most_once(&head.headers, header::EXPECT, RejectReason::BadExpect)?;
     if head.headers.get(header::EXPECT).is_some_and(|value| !value.as_bytes().eq_ignore_ascii_case(b"100-continue")) {
         return Err(RejectReason::BadExpect);
@@ -50,7 +50,7 @@ pub fn check_response(head: &response::Parts, limits: &MessageLimits) -> Result<
     for (name, value) in &head.headers {
         check_field(name, value, false)?;
     }
-    content_length(&head.headers).map(drop)
+    check_content_length(&head.headers)
 }
 
 /// Validates request or response trailers, returning the violated rule on failure.
@@ -83,11 +83,10 @@ pub(super) fn check_field(name: &HeaderName, value: &HeaderValue, is_request: bo
     if is_request && !field.value.is_ascii() && field.is_interpreted() { Err(RejectReason::NonAscii) } else { Ok(()) }
 }
 
-/// Parses the `Content-Length` header, if present.
-fn content_length(headers: &HeaderMap) -> Result<Option<u64>, RejectReason> {
+fn check_content_length(headers: &HeaderMap) -> Result<(), RejectReason> {
     check_at_most_once(headers, header::CONTENT_LENGTH, RejectReason::DuplicateContentLength)?;
-    let length = headers.get(header::CONTENT_LENGTH).map(|value| parse_decimal(value.as_bytes()));
-    length.map(|length| length.ok_or(RejectReason::BadContentLength)).transpose()
+    let Some(value) = headers.get(header::CONTENT_LENGTH) else { return Ok(()) };
+    parse_decimal(value.as_bytes()).map(drop).ok_or(RejectReason::BadContentLength)
 }
 
 fn check_at_most_once(headers: &HeaderMap, name: HeaderName, reason: RejectReason) -> Result<(), RejectReason> {
@@ -110,10 +109,7 @@ mod tests {
     fn rejects_heads_invalid_in_http1() {
         let rejection = |fields: &[(&str, &str)]| check("POST", "/a", fields).unwrap_err();
         assert_eq!(rejection(&[("host", "a"), ("host", "a")]), RejectReason::DuplicateHost);
-        assert_eq!(
-            rejection(&[("content-length", "1"), ("content-length", "1")]),
-            RejectReason::DuplicateContentLength
-        );
+        assert_eq!(rejection(&[("content-length", "1"); 2]), RejectReason::DuplicateContentLength);
         for length in ["+1", "0x1", "01", "1, 1", "", "1 ", "9999999999999999999"] {
             assert_eq!(rejection(&[("content-length", length)]), RejectReason::BadContentLength, "{length:?}");
         }
@@ -122,8 +118,7 @@ mod tests {
         assert_eq!(rejection(&[("expect", "200-ok")]), RejectReason::BadExpect);
         assert_eq!(rejection(&[("expect", "100-continue"), ("expect", "100-continue")]), RejectReason::BadExpect);
         assert_eq!(rejection(&[("te", "caf\u{e9}")]), RejectReason::NonAscii);
-        let many: Vec<_> = (0..101).map(|_| ("x", "y")).collect();
-        assert_eq!(rejection(&many), RejectReason::TooManyHeaders);
+        assert_eq!(rejection(&[("x", "y"); 101]), RejectReason::TooManyHeaders);
         assert_eq!(check("POST", "*", &[]), Err(RejectReason::BadTarget));
         assert_eq!(check("GET", "ftp://a/b", &[]), Err(RejectReason::BadTarget));
         assert_eq!(check(&"M".repeat(33), "/a", &[]), Err(RejectReason::BadRequestLine));

@@ -42,19 +42,12 @@ pub(super) struct Framing {
     pub(super) has_ambiguous_body: bool,
 }
 
+/// The start line, which is `Pending` until it has been read. `blank` is set after one leading empty line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StartLine {
-    /// The start line has not been read yet. `blank` is set after one leading empty line.
-    Pending {
-        blank: bool,
-    },
-    Request {
-        form: TargetForm,
-        body_semantics: BodySemantics,
-    },
-    Response {
-        status: u16,
-    },
+    Pending { blank: bool },
+    Request { form: TargetForm, body_semantics: BodySemantics },
+    Response { status: u16 },
 }
 
 /// The semantics of a request body for a given method (RFC 9110, section 9.3).
@@ -115,7 +108,6 @@ impl HeadParser {
         }
     }
 
-    /// Returns whether the start line has been read.
     pub(super) fn has_start_line(&self) -> bool {
         !matches!(self.start, StartLine::Pending { .. })
     }
@@ -308,12 +300,8 @@ impl HeadParser {
             // These never have a body, but a server that declares one may send it anyway.
             100..200 | 204 => {
                 let has_ambiguous_body = !matches!(declared, None | Some(BodyFraming::None));
-                Ok(Framing {
-                    interim: status != 204,
-                    request_kind: self.request_kind,
-                    body: BodyFraming::None,
-                    has_ambiguous_body,
-                })
+                let interim = status != 204;
+                Ok(Framing { request_kind: self.request_kind, interim, body: BodyFraming::None, has_ambiguous_body })
             }
             304 => framing(BodyFraming::None),
             _ if self.request_kind == RequestKind::Head => framing(BodyFraming::None),
@@ -347,10 +335,8 @@ fn parse_version(version: &[u8]) -> Result<bool, RejectReason> {
 /// Returns whether `Upgrade` lists a protocol other than h2c, which Java clients offer on every request and which is
 /// never accepted.
 fn requests_upgrade(value: &[u8]) -> bool {
-    value
-        .split(|&byte| byte == b',')
-        .map(<[u8]>::trim_ascii)
-        .any(|protocol| !protocol.is_empty() && !protocol.eq_ignore_ascii_case(b"h2c"))
+    let mut protocols = value.split(|&byte| byte == b',').map(<[u8]>::trim_ascii);
+    protocols.any(|protocol| !protocol.is_empty() && !protocol.eq_ignore_ascii_case(b"h2c"))
 }
 
 /// Parses up to 18 decimal digits without leading zeros. The limit excludes the two highest `u64` values, which hyper

@@ -63,7 +63,6 @@ pub struct MessageLimits {
     pub fields: usize,
     /// Maximum trailer section size in bytes. hyper's own limit is 16 KiB.
     pub trailer_bytes: usize,
-    /// Maximum number of trailer fields.
     pub trailer_fields: usize,
     /// Maximum number of 1xx responses before the final response.
     pub interim_responses: u8,
@@ -148,11 +147,8 @@ pub enum GateEvent {
     NeedMore,
     /// A request head is complete.
     Request(RequestKind),
-    /// A response head is complete.
-    Response {
-        /// Whether this is a 1xx response, with the final response still to come.
-        interim: bool,
-    },
+    /// A response head is complete. If it is `interim` (1xx), the final response is still to come.
+    Response { interim: bool },
     /// A message is complete, including its body and trailers.
     End,
     /// The connection has switched protocols. All further bytes pass through unchecked.

@@ -109,11 +109,8 @@ mod tests {
             ("CONNECT", "[10.0.0.1]:443"),
             ("CONNECT", "[fe80::1%25eth0]:443"),
         ] {
-            assert_eq!(
-                check_target(method.as_bytes(), target.as_bytes(), true),
-                Err(RejectReason::BadTarget),
-                "{method} {target}"
-            );
+            let checked = check_target(method.as_bytes(), target.as_bytes(), true);
+            assert_eq!(checked, Err(RejectReason::BadTarget), "{method} {target}");
         }
         assert_eq!(check_target(b"GET", b"ws://a.test/", false), Err(RejectReason::BadTarget));
         assert_eq!(check_target(b"GET", b"/a#b", true), Err(RejectReason::FragmentInTarget));

@@ -128,7 +128,6 @@ impl Gate {
     /// Scans up to the next event. `input` starts at the first unreleased byte.
     ///
     /// # Errors
-    ///
     /// Returns the rule that the first unreleased bytes violate. All later calls return the same error.
     pub fn step(&mut self, input: &[u8]) -> Result<GateStep, RejectReason> {
         self.replacement = None;
@@ -145,7 +144,9 @@ impl Gate {
             let rest = &input[offset..];
             match self.state {
                 State::Head if rest.is_empty() => return Ok(need_more(offset)),
-                State::Head => return self.scan_head(rest).map(|step| offset_step(offset, step)),
+                State::Head => {
+                    return self.scan_head(rest).map(|step| GateStep { release: offset + step.release, ..step });
+                }
                 State::Length(remaining) | State::ChunkData(remaining) => {
                     offset += self.skip_body(remaining, rest.len());
                     if matches!(self.state, State::Length(_) | State::ChunkData(_)) {
@@ -219,7 +220,6 @@ impl Gate {
         matches!(self.state, State::Head | State::Held | State::Closed)
     }
 
-    /// Returns whether a body is in progress.
     pub(crate) fn is_in_body(&self) -> bool {
         use State::{ChunkData, ChunkEnd, ChunkSize, Length, Trailers};
         matches!(self.state, Length(_) | ChunkSize | ChunkData(_) | ChunkEnd | Trailers)
@@ -264,7 +264,6 @@ impl Gate {
         self.has_ambiguous_body
     }
 
-    /// Returns the reason for the rejection, if there was one.
     pub fn rejection(&self) -> Option<RejectReason> {
         if let State::Rejected { reason, .. } = self.state { Some(reason) } else { None }
     }
@@ -420,8 +419,4 @@ impl Gate {
 
 fn need_more(release: usize) -> GateStep {
     GateStep { release, event: GateEvent::NeedMore }
-}
-
-fn offset_step(offset: usize, step: GateStep) -> GateStep {
-    GateStep { release: offset + step.release, ..step }
 }

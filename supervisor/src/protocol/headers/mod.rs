@@ -89,13 +89,12 @@ pub fn is_websocket_upgrade(headers: &HeaderMap) -> bool {
     let mut values = headers.get_all(header::UPGRADE).iter();
     let (Some(only), None) = (values.next(), values.next()) else { return false };
     only.as_bytes().eq_ignore_ascii_case(WEBSOCKET.as_bytes())
-        && connection_tokens(headers).any(|name| name.eq_ignore_ascii_case("upgrade"))
+        && list_elements(headers, header::CONNECTION).any(|name| name.eq_ignore_ascii_case("upgrade"))
 }
 
 /// Returns whether `Upgrade` requests UDP or IP proxying (RFC 9298, RFC 9484).
 pub(crate) fn requests_datagrams(headers: &HeaderMap) -> bool {
-    let values = headers.get_all(header::UPGRADE).iter().filter_map(|value| value.to_str().ok());
-    let mut names = values.flat_map(|value| value.split(',').map(str::trim));
+    let mut names = list_elements(headers, header::UPGRADE);
     names.any(|name| ["connect-udp", "connect-ip"].iter().any(|protocol| name.eq_ignore_ascii_case(protocol)))
 }
 
@@ -112,19 +111,14 @@ pub(crate) fn expects_continue(headers: &HeaderMap) -> bool {
 
 /// Returns whether the request has `TE: trailers`.
 pub(crate) fn wants_trailers(headers: &HeaderMap) -> bool {
-    headers
-        .get_all(header::TE)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .any(|coding| coding.trim().eq_ignore_ascii_case("trailers"))
+    list_elements(headers, header::TE).any(|coding| coding.eq_ignore_ascii_case("trailers"))
 }
 
 /// Removes hop-by-hop headers, except those in `trusted`. A proxy that forwards its client's `Connection` header must
 /// not lose that client's address.
 fn strip_connection(headers: &mut HeaderMap, trusted: &[HeaderName]) {
     if headers.contains_key(header::CONNECTION) {
-        let to_remove: Vec<HeaderName> = connection_tokens(headers)
+        let to_remove: Vec<HeaderName> = list_elements(headers, header::CONNECTION)
             .filter_map(|name| HeaderName::from_bytes(name.as_bytes()).ok())
             .filter(|name| name != header::HOST && name != header::CONTENT_LENGTH && !trusted.contains(name))
             .collect();
@@ -137,13 +131,10 @@ fn strip_connection(headers: &mut HeaderMap, trusted: &[HeaderName]) {
     }
 }
 
-/// Returns the tokens of all `Connection` headers.
-fn connection_tokens(headers: &HeaderMap) -> impl Iterator<Item = &str> {
-    headers
-        .get_all(header::CONNECTION)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(',').map(str::trim).filter(|name| !name.is_empty()))
+/// Returns the non-empty elements of a comma-separated header, across all of its fields.
+fn list_elements(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',').map(str::trim).filter(|element| !element.is_empty()))
 }
 
 /// Removes `name` in every spelling that some server treats as equivalent.

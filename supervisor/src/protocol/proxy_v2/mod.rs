@@ -57,11 +57,7 @@ pub struct TlsInfo<'a> {
 #[error("the client's certificate is too long for a PROXY header")]
 pub struct HeaderTooLongError;
 
-/// Encodes the header for a connection from `source` to `destination`.
-///
-/// # Errors
-///
-/// Fails if the client certificate is too large to fit.
+/// Encodes the header for a connection from `source` to `destination`. Fails if the client certificate does not fit.
 pub fn encode_header(
     source: SocketAddr,
     destination: SocketAddr,
@@ -81,11 +77,7 @@ pub fn encode_header(
         }
     }
     let length = u16::try_from(body.len()).map_err(|_| HeaderTooLongError)?;
-    let mut header = SIGNATURE.to_vec();
-    header.extend([PROXY, family]);
-    header.extend(length.to_be_bytes());
-    header.extend(body);
-    Ok(header)
+    Ok([&SIGNATURE[..], &[PROXY, family], &length.to_be_bytes(), &body].concat())
 }
 
 fn encode_addresses(source: SocketAddr, destination: SocketAddr) -> (u8, Vec<u8>) {
@@ -155,10 +147,8 @@ mod tests {
         assert_eq!(encode(false, None), ghostunnel_vector("conn_v4"));
         assert_eq!(encode(true, None), ghostunnel_vector("conn_v6"));
         assert_eq!(encode(false, Some(&mtls)), ghostunnel_vector("mtls_cn_v4"));
-        assert_eq!(
-            encode(true, Some(&TlsInfo { certificate: Some(&without_cn), ..plain() })),
-            ghostunnel_vector("mtls_v6")
-        );
+        let unnamed = TlsInfo { certificate: Some(&without_cn), ..plain() };
+        assert_eq!(encode(true, Some(&unnamed)), ghostunnel_vector("mtls_v6"));
         assert_eq!(encode(false, Some(&TlsInfo { alpn: b"h2", ..mtls })), ghostunnel_vector("mtls_alpn_v4"));
         assert_eq!(encode(false, Some(&TlsInfo { version: "TLS 1.2", ..with_sni })), ghostunnel_vector("tls12_v4"));
     }

@@ -46,24 +46,16 @@ pub struct ForwardRequest {
 pub(crate) enum UpgradeOutcome {
     /// The upstream declined with an ordinary response.
     Declined(Response<ResponseBody>),
-    /// The upstream switched protocols. The audit record is still open.
-    Switched {
-        response: Response<ResponseBody>,
-        /// The upstream connection, including any bytes received after the 101.
-        upstream: PrefixedStream,
-        record: SentRecord,
-    },
+    /// The upstream switched protocols. `upstream` includes any bytes read after the 101. `record` is still open.
+    Switched { response: Response<ResponseBody>, upstream: PrefixedStream, record: SentRecord },
 }
 
 /// Sends the request on a pooled connection, or on a new one from `open`, and returns the response with a streaming
 /// body.
 ///
 /// A request is retried once on a new connection if none of it was sent. A request without a body is also retried once,
-/// on another connection, if the upstream rejected it unprocessed.
-///
-/// # Errors
-/// Returns the audit record and the reason if there is no valid response. The record notes whether any of the request
-/// was sent.
+/// on another connection, if the upstream rejected it unprocessed. Fails with the audit record and the reason if there
+/// is no valid response. The record notes whether any of the request was sent.
 pub(crate) async fn forward(
     forward: ForwardRequest,
     record: Record,
@@ -74,9 +66,6 @@ pub(crate) async fn forward(
 }
 
 /// Like [`forward`], for a request that was permitted to upgrade to WebSocket.
-///
-/// # Errors
-/// See [`forward`].
 pub(crate) async fn upgrade(
     forward: ForwardRequest,
     record: Record,
@@ -86,12 +75,10 @@ pub(crate) async fn upgrade(
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         return Ok(UpgradeOutcome::Declined(state.into_response(response)));
     }
-    match into_raw_stream(hyper::upgrade::on(&mut response)).await {
-        Some(upstream) => {
-            Ok(UpgradeOutcome::Switched { response: switching_protocols(response), upstream, record: state.record })
-        }
-        None => Err((AttemptRecord::Sent(state.fail(Reason::UpstreamClosed)), Reason::UpstreamClosed)),
-    }
+    let Some(upstream) = into_raw_stream(hyper::upgrade::on(&mut response)).await else {
+        return Err((AttemptRecord::Sent(state.fail(Reason::UpstreamClosed)), Reason::UpstreamClosed));
+    };
+    Ok(UpgradeOutcome::Switched { response: switching_protocols(response), upstream, record: state.record })
 }
 
 /// Whether a 101 response is acceptable.
@@ -196,10 +183,8 @@ async fn exchange(
     let mut record = record.into_sent();
     let validated = validate_response(response, kind, pool.limits(), &mut record).and_then(|response| {
         let phrase = response.extensions().get::<ReasonPhrase>().map_or(&b""[..], ReasonPhrase::as_bytes);
-        let leaks_secret =
-            |secret: &Arc<Secret>| secret.appears_in_headers(response.headers()) || secret.appears_in(phrase);
-        let leaks_secret = secret.as_ref().is_some_and(leaks_secret);
-        if leaks_secret { Err(Reason::CredentialEchoed) } else { Ok(response) }
+        let is_echoed = |secret: &Secret| secret.appears_in_headers(response.headers()) || secret.appears_in(phrase);
+        if secret.as_deref().is_some_and(is_echoed) { Err(Reason::CredentialEchoed) } else { Ok(response) }
     });
     match validated {
         Ok(response) => {
@@ -278,7 +263,10 @@ async fn send_with_retries(
                 Err(reason) => return Err(if downgraded { Reason::UpstreamMalformed } else { reason }),
             },
         };
-        record_address(&upstream, pending.record);
+        // The address is not yet recorded if an earlier request opened the connection.
+        if let Some(addr) = upstream.addr() {
+            pending.record.set_dialed_addr(addr);
+        }
         pending.start_attempt(&upstream);
         let sent =
             send(&mut upstream, request, &on_interim, (meter, pending.in_flight.response_timeout()), !is_fresh).await;
@@ -313,13 +301,6 @@ fn with_detail(record: &mut Record, reason: Reason, detail: &'static str) -> Rea
         record.set_detail(detail);
     }
     reason
-}
-
-/// Records the upstream address, which is not yet known if an earlier request opened the connection.
-fn record_address(upstream: &HttpUpstream, record: &mut Entry) {
-    if let Some(addr) = upstream.addr() {
-        record.set_dialed_addr(addr);
-    }
 }
 
 fn validate_response(

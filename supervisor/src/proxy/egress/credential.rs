@@ -1,7 +1,7 @@
 //! Credential injection, the last step before a permitted request is sent.
 //!
 //! A request whose permit grants no credential is rejected if its head contains a placeholder, regardless of
-//! destination.
+//! destination. Errors are denial reasons, whose detail is added to the audit record.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -25,10 +25,6 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Injects the permit's credential into the request head and returns the processing that the body still needs.
 ///
 /// `head` must be final. Only [`complete_injection`] may modify it afterwards.
-///
-/// # Errors
-///
-/// Returns the denial reason and adds the detail to `record`.
 pub(super) fn inject(
     permit: &Permit,
     head: &mut Parts,
@@ -51,10 +47,6 @@ pub(super) fn inject(
 }
 
 /// Buffers the body if necessary, then substitutes its placeholders or signs it.
-///
-/// # Errors
-///
-/// Returns the denial reason and adds the detail to `record`.
 pub(super) async fn complete_injection(
     guest: &GuestConnection,
     permit: &Permit,
@@ -113,8 +105,8 @@ async fn buffer_body(
         Ok(bytes) => Ok((bytes, buffer_permit)),
         Err(BufferBodyError::TooLong) => {
             drop(buffer_permit);
-            let _ =
-                tokio::time::timeout(DISCARD_TIMEOUT, async { while let Some(Ok(_)) = body.frame().await {} }).await;
+            let discard = async { while let Some(Ok(_)) = body.frame().await {} };
+            let _ = tokio::time::timeout(DISCARD_TIMEOUT, discard).await;
             Err(reject(InjectionError::BodySize, record))
         }
         Err(BufferBodyError::TimedOut) => Err(Reason::BodyTimeout),

@@ -15,7 +15,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nova_engine::input::Input;
 use nova_proto::icmp::{Echo, MESSAGE_LEN, Message};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tracing::Instrument;
 
 use super::GuestConnection;
@@ -25,7 +25,7 @@ use crate::cause::log_cause;
 use crate::conn::CloseWatcher;
 use crate::dial::PendingPing;
 use crate::endpoint::{EndpointStage, MAX_OUTSTANDING_PINGS, PingPermit};
-use crate::net::stream::Stream;
+use crate::net::stream::{Stream, write_and_flush};
 use crate::reason::Reason;
 
 /// The only supported ICMP message type.
@@ -120,10 +120,8 @@ async fn authorize_and_send(
 }
 
 async fn send_reply(stream: &mut Stream, echo: Echo) -> io::Result<()> {
-    let sending = async {
-        stream.write_all(&Message::Reply(echo).encode()).await?;
-        stream.flush().await
-    };
+    let reply = Message::Reply(echo).encode();
+    let sending = write_and_flush(stream, &reply);
     tokio::time::timeout(SEND_TIMEOUT, sending).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 

@@ -1,10 +1,8 @@
 //! TLS interception: terminates the app's TLS on behalf of the destination, for rules with `tls: intercept`.
 //!
 //! ```text
-//! complete ClientHello, SNI matches or absent -> leaf from pod CA -> handshake -> first byte ->
-//! inner HTTP
-//!      \ else: sni_mismatch          \ not covered: intercept_needs_restart   \ rejected:
-//!      client_rejected_ca
+//! complete ClientHello, SNI matches or absent -> leaf from pod CA -> handshake -> first byte -> inner HTTP
+//!      \ else: sni_mismatch          \ not covered: intercept_needs_restart   \ rejected: client_rejected_ca
 //! ```
 //! Once its ClientHello is complete, a tunnel holds one of the endpoint's handshake permits (`max_handshakes`) until
 //! the handshake ends, for at most one second. If none is free, it waits up to 30 s and is then reset
@@ -15,7 +13,7 @@ use std::time::Duration;
 
 use nova_model::host::Host;
 use rustls::{AlertDescription, Error};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -24,21 +22,18 @@ use super::{GuestConnection, trust, unless_drained};
 use crate::audit::Record;
 use crate::cause::log_cause;
 use crate::endpoint::HandshakeKind;
-use crate::net::stream::{PrefixedStream, Stream};
-use crate::protocol::client_hello;
-use crate::protocol::client_hello::HelloOutcome;
+use crate::net::stream::{PrefixedStream, Stream, write_and_flush};
+use crate::protocol::client_hello::{self, HelloOutcome, read_client_hello};
 use crate::reason::Reason;
 use crate::tls::{ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2};
 
 /// Timeout applied separately to the ClientHello and to the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for acquiring a handshake permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A handshake that takes longer than this releases its permit and continues without it.
 const MAX_PERMIT_HOLD: Duration = Duration::from_secs(1);
 /// Audit detail for `limit_connections`, naming the limit that was reached.
 const HANDSHAKE_LIMIT_DETAIL: &str = "handshakes";
-/// Timeout for writing an alert to the app.
 const ALERT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout between the end of the handshake and the app's first request.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -106,9 +101,7 @@ async fn accept_tls(
 ) -> Result<PrefixedStream, InterceptError> {
     let in_flight = guest.endpoint.handshake_stats.start(HandshakeKind::Intercept);
     let timed_out = |_| failure(Reason::HandshakeTimeout);
-    let hello = timeout(HANDSHAKE_TIMEOUT, client_hello::read_client_hello(&mut stream, &mut first))
-        .await
-        .map_err(timed_out)?;
+    let hello = timeout(HANDSHAKE_TIMEOUT, read_client_hello(&mut stream, &mut first)).await.map_err(timed_out)?;
     let Ok(permit) = timeout(PERMIT_TIMEOUT, guest.endpoint.acquire_interception()).await else {
         stream.abort().await;
         return Err(detailed_failure(Reason::LimitConnections, HANDSHAKE_LIMIT_DETAIL));
@@ -140,11 +133,7 @@ async fn handshake(
         }
         HelloOutcome::Rejected(alert) => {
             // Best effort: the handshake fails whether or not the alert is delivered.
-            let send_alert = async {
-                stream.write_all(&alert).await?;
-                stream.flush().await
-            };
-            let _ = timeout(ALERT_TIMEOUT, send_alert).await;
+            let _ = timeout(ALERT_TIMEOUT, write_and_flush(&mut stream, &alert)).await;
             Err(failure(Reason::HandshakeFailed))
         }
         HelloOutcome::TooLong => Err(detailed_failure(Reason::SniMismatch, client_hello::TOO_LONG)),

@@ -40,6 +40,7 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
+use self::http::HttpMode;
 use crate::audit::{AuditSink, Record, RecordKind, Verdict};
 use crate::authz::Decider;
 use crate::cause::log_cause;
@@ -101,7 +102,6 @@ struct GuestConnection {
 }
 
 impl Egress {
-    /// Creates the egress service for the current thread.
     pub(crate) fn new(worker: WorkerContext, presence_tx: PresenceSender, pod_cas: Arc<PodCaIssuer>) -> Self {
         let WorkerContext { decider, dialer, audit, policy, registry } = worker;
         Self { decider, dialer, audit, policy, registry, presence_tx, pod_cas, leaves: LeafCache::default() }
@@ -179,13 +179,13 @@ impl Egress {
             HelloKind::Presence => self.serve_presence(&endpoint, accepted, stream).await,
             HelloKind::Trust => trust::serve(&self, accepted, stream).await,
             HelloKind::Proxy => {
-                serve_proxy(self.register(accepted, "proxy", app_socket), stream, http::HttpMode::Proxy).await
+                serve_proxy(self.register(accepted, "proxy", app_socket), stream, HttpMode::Proxy).await
             }
             HelloKind::Dependency => {
                 serve_dependency(self.register(accepted, &target, app_socket), stream, &target).await
             }
             HelloKind::Unix => {
-                serve_proxy(self.register(accepted, "egress socket", app_socket), stream, http::HttpMode::Socket).await
+                serve_proxy(self.register(accepted, "egress socket", app_socket), stream, HttpMode::Socket).await
             }
             HelloKind::Icmp => icmp::serve(self.register(accepted, "pings", app_socket), stream).await,
             _ => accepted.record.deny(Reason::Unsupported),
@@ -292,7 +292,6 @@ impl Egress {
 }
 
 impl GuestConnection {
-    /// Records the close reason of a request or tunnel.
     fn set_close_reason(&self, reason: Reason) {
         self.close_reason.set(reason);
     }
@@ -344,20 +343,18 @@ async fn unless_drained<T>(endpoint: &Endpoint, first: impl Future<Output = T>) 
 }
 
 /// Serves HTTP or SOCKS5 on the proxy port. The first byte distinguishes them, since no HTTP method starts with 0x05.
-async fn serve_proxy(guest: Rc<GuestConnection>, mut stream: Stream, mode: http::HttpMode) {
+async fn serve_proxy(guest: Rc<GuestConnection>, mut stream: Stream, mode: HttpMode) {
     let mut first = vec![0; 4096];
     let reading = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.read(&mut first));
-    let Some(read) = unless_drained(&guest.endpoint, reading).await else {
-        return guest.set_close_reason(Reason::Draining);
-    };
-    let read = match read {
-        Ok(Ok(read @ 1..)) => read,
-        Ok(Ok(_)) => return guest.set_close_reason(Reason::Done),
-        Ok(Err(error)) => {
+    let read = match unless_drained(&guest.endpoint, reading).await {
+        Some(Ok(Ok(read @ 1..))) => read,
+        Some(Ok(Ok(_))) => return guest.set_close_reason(Reason::Done),
+        Some(Ok(Err(error))) => {
             log_cause!(&error, "failed to read from the app");
             return guest.set_close_reason(Reason::Reset);
         }
-        Err(_) => return guest.set_close_reason(Reason::IdleTimeout),
+        Some(Err(_)) => return guest.set_close_reason(Reason::IdleTimeout),
+        None => return guest.set_close_reason(Reason::Draining),
     };
     first.truncate(read);
     let stream = PrefixedStream::new(Bytes::from(first), stream);

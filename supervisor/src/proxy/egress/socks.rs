@@ -9,8 +9,8 @@ use tracing::Instrument;
 
 use super::{GuestConnection, http, tunnel};
 use crate::cause::log_cause;
-use crate::net::stream::PrefixedStream;
-use crate::protocol::socks5::{COMMAND_NOT_SUPPORTED, GENERAL_FAILURE, ParseStatus, VERSION};
+use crate::net::stream::{PrefixedStream, write_and_flush};
+use crate::protocol::socks5::{self, COMMAND_NOT_SUPPORTED, GENERAL_FAILURE, ParseStatus, VERSION};
 use crate::reason::{PublicReason, Reason};
 
 /// Timeout for the whole negotiation.
@@ -28,18 +28,17 @@ const HOST_UNREACHABLE: u8 = 4;
 const CONNECTION_REFUSED: u8 = 5;
 const TTL_EXPIRED: u8 = 6;
 
-/// Serves one SOCKS5 connection.
 pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: PrefixedStream) {
     guest.wait_for_audit_budget().await;
     let mut record = guest.open_record();
     let negotiation = negotiate(&mut stream).instrument(record.span());
     let destination = tokio::time::timeout(NEGOTIATION_TIMEOUT, negotiation).await.unwrap_or(Err(None));
+    record.set_request("SOCKS5", "");
     let (host, port) = match destination {
         Ok(destination) => destination,
         Err(code) => {
             let unsupported = code == Some(COMMAND_NOT_SUPPORTED);
             let reason = if unsupported { Reason::Unsupported } else { Reason::Malformed };
-            record.set_request("SOCKS5", "");
             record.deny(reason);
             guest.set_close_reason(reason);
             guest.throttle_denial().await;
@@ -49,7 +48,6 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: PrefixedStream
             return;
         }
     };
-    record.set_request("SOCKS5", "");
     match tunnel::open_by_name(&guest, &host, port, &mut record).await {
         Ok(opened) => {
             if send_reply(&mut stream, SUCCEEDED).await {
@@ -66,15 +64,14 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: PrefixedStream
 
 /// Reads the greeting and the request. An error holds the reply code to send, or `None` to close without a reply.
 async fn negotiate(stream: &mut PrefixedStream) -> Result<(String, u16), Option<u8>> {
-    let acceptable = read_message(stream, crate::protocol::socks5::parse_greeting).await?;
+    let acceptable = read_message(stream, socks5::parse_greeting).await?;
     let method = if acceptable { NO_AUTHENTICATION } else { NO_ACCEPTABLE_METHOD };
-    stream.write_all(&[VERSION, method]).await.map_err(no_reply)?;
-    stream.flush().await.map_err(no_reply)?;
+    write_and_flush(stream, &[VERSION, method]).await.map_err(no_reply)?;
     if !acceptable {
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, stream.shutdown()).await;
         return Err(None);
     }
-    read_message(stream, crate::protocol::socks5::parse_request).await
+    read_message(stream, socks5::parse_request).await
 }
 
 /// Reads exactly one message, without consuming any bytes after it.
@@ -112,7 +109,7 @@ async fn reject(stream: &mut PrefixedStream, code: u8) {
 /// Sends a reply with an unspecified bound address. Returns `false` if the app has disconnected.
 async fn send_reply(stream: &mut PrefixedStream, code: u8) -> bool {
     let reply = [VERSION, code, 0, 1, 0, 0, 0, 0, 0, 0];
-    stream.write_all(&reply).await.is_ok() && stream.flush().await.is_ok()
+    write_and_flush(stream, &reply).await.is_ok()
 }
 
 fn reply_code(reason: Reason) -> u8 {

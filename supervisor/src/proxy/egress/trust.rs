@@ -20,16 +20,17 @@ use super::{Egress, GuestConnection};
 use crate::cause::log_cause;
 use crate::conn::Accepted;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
-use crate::identity::{IdentityError, PodCa, TrustSnapshot};
-use crate::net::stream::Stream;
+use crate::identity::{PodCa, TrustSnapshot};
+use crate::net::stream::{Stream, write_and_flush};
 use crate::reason::Reason;
 
 /// Write timeout. A guest that does not read the update in time reconnects.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the guest to install the CAs and acknowledge them.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Minimum and maximum interval between checks for a time-based CA change.
-const POLL_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3600));
+/// Bounds on the interval between checks for a time-based CA change.
+const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Audit details explaining why no pod CA can sign for a name.
 const CA_NOT_REQUESTED: &str = "ca_not_requested";
@@ -71,7 +72,7 @@ async fn send_updates(
     stream: &mut Stream,
     bytes_sent: &mut u64,
 ) -> Result<Reason, Reason> {
-    let mut watcher = CaWatcher::new(egress);
+    let mut watcher = CaWatcher { policy: egress.policy.watch(), pod_cas: egress.pod_cas.watch() };
     let mut last_sent: Option<String> = None;
     loop {
         match current_cas(egress, endpoint, spec) {
@@ -103,11 +104,7 @@ async fn send_updates(
 
 /// Sends the CAs and returns whether the guest installed them. An error holds the close reason.
 async fn send_and_confirm(stream: &mut Stream, bytes: &[u8]) -> Result<bool, Reason> {
-    let sending = async {
-        stream.write_all(bytes).await?;
-        stream.flush().await
-    };
-    match tokio::time::timeout(WRITE_TIMEOUT, sending).await {
+    match tokio::time::timeout(WRITE_TIMEOUT, write_and_flush(stream, bytes)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
             log_cause!(&error, "failed to send CA certificates");
@@ -134,17 +131,10 @@ struct CaWatcher {
 }
 
 impl CaWatcher {
-    fn new(egress: &Egress) -> Self {
-        Self { policy: egress.policy.watch(), pod_cas: egress.pod_cas.watch() }
-    }
-
     /// Resolves when the CAs may have changed.
     async fn changed(&mut self, endpoint: &Endpoint) {
-        let due = endpoint
-            .pod_ca
-            .next_change()
-            .map(|due| due.duration_since(SystemTime::now()).unwrap_or(POLL_INTERVAL_BOUNDS.1));
-        let delay = due.unwrap_or(POLL_INTERVAL_BOUNDS.1).clamp(POLL_INTERVAL_BOUNDS.0, POLL_INTERVAL_BOUNDS.1);
+        let due = endpoint.pod_ca.next_change().and_then(|due| due.duration_since(SystemTime::now()).ok());
+        let delay = due.unwrap_or(MAX_POLL_INTERVAL).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         tokio::select! {
             // Both senders live as long as the process.
             _ = self.policy.changed() => {}
@@ -193,7 +183,10 @@ pub(super) fn signing_ca(guest: &GuestConnection, host: &str) -> Result<Arc<PodC
 
 fn renew(egress: &Egress, endpoint: &Endpoint, policy: &Policy, workload: &str) -> Result<(), Reason> {
     let names = intercepted_names(policy, workload);
-    endpoint.pod_ca.renew(&egress.pod_cas, workload, &names, SystemTime::now()).map_err(|error| log_ca_error(&error))
+    endpoint.pod_ca.renew(&egress.pod_cas, workload, &names, SystemTime::now()).map_err(|error| {
+        tracing::error!(%error, "failed to create pod CA");
+        Reason::InterceptNeedsRestart
+    })
 }
 
 /// Returns the names and `*.suffix` patterns for which the rules of `workload` allow TLS interception.
@@ -208,9 +201,4 @@ fn intercepted_names(policy: &Policy, workload: &str) -> BTreeSet<String> {
     });
     // Leaves are never issued for IP addresses, which are not valid in SNI.
     names.filter(|name| name.parse::<std::net::IpAddr>().is_err()).collect()
-}
-
-fn log_ca_error(error: &IdentityError) -> Reason {
-    tracing::error!(%error, "failed to create pod CA");
-    Reason::InterceptNeedsRestart
 }

@@ -128,22 +128,14 @@ impl Ingress {
         let _ = outbound::set_socket_options(&tcp);
         let (stream, identity) = if port.mode.properties().tls {
             let handshake = self.tls.accept(&endpoint, port, tcp, peer_addr, &mut accepted.record);
-            let handshake_result = tokio::select! {
+            let result = tokio::select! {
                 biased;
                 result = handshake => result,
-                () = until_closed(&endpoint) => {
-                    accepted.record.deny(Reason::Draining);
-                    None
-                }
-                () = open_port.wait_for(PortStage::Closed) => {
-                    accepted.record.deny(Reason::Draining);
-                    None
-                }
+                () = until_closed(&endpoint) => return accepted.record.deny(Reason::Draining),
+                () = open_port.wait_for(PortStage::Closed) => return accepted.record.deny(Reason::Draining),
             };
-            match handshake_result {
-                Some(result) => result,
-                None => return,
-            }
+            let Some(established) = result else { return };
+            established
         } else {
             (Stream::Tcp(tcp), None)
         };
@@ -159,17 +151,9 @@ impl Ingress {
         peer_addr: SocketAddr,
     ) {
         let port = &open_port.spec;
-        let peer = policy_peer(&conn.caller);
-        let input = Input::ingress_connect(
-            conn.spec.workload.id.as_str(),
-            port.name.as_str(),
-            &peer,
-            peer_addr.ip().to_canonical(),
-        );
-        let permit = match self.decider.decide(input, &mut conn.record) {
-            Ok(permit) => permit,
-            Err(_) => return stream.abort().await,
-        };
+        let (peer, peer_ip) = (policy_peer(&conn.caller), peer_addr.ip().to_canonical());
+        let input = Input::ingress_connect(conn.spec.workload.id.as_str(), port.name.as_str(), &peer, peer_ip);
+        let Ok(permit) = self.decider.decide(input, &mut conn.record) else { return stream.abort().await };
         let _registration = self.registry.register(ConnectionInfo {
             decision_id: conn.record.decision_id().to_owned(),
             direction: Direction::Ingress,

@@ -41,12 +41,8 @@ impl ForwardedHeaders {
             None => "for=unknown".to_owned(),
         };
         let scheme = HeaderValue::from_static(if is_tls { "https" } else { "http" });
-        Self {
-            address: value(ip.map(|ip| ip.to_string()).unwrap_or_default()),
-            element: value(element),
-            scheme,
-            trusted_headers,
-        }
+        let address = value(ip.map(|ip| ip.to_string()).unwrap_or_default());
+        Self { address, element: value(element), scheme, trusted_headers }
     }
 
     /// Returns the headers that the peer is trusted to set.

@@ -5,20 +5,18 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use nova_daemon::guest::GuestStream;
-use tokio::io::AsyncWriteExt;
+use rustls::ProtocolVersion;
 
 use super::Ingress;
 use crate::authz::{Permit, until_revoked};
 use crate::cause::log_cause;
 use crate::conn::{Caller, Identified};
-use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::endpoint::port::OpenPort;
 use crate::identity::common_name;
 use crate::limits::flow::Flow;
-use crate::net::stream::Stream;
+use crate::net::stream::{Stream, write_and_flush};
 use crate::protocol::proxy_v2;
-use crate::proxy::copy;
-use crate::proxy::copy::CopyLimits;
+use crate::proxy::copy::{CopyLimits, copy_bidirectional};
 use crate::reason::Reason;
 
 /// Timeout for writing the PROXY protocol header. It is a few hundred bytes on a new connection, so the write only
@@ -59,13 +57,8 @@ pub(super) async fn proxy(
     let mut record = conn.record.into_sent();
     record.write_open();
     let revoked = until_revoked(&mut close_watcher, &ingress.decider, &permit);
-    let bounds = CopyLimits {
-        up: BandwidthLimiter::new(&conn.endpoint, Flow::ToGuest),
-        down: BandwidthLimiter::new(&conn.endpoint, Flow::FromGuest),
-        idle: conn.spec.limits.stream_idle_timeout,
-    };
-    let outcome =
-        copy::copy_bidirectional(stream.into(), Stream::Guest(Box::new(guest), link).into(), bounds, revoked).await;
+    let limits = CopyLimits::new(&conn.endpoint, &conn.spec, Flow::ToGuest);
+    let outcome = copy_bidirectional(stream.into(), Stream::Guest(Box::new(guest), link).into(), limits, revoked).await;
     record.add_bytes(outcome.from_caller, outcome.to_caller);
     record.set_close_reason(outcome.close);
 }
@@ -81,11 +74,7 @@ async fn send_proxy_header(
         tracing::warn!(%peer_addr, %error, "failed to build PROXY protocol header");
         Reason::Unsupported
     })?;
-    let write = async {
-        guest.write_all(&header).await?;
-        guest.flush().await
-    };
-    let result = tokio::time::timeout(PROXY_HEADER_TIMEOUT, write).await;
+    let result = tokio::time::timeout(PROXY_HEADER_TIMEOUT, write_and_flush(guest, &header)).await;
     result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(|error| {
         log_cause!(&error, "failed to send PROXY protocol header");
         Reason::GuestUnreachable
@@ -106,11 +95,7 @@ fn build_proxy_header(client: &Stream, peer_addr: SocketAddr, caller: &Caller) -
     let certificate = session.and_then(|session| session.peer_certificates()?.first());
     let common_name = certificate.and_then(common_name).unwrap_or_default();
     let tls = session.map(|session| proxy_v2::TlsInfo {
-        version: if session.protocol_version() == Some(rustls::ProtocolVersion::TLSv1_2) {
-            "TLS 1.2"
-        } else {
-            "TLS 1.3"
-        },
+        version: if session.protocol_version() == Some(ProtocolVersion::TLSv1_2) { "TLS 1.2" } else { "TLS 1.3" },
         alpn: session.alpn_protocol().unwrap_or_default(),
         server_name: session.server_name().unwrap_or_default(),
         certificate: certificate.map(AsRef::as_ref),

@@ -51,12 +51,6 @@ enum TlsAcceptError {
     Limit(&'static str),
 }
 
-impl From<HandshakeError> for TlsAcceptError {
-    fn from(failure: HandshakeError) -> Self {
-        Self::Failed(failure)
-    }
-}
-
 impl From<io::Error> for TlsAcceptError {
     fn from(error: io::Error) -> Self {
         log_cause!(&error, "TLS handshake with the client failed");
@@ -107,24 +101,18 @@ impl TlsTerminator {
                 return None;
             }
         };
+        let mutual = port.mode.properties().client_certificate;
         // Boxed so that the handshake state does not enlarge the long-lived connection future.
-        match Box::pin(self.handshake(endpoint, config, port.mode.properties().client_certificate, tcp, peer_addr.ip()))
-            .await
-        {
-            Ok(accepted) => Some(accepted),
-            Err(TlsAcceptError::Failed(failure)) => {
-                endpoint.handshake_stats.record_failure(HandshakeKind::Ingress, failure.as_str());
-                record.deny(failure.reason());
-                record.set_detail(failure.as_str());
-                None
-            }
-            Err(TlsAcceptError::Limit(detail)) => {
-                endpoint.handshake_stats.record_failure(HandshakeKind::Ingress, Reason::LimitConnections.as_str());
-                record.deny(Reason::LimitConnections);
-                record.set_detail(detail);
-                None
-            }
-        }
+        let handshake = Box::pin(self.handshake(endpoint, config, mutual, tcp, peer_addr.ip()));
+        let (reason, label, detail) = match handshake.await {
+            Ok(accepted) => return Some(accepted),
+            Err(TlsAcceptError::Failed(failure)) => (failure.reason(), failure.as_str(), failure.as_str()),
+            Err(TlsAcceptError::Limit(detail)) => (Reason::LimitConnections, Reason::LimitConnections.as_str(), detail),
+        };
+        endpoint.handshake_stats.record_failure(HandshakeKind::Ingress, label);
+        record.deny(reason);
+        record.set_detail(detail);
+        None
     }
 
     async fn handshake(
@@ -153,7 +141,8 @@ impl TlsTerminator {
         // No session ticket is sent that could carry the ACK, so without `TCP_QUICKACK` a client using Nagle's
         // algorithm stalls for the 40 ms delayed ACK.
         let _ = quickack(tls.get_ref().0);
-        let identity = mutual.then(|| peer_identity(tls.get_ref().1, &self.verifier)).transpose()?;
+        let identity = mutual.then(|| peer_identity(tls.get_ref().1, &self.verifier));
+        let identity = identity.transpose().map_err(TlsAcceptError::Failed)?;
         Ok((Stream::TlsServer(Box::new(tls)), identity))
     }
 
@@ -201,7 +190,6 @@ fn select_alpn(config: Arc<ServerConfig>, hello: &ClientHello<'_>) -> Arc<Server
     Arc::new(config)
 }
 
-/// Reads a complete ClientHello.
 async fn read_client_hello(
     endpoint: &Endpoint,
     tcp: TcpStream,
@@ -227,7 +215,7 @@ async fn run_evictable<T>(
         biased;
         result = timeout(time_limit, step) => match result {
             Ok(value) => Ok(value?),
-            Err(_) => Err(HandshakeError::Timeout.into()),
+            Err(_) => Err(TlsAcceptError::Failed(HandshakeError::Timeout)),
         },
         () = eviction.evicted() => Err(TlsAcceptError::Limit(DETAIL_SILENT)),
     }
@@ -263,11 +251,11 @@ mod tests {
         let verifier = PeerVerifier::new(Arc::new(TrustCell::from_pointee(trust)));
         let terminators = [(); 2].map(|()| TlsTerminator::new(Arc::clone(&verifier), Arc::default()));
         let serve = |endpoint: &Arc<Endpoint>| {
-            for (terminator, mode) in
-                terminators.iter().flat_map(|terminator| [(terminator, Mode::Mtls), (terminator, Mode::Tls)])
-            {
-                let first = terminator.config(endpoint, &port(mode)).unwrap();
-                assert!(Arc::ptr_eq(&first, &terminator.config(endpoint, &port(mode)).unwrap()));
+            for terminator in &terminators {
+                for port in [port(Mode::Mtls), port(Mode::Tls)] {
+                    let first = terminator.config(endpoint, &port).unwrap();
+                    assert!(Arc::ptr_eq(&first, &terminator.config(endpoint, &port).unwrap()));
+                }
             }
         };
         let removed = endpoint("a", "10.0.0.1", 3);

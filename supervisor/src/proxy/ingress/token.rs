@@ -75,7 +75,9 @@ impl BearerAuth {
         let Some((rules, presented)) = rules.zip(presented) else { return ingress.decider.decide(input, record) };
         let verified = match presented {
             Err(error) => return Err(deny(record, error)),
-            Ok(None) => return map_missing_token(ingress.decider.decide(input, record), record),
+            Ok(None) => {
+                return ingress.decider.decide(input, record).map_err(|reason| map_missing_token(reason, record));
+            }
             Ok(Some(token)) => self.verify(&token).map_err(|error| deny(record, error))?,
         };
         let (peer, issuer) = verified.audit_labels();
@@ -161,14 +163,12 @@ fn deny(record: &mut Record, error: TokenError) -> Reason {
 }
 
 /// Maps `no_grant` to `token_missing`, since a rule might allow the request if it had a token.
-fn map_missing_token(decision: Result<Permit, Reason>, record: &mut Record) -> Result<Permit, Reason> {
-    decision.map_err(|reason| {
-        if reason != Reason::NoGrant {
-            return reason;
-        }
-        record.deny(Reason::TokenMissing);
-        Reason::TokenMissing
-    })
+fn map_missing_token(reason: Reason, record: &mut Record) -> Reason {
+    if reason != Reason::NoGrant {
+        return reason;
+    }
+    record.deny(Reason::TokenMissing);
+    Reason::TokenMissing
 }
 
 fn digest(token: &str) -> [u8; 32] {
@@ -183,10 +183,7 @@ mod tests {
 
     fn extract(fields: &[&[u8]]) -> Result<Option<String>, TokenError> {
         let value = |field: &&[u8]| (header::AUTHORIZATION, HeaderValue::from_bytes(field).unwrap());
-        let headers = fields.iter().map(value).fold(HeaderMap::new(), |mut headers, (name, value)| {
-            headers.append(name, value);
-            headers
-        });
+        let headers = fields.iter().map(value).collect();
         extract_bearer_token(&headers).map(|token| token.map(str::to_owned))
     }
 

@@ -83,11 +83,8 @@ mod tests {
         let label = "x".repeat(60);
         let name = |n: usize| Host::parse(&format!("n{n}.{label}.{label}.{label}.example")).unwrap();
         let peer_with_many_names = |subject_len: usize| {
-            peer(CertificateNames {
-                dns: (0..64).map(name).collect(),
-                cn: None,
-                subject: Some(r#"""#.repeat(subject_len)),
-            })
+            let subject = Some(r#"""#.repeat(subject_len));
+            peer(CertificateNames { dns: (0..64).map(name).collect(), cn: None, subject })
         };
         let header = format_xfcc("spiffe://t/a", &peer_with_many_names(8));
         assert!((MAX_HEADER_LEN - 300..=MAX_HEADER_LEN).contains(&header.len()), "{}", header.len());
@@ -95,10 +92,7 @@ mod tests {
         assert!(header.contains(";Subject=") && last.starts_with('n') && last.ends_with(".example"), "{last}");
         // An oversized subject is dropped before any DNS name.
         let header = format_xfcc("spiffe://t/a", &peer_with_many_names(2047));
-        assert!(
-            header.starts_with("By=spiffe://t/a;Hash=ab;DNS=n0.") && header.len() <= MAX_HEADER_LEN,
-            "{}",
-            header.len()
-        );
+        assert!(header.starts_with("By=spiffe://t/a;Hash=ab;DNS=n0."), "{header}");
+        assert!(header.len() <= MAX_HEADER_LEN, "{}", header.len());
     }
 }

@@ -38,9 +38,6 @@ pub struct AuthorityCache(RefCell<Option<Rc<ParsedAuthority>>>);
 
 impl AuthorityCache {
     /// Parses an authority, reusing the cached result if the bytes are identical.
-    ///
-    /// # Errors
-    /// Returns [`Reason::BadDestination`] if it is invalid.
     pub(crate) fn get_or_parse(&self, raw: &[u8]) -> Result<Rc<ParsedAuthority>, Reason> {
         let mut last = self.0.borrow_mut();
         if let Some(cached) = last.as_ref().filter(|last| last.matches_raw(raw)) {

@@ -63,11 +63,8 @@ impl PendingUpgrade {
 
 impl CallState {
     pub(super) fn new(side: &impl ProxySide, gate: Option<GateHandle>) -> Self {
-        Self {
-            in_flight: Rc::new(InFlight::with_response_rules(side.limits().response_body.clone())),
-            gate,
-            ..Self::default()
-        }
+        let in_flight = Rc::new(InFlight::with_response_rules(side.limits().response_body.clone()));
+        Self { in_flight, gate, ..Self::default() }
     }
 
     /// Stores the current request's permit so that it can be re-evaluated on policy changes.
@@ -106,7 +103,6 @@ impl CallState {
         }
     }
 
-    /// Returns the tracker for the in-progress exchange.
     pub fn in_flight(&self) -> Rc<InFlight> {
         Rc::clone(&self.in_flight)
     }
@@ -177,10 +173,7 @@ impl CallState {
     pub(super) fn unrecorded_violation(&self) -> Option<ProtocolViolation> {
         let gate = self.gate.as_ref().filter(|_| !self.violation_recorded.get())?;
         let error = gate.diagnostic()?.clone();
-        Some(ProtocolViolation {
-            detail: error.reason.as_str(),
-            fault: Some(error),
-            decision_id: gate.decision_id().map(str::to_owned),
-        })
+        let decision_id = gate.decision_id().map(str::to_owned);
+        Some(ProtocolViolation { detail: error.reason.as_str(), fault: Some(error), decision_id })
     }
 }

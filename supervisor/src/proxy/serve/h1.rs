@@ -47,7 +47,7 @@ pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watc
             .keep_alive(!side.accepted_during_drain())
             .serve_connection(TokioIo::new(io), service)
             .with_upgrades();
-        let mut connection = std::pin::pin!(connection);
+        let mut connection = pin!(connection);
         let mut graceful_reason = Reason::Done;
         let mut shutdown = None;
         let set_busy = close_watcher.activity();
@@ -159,40 +159,38 @@ async fn dispatch<S: ProxySide>(
         }
         (prepared, None) => prepared,
     };
-    match prepared {
-        Ok(allowed) => {
-            let meter = Rc::clone(&allowed.forward.meter);
-            let mut forwarding = pin!(forward(side, allowed, call));
-            let response_future = poll_fn(|cx| {
-                let polled = forwarding.as_mut().poll(cx);
-                // HTTP/1.0 has no 1xx responses.
-                let send_interim = |interim| {
-                    if is_http11 {
-                        inserts.push_interim(&interim)
-                    }
-                };
-                call.in_flight.interims().send(cx, send_interim);
-                polled
-            });
-            let mut response = response_future.await?;
-            if accepts_trailers {
-                response = with_trailers(response, inserts);
-            }
-            // hyper cannot read another request if the upstream responds without consuming this request's body.
-            let is_upstream_error =
-                !response.status().is_success() && matches!(response.body(), ResponseBody::Forwarded(_));
-            let is_early_response = is_upstream_error && !meter.is_done();
-            // When connections are queued for admission, do not hold a reservation while idle.
-            if is_early_response || side.endpoint().is_crowded(side.flow()) {
-                response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-            }
-            Ok(response)
-        }
+    let allowed = match prepared {
+        Ok(allowed) => allowed,
         Err(denial) => {
             side.audit().throttle_denial(&side.spec().pod_uid).await;
-            Ok(*denial)
+            return Ok(*denial);
         }
+    };
+    let meter = Rc::clone(&allowed.forward.meter);
+    let mut forwarding = pin!(forward(side, allowed, call));
+    let response_future = poll_fn(|cx| {
+        let polled = forwarding.as_mut().poll(cx);
+        // HTTP/1.0 has no 1xx responses.
+        let send_interim = |interim| {
+            if is_http11 {
+                inserts.push_interim(&interim)
+            }
+        };
+        call.in_flight.interims().send(cx, send_interim);
+        polled
+    });
+    let mut response = response_future.await?;
+    if accepts_trailers {
+        response = with_trailers(response, inserts);
     }
+    // hyper cannot read another request if the upstream responds without consuming this request's body.
+    let is_upstream_error = !response.status().is_success() && matches!(response.body(), ResponseBody::Forwarded(_));
+    let is_early_response = is_upstream_error && !meter.is_done();
+    // When connections are queued for admission, do not hold a reservation while idle.
+    if is_early_response || side.endpoint().is_crowded(side.flow()) {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    Ok(response)
 }
 
 /// Forwards trailers to a client that accepts them.

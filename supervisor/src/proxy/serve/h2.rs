@@ -65,7 +65,6 @@ struct Http2Server<'a, S> {
     has_request: bool,
     /// Whether a drain began before any request arrived, making the first request the last.
     close_after_first_request: bool,
-    /// Whether the client closed the connection.
     client_closed: bool,
     /// The reason to record if the connection closes cleanly.
     graceful_reason: Reason,
@@ -309,8 +308,6 @@ fn error_outcome(error: &h2::Error) -> ServeOutcome {
         ErrorCode::STREAM_CLOSED => "h2_stream_closed",
         _ => "h2_protocol",
     });
-    ServeOutcome {
-        reason: if detail.is_some() { Reason::Malformed } else { Reason::Reset },
-        violation: detail.map(Into::into),
-    }
+    let reason = if detail.is_some() { Reason::Malformed } else { Reason::Reset };
+    ServeOutcome { reason, violation: detail.map(Into::into) }
 }

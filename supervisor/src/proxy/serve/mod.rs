@@ -45,8 +45,7 @@ use crate::limits::flow::Flow;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::policy::active::PolicyCell;
 use crate::protocol::framing::{RejectionDiagnostic, unescape_target};
-use crate::proxy::copy;
-use crate::proxy::copy::ForwardRequest;
+use crate::proxy::copy::{self, ForwardRequest};
 use crate::reason::Reason;
 
 pub use self::authority::{AuthorityCache, ParsedAuthority};
@@ -189,7 +188,6 @@ impl PreparedRequest {
 
 /// The outcome of serving a connection.
 pub struct ServeOutcome {
-    /// The reason the connection closed.
     pub reason: Reason,
     /// A protocol violation that occurred outside any request.
     pub violation: Option<ProtocolViolation>,
@@ -254,22 +252,15 @@ async fn buffer_body(
 ) -> Result<PreparedRequest, Result<Response<ResponseBody>, NoResponseError>> {
     let meter = Rc::clone(&prepared.forward.meter);
     let span = prepared.record.span();
-    match side
-        .process_body(&prepared.permit, prepared.forward, prepared.body, &mut prepared.record)
-        .instrument(span)
-        .await
-    {
+    let processing = side.process_body(&prepared.permit, prepared.forward, prepared.body, &mut prepared.record);
+    match processing.instrument(span).await {
         Ok(forward) => Ok(PreparedRequest { forward, ..prepared }),
         Err(reason) => {
             let mut record = AttemptRecord::Unsent(prepared.record);
             let reason = call.record_unsent(&mut record, reason, &meter).map_err(Err)?;
             side.audit().throttle_denial(&side.spec().pod_uid).await;
-            Err(Ok(error_response(
-                &mut record,
-                reason,
-                prepared.summary.map(|summary| summary.format()).as_deref(),
-                prepared.error_format,
-            )))
+            let summary = prepared.summary.map(|summary| summary.format());
+            Err(Ok(error_response(&mut record, reason, summary.as_deref(), prepared.error_format)))
         }
     }
 }
@@ -288,7 +279,6 @@ async fn forward(
         };
     }
     let PreparedRequest { permit, forward, record, error_format, summary, .. } = prepared;
-    let summary = || summary.as_ref().map(RequestSummary::format);
     let meter = Rc::clone(&forward.meter);
     let span = record.span();
     let connect = async |record: &mut Record| side.connect(&permit, record).await;
@@ -301,7 +291,7 @@ async fn forward(
                 // app noticed first.
                 return Err(NoResponseError);
             }
-            Ok(error_response(&mut record, reason, summary().as_deref(), error_format))
+            Ok(error_response(&mut record, reason, summary.map(|summary| summary.format()).as_deref(), error_format))
         }
     }
 }

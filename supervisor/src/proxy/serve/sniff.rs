@@ -39,10 +39,8 @@ pub(super) async fn detect_version(
         biased;
         reason = until_close_required(side, close_watcher) => Err(reason),
         read = timeout(side.limits().idle_timeout, read_preface(stream, side.limits().request_head.head_timeout)) => match read {
-            Ok(Ok(stream)) => {
-                let is_preface = stream.prefix().starts_with(PREFACE);
-                Ok((if is_preface { HttpVersion::Http2 } else { HttpVersion::Http1 }, stream))
-            }
+            Ok(Ok(stream)) if stream.prefix().starts_with(PREFACE) => Ok((HttpVersion::Http2, stream)),
+            Ok(Ok(stream)) => Ok((HttpVersion::Http1, stream)),
             Ok(Err(error)) if error.kind() == io::ErrorKind::TimedOut => Err(Reason::IdleTimeout),
             Ok(Err(error)) => {
                 log_cause!(&error, "failed to read from the client");

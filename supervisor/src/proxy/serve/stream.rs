@@ -107,10 +107,8 @@ async fn handle_request(
     if end_of_stream {
         return Ok(());
     }
-    match send_body(body, &mut stream, watcher, SEND_STALL_TIMEOUT).await {
-        Ok(()) => Ok(()),
-        Err(interrupt) => interrupt.finish(|code| stream.send_reset(code)),
-    }
+    let sent = send_body(body, &mut stream, watcher, SEND_STALL_TIMEOUT).await;
+    sent.or_else(|interrupt| interrupt.finish(|code| stream.send_reset(code)))
 }
 
 /// Sends a response body, propagating the client's flow control to the upstream as backpressure.
@@ -234,27 +232,23 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn aborts_stream_on_stalled_window() {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let local = tokio::task::LocalSet::new();
-        local.block_on(&runtime, async {
-            let (server_io, client_io) = tokio::io::duplex(64 * 1024);
-            let (mut client, connection) =
-                h2::client::Builder::new().initial_window_size(0).handshake::<_, Bytes>(client_io).await.unwrap();
-            tokio::task::spawn_local(async move { drop(connection.await) });
-            let request = Request::get("http://a/").body(()).unwrap();
-            let (_response, _) = client.send_request(request, true).unwrap();
-            let mut server = h2::server::handshake(server_io).await.unwrap();
-            let (_, mut respond) = server.accept().await.unwrap().unwrap();
-            tokio::task::spawn_local(async move { while server.accept().await.is_some() {} });
-            let mut stream = respond.send_response(Response::new(()), false).unwrap();
-            let call = CallState::default();
-            let mut watcher =
-                StreamWatcher { call: &call, body_drain: None, aborted: Box::pin(call.abort_signal.notified()) };
-            let body = ResponseBody::Text(Full::new(Bytes::from_static(b"never taken")));
-            let interrupt = send_body(body, &mut stream, &mut watcher, Duration::from_millis(50)).await;
-            assert!(matches!(interrupt, Err(InterruptedError::Aborted)));
-        });
+    #[tokio::test]
+    async fn aborts_stream_on_stalled_window() {
+        let (server_io, client_io) = tokio::io::duplex(64 * 1024);
+        let (mut client, connection) =
+            h2::client::Builder::new().initial_window_size(0).handshake::<_, Bytes>(client_io).await.unwrap();
+        tokio::spawn(async move { drop(connection.await) });
+        let request = Request::get("http://a/").body(()).unwrap();
+        let (_response, _) = client.send_request(request, true).unwrap();
+        let mut server = h2::server::handshake(server_io).await.unwrap();
+        let (_, mut respond) = server.accept().await.unwrap().unwrap();
+        tokio::spawn(async move { while server.accept().await.is_some() {} });
+        let mut stream = respond.send_response(Response::new(()), false).unwrap();
+        let call = CallState::default();
+        let mut watcher =
+            StreamWatcher { call: &call, body_drain: None, aborted: Box::pin(call.abort_signal.notified()) };
+        let body = ResponseBody::Text(Full::new(Bytes::from_static(b"never taken")));
+        let interrupt = send_body(body, &mut stream, &mut watcher, Duration::from_millis(50)).await;
+        assert!(matches!(interrupt, Err(InterruptedError::Aborted)));
     }
 }

@@ -16,10 +16,8 @@ use crate::authz::until_revoked;
 use crate::conn::body::ResponseBody;
 use crate::conn::reply::error_response;
 use crate::conn::{CloseWatcher, into_raw_stream};
-use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::jwt::TokenError;
-use crate::proxy::copy;
-use crate::proxy::copy::{CopyLimits, UpgradeOutcome};
+use crate::proxy::copy::{self, CopyLimits, UpgradeOutcome, copy_bidirectional};
 use crate::reason::Reason;
 use crate::tls::until_distrusted;
 
@@ -43,18 +41,15 @@ pub(super) async fn forward_handshake(
     let meter = Rc::clone(&forward.meter);
     let connect = async |record: &mut Record| side.connect(&permit, record).await;
     let span = record.span();
-    let (response, client) = match copy::upgrade(forward, record, connect).instrument(span).await {
+    let response = match copy::upgrade(forward, record, connect).instrument(span).await {
         Ok(UpgradeOutcome::Switched { response, upstream, record }) => {
             call.pending_upgrade.replace(Some(PendingUpgrade { client, upstream, permit, record }));
             return Ok(response);
         }
-        Ok(UpgradeOutcome::Declined(response)) => (response, client),
+        Ok(UpgradeOutcome::Declined(response)) => response,
         Err((mut record, reason)) => {
             let reason = call.record_failure(&mut record, reason, &meter)?;
-            (
-                error_response(&mut record, reason, summary.map(|summary| summary.format()).as_deref(), error_format),
-                client,
-            )
+            error_response(&mut record, reason, summary.map(|summary| summary.format()).as_deref(), error_format)
         }
     };
     call.set_denied_upgrade(client);
@@ -76,11 +71,7 @@ pub(super) async fn proxy_upgraded(
     record.write_open();
     // As with other opaque streams, there is no way to tell that the connection is idle.
     close_watcher.disable_eviction();
-    let bounds = CopyLimits {
-        up: BandwidthLimiter::new(side.endpoint(), side.flow()),
-        down: BandwidthLimiter::new(side.endpoint(), side.flow().reverse()),
-        idle: side.spec().limits.stream_idle_timeout,
-    };
+    let limits = CopyLimits::new(side.endpoint(), side.spec(), side.flow());
     let callee = upstream.callee().cloned();
     let revoked = async {
         tokio::select! {
@@ -90,8 +81,7 @@ pub(super) async fn proxy_upgraded(
             () = until_distrusted(callee.as_deref()) => Reason::UpstreamIdentity,
         }
     };
-    let outcome =
-        copy::copy_bidirectional(client.into(), upstream.into(), bounds, revoked).instrument(record.span()).await;
+    let outcome = copy_bidirectional(client.into(), upstream.into(), limits, revoked).instrument(record.span()).await;
     record.add_bytes(outcome.from_caller, outcome.to_caller);
     record.set_close_reason(outcome.close);
     if outcome.close == Reason::TokenInvalid {

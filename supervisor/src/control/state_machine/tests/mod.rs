@@ -133,7 +133,6 @@ proptest! {
     }
 }
 
-/// Returns a simulator whose endpoint is serving.
 fn serving(is_hybrid: bool) -> Simulator {
     serving_with(make_spec(&[1], is_hybrid, true))
 }
@@ -159,14 +158,14 @@ fn blocks_egress_until_route_exists() {
     let mut sim = Simulator::new(make_spec(&[1], false, true));
     for _ in 0..3 {
         sim.complete_route(false);
-        assert_eq!(sim.reports.last(), Some(&(Phase::SvidReady, PhaseReason::RouteMissing)));
+        assert_eq!(sim.last_report(), (Phase::SvidReady, PhaseReason::RouteMissing));
         sim.respond(true);
         assert_eq!(sim.stage, EndpointStage::Waiting);
         sim.wait(timing().max_retry_delay);
     }
     sim.complete_route(true);
     sim.respond(true);
-    assert_eq!(sim.reports.last(), Some(&(Phase::SvidReady, PhaseReason::Normal)));
+    assert_eq!(sim.last_report(), (Phase::SvidReady, PhaseReason::Normal));
     assert_eq!(sim.stage, EndpointStage::EgressOnly);
 }
 
@@ -178,11 +177,7 @@ fn rechecks_after_spec_change() {
     sim.update_desired(|desired| desired.spec = make_spec(&[1], false, true));
     assert!(!sim.has_reported(Phase::Serving));
     sim.respond(true);
-    assert_eq!(
-        sim.reports.last(),
-        Some(&(Phase::Healthy, PhaseReason::WaitingForReady)),
-        "the check used the old spec"
-    );
+    assert_eq!(sim.last_report(), (Phase::Healthy, PhaseReason::WaitingForReady), "the check used the old spec");
     sim.respond(true);
     assert!(sim.has_reported(Phase::Serving), "should recheck without a delay");
 }
@@ -241,14 +236,10 @@ fn resumes_only_hybrid_guest() {
     for is_hybrid in [false, true] {
         let mut sim = serving(is_hybrid);
         sim.update_desired(|desired| desired.suspended = true);
-        assert_eq!(sim.reports.last(), Some(&(Phase::Waiting, PhaseReason::PresenceLost)));
+        assert_eq!(sim.last_report(), (Phase::Waiting, PhaseReason::PresenceLost));
         assert_eq!(sim.has_acceptor, is_hybrid);
         sim.update_desired(|desired| desired.suspended = false);
-        assert_eq!(
-            sim.reports.last(),
-            Some(&(Phase::Waiting, PhaseReason::PresenceLost)),
-            "should not resume immediately"
-        );
+        assert_eq!(sim.last_report(), (Phase::Waiting, PhaseReason::PresenceLost), "should not resume immediately");
         sim.wait(MIN_SUSPEND_TIME);
         sim.complete_route(true);
         sim.respond(true);

@@ -3,7 +3,6 @@
 
 use super::*;
 
-/// Fails enough checks to make the app unhealthy.
 fn make_unhealthy(sim: &mut Simulator) {
     for _ in 0..3 {
         sim.wait(Duration::from_secs(2));
@@ -20,7 +19,7 @@ fn hands_over_while_unhealthy() {
     assert!(!sim.handed_over && sim.advertised.0 == Some(false), "the other instance has not been detected yet");
     sim.set_other_serving(true);
     assert_eq!(sim.ports, BTreeMap::from([(1, false)]));
-    assert_eq!(sim.reports.last().map(|(phase, _)| *phase), Some(Phase::Unhealthy));
+    assert_eq!(sim.last_report().0, Phase::Unhealthy);
     sim.set_other_serving(false);
     assert_eq!(sim.ports, BTreeMap::from([(1, true)]), "should listen again to return errors");
     sim.set_other_serving(true);
@@ -37,7 +36,7 @@ fn hands_over_after_guest_loss() {
         sim.update_desired(|desired| desired.suspended = true);
         sim.set_other_serving(true);
         assert!(sim.handed_over);
-        assert_eq!(sim.reports.last(), Some(&(Phase::Waiting, PhaseReason::PresenceLost)));
+        assert_eq!(sim.last_report(), (Phase::Waiting, PhaseReason::PresenceLost));
         sim.set_other_serving(false);
         assert!(!sim.handed_over);
     }
@@ -56,7 +55,7 @@ fn hands_over_while_denying_all() {
     for is_known in [false, true] {
         let mut sim = serving(true);
         set_policy(&mut sim, false, is_known);
-        assert_eq!(sim.reports.last().map(|(phase, _)| *phase), Some(Phase::Unhealthy));
+        assert_eq!(sim.last_report().0, Phase::Unhealthy);
         sim.set_other_serving(true);
         assert!(sim.handed_over);
         sim.wait(Duration::from_secs(2));

@@ -12,7 +12,6 @@ use crate::endpoint::EndpointSpec;
 use crate::net::routes::RouteError;
 use crate::reason::Reason;
 
-/// Returns timings with a short abort deadline.
 pub(super) fn timing() -> Timing {
     Timing { abort_timeout: Duration::from_millis(200), ..Timing::default() }
 }
@@ -81,7 +80,6 @@ pub(super) struct Simulator {
     was_healthy: bool,
     pub(super) reports: Vec<(Phase, PhaseReason)>,
     pub(super) drained: Vec<(PhaseReason, usize)>,
-    /// Number of timer events.
     pub(super) timer_events: usize,
 }
 
@@ -131,14 +129,13 @@ impl Simulator {
 
     fn now(&self) -> Conditions {
         let has_svid = self.watches_svid && !self.is_expired && matches!(self.svid, SvidStatus::Ready { .. });
-        let (is_known, decides, is_quiet) = (self.is_known, self.decides, self.open == 0);
         Conditions {
             time: self.time,
             has_svid,
-            is_in_policy: is_known,
-            can_authorize: decides,
+            is_in_policy: self.is_known,
+            can_authorize: self.decides,
             open_connections: self.open,
-            is_idle: is_quiet,
+            is_idle: self.open == 0,
         }
     }
 
@@ -169,10 +166,8 @@ impl Simulator {
         match step {
             Action::Stage(stage) => {
                 assert!(stage >= EndpointStage::Draining || !terminating, "a terminating endpoint must not serve");
-                assert!(
-                    stage != EndpointStage::Draining || self.stage > EndpointStage::Waiting,
-                    "draining must not enable egress"
-                );
+                let had_egress = self.stage > EndpointStage::Waiting;
+                assert!(stage != EndpointStage::Draining || had_egress, "draining must not enable egress");
                 let may_decide = self.is_known && self.decides;
                 let may_serve = self.now().has_svid && may_decide && self.was_healthy && !self.desired.suspended;
                 assert!(stage != EndpointStage::Serving || may_serve && self.ports.values().all(|listens| *listens));
@@ -208,10 +203,8 @@ impl Simulator {
                 self.adds_route = true;
             }
             Action::ReleaseRoute => {
-                assert!(
-                    terminating && !self.adds_route && self.stage == EndpointStage::Closed,
-                    "the route must be released last"
-                );
+                let is_closed = self.stage == EndpointStage::Closed;
+                assert!(terminating && !self.adds_route && is_closed, "the route must be released last");
                 self.releases_route = true;
             }
             Action::FetchCredentials => self.pending = Some(PendingRequest::Credentials),
@@ -252,12 +245,8 @@ impl Simulator {
         if self.machine.is_terminated() {
             let held = (self.has_acceptor, self.watches_svid, self.has_route, self.adds_route, self.releases_route);
             assert_eq!(held, (false, false, false, false, false), "a terminated endpoint must hold no resources");
-            assert!(
-                self.ports.is_empty()
-                    && self.advertised.0.is_none()
-                    && self.pending.is_none()
-                    && self.drained.len() == 1
-            );
+            assert!(self.ports.is_empty() && self.advertised.0.is_none() && self.pending.is_none());
+            assert_eq!(self.drained.len(), 1);
         }
     }
 
@@ -284,7 +273,6 @@ impl Simulator {
         }
     }
 
-    /// Completes the pending route request.
     pub(super) fn complete_route(&mut self, succeeds: bool) {
         if self.adds_route {
             (self.adds_route, self.has_route) = (false, succeeds);
@@ -303,6 +291,10 @@ impl Simulator {
             self.send(Event::Timeout);
         }
         self.time = until;
+    }
+
+    pub(super) fn last_report(&self) -> (Phase, PhaseReason) {
+        *self.reports.last().unwrap()
     }
 
     pub(super) fn has_reported(&self, phase: Phase) -> bool {

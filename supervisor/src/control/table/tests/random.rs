@@ -19,8 +19,7 @@ enum Op {
     Snapshot(bool, Vec<EndpointSpec>),
     /// The next terminating task exits.
     TaskExit,
-    GuestLost(usize),
-    GuestRestored(usize),
+    Presence(usize, bool),
 }
 
 fn any_spec() -> impl Strategy<Value = EndpointSpec> {
@@ -42,8 +41,7 @@ fn any_op() -> impl Strategy<Value = Op> {
         2 => (prop::bool::weighted(0.3), prop::collection::vec(any_spec(), 0..5))
             .prop_map(|(resets, specs)| Op::Snapshot(resets, specs)),
         6 => Just(Op::TaskExit),
-        1 => (0..PODS.len()).prop_map(Op::GuestLost),
-        1 => (0..PODS.len()).prop_map(Op::GuestRestored),
+        2 => (0..PODS.len(), any::<bool>()).prop_map(|(pod, is_present)| Op::Presence(pod, is_present)),
     ]
 }
 
@@ -107,13 +105,9 @@ impl Model {
                 self.undrained.remove(&(pod, task.generation));
                 self.table.on_task_exit(&EndpointKey::from_spec(&task))
             }
-            Op::GuestLost(pod) => {
+            Op::Presence(pod, is_present) => {
                 let Some(task) = self.running.get(PODS[pod]) else { return };
-                self.table.presence_lost(&EndpointKey::from_spec(task))
-            }
-            Op::GuestRestored(pod) => {
-                let Some(task) = self.running.get(PODS[pod]) else { return };
-                self.table.presence_restored(&EndpointKey::from_spec(task))
+                self.table.set_presence(&EndpointKey::from_spec(task), is_present)
             }
         };
         actions.into_iter().for_each(|action| self.execute(action));
@@ -128,11 +122,8 @@ impl Model {
             _ => None,
         });
         let is_compared = matches!(rejection, Some(PhaseReason::ImmutableField | PhaseReason::DrainingAlready));
-        assert!(
-            !(is_first && is_compared),
-            "{pod} {} was confused with a generation of an earlier epoch",
-            spec.generation
-        );
+        let generation = spec.generation;
+        assert!(!(is_first && is_compared), "{pod} {generation} was confused with a generation of an earlier epoch");
         match rejection {
             Some(PhaseReason::IpInUse | PhaseReason::CidInUse | PhaseReason::WorkloadInUse) => {
                 drop(self.parked.insert(pod, spec))
@@ -167,8 +158,9 @@ impl Model {
             Action::Forget(pod) => assert!(!self.running.contains_key(pod.as_str()), "{pod} is still running"),
             Action::Resend(_) => {}
             Action::Report(status) => {
+                let holds_resources = self.undrained.contains(&(status.pod, status.generation));
                 assert!(
-                    status.phase != Phase::Drained || !self.undrained.contains(&(status.pod, status.generation)),
+                    status.phase != Phase::Drained || !holds_resources,
                     "reported as drained while holding resources"
                 );
             }
@@ -195,9 +187,8 @@ impl Model {
     /// Linear-scan reference for the table's ownership indexes.
     fn has_conflict(&self, spec: &EndpointSpec) -> bool {
         let others = self.table.entries.iter().filter(|(pod, _)| **pod != spec.pod_uid);
-        others
-            .flat_map(|(_, entry)| std::iter::once(entry.spec()).chain(entry.next()))
-            .any(|other| conflict(spec, other).is_some())
+        let mut specs = others.flat_map(|(_, entry)| std::iter::once(entry.spec()).chain(entry.next()));
+        specs.any(|other| conflict(spec, other).is_some())
     }
 }
 

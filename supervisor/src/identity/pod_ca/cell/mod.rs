@@ -45,17 +45,9 @@ pub enum CaExpiry {
     /// All CAs that the guest confirmed have expired.
     Expired,
     /// The CA expires soon, and the guest has no successor installed.
-    NoSuccessor {
-        /// The CA's expiry time.
-        expires_at: SystemTime,
-    },
+    NoSuccessor { expires_at: SystemTime },
     /// The CA expires soon, and its successor is installed. Programs started since then trust both.
-    HasSuccessor {
-        /// The CA's expiry time.
-        expires_at: SystemTime,
-        /// The successor's creation time.
-        successor_created_at: SystemTime,
-    },
+    HasSuccessor { expires_at: SystemTime, successor_created_at: SystemTime },
 }
 
 /// A snapshot of the CAs that a guest should trust.
@@ -96,7 +88,6 @@ impl PodCaCell {
     /// signed by a previous intermediate.
     ///
     /// # Errors
-    ///
     /// Same as [`PodCaIssuer::create_ca`]. The cell is then left unchanged.
     pub(crate) fn renew(
         &self,
@@ -161,10 +152,10 @@ impl PodCaCell {
             entries.iter().filter(|entry| entry.installed && !entry.ca.is_invalid_at(now)).map(|entry| &entry.ca);
         let Some(oldest) = installed.next() else { return (!entries.is_empty()).then_some(CaExpiry::Expired) };
         let expires_at = oldest.expires_soon(now).then(|| oldest.not_after())?;
-        Some(installed.next().map_or(CaExpiry::NoSuccessor { expires_at }, |next| CaExpiry::HasSuccessor {
-            expires_at,
-            successor_created_at: next.created_at(),
-        }))
+        Some(match installed.next() {
+            Some(next) => CaExpiry::HasSuccessor { expires_at, successor_created_at: next.created_at() },
+            None => CaExpiry::NoSuccessor { expires_at },
+        })
     }
 
     /// Removes all CAs. Their keys are dropped once no handshake uses them.

@@ -1,13 +1,10 @@
 use std::time::Duration;
 
 use super::*;
+use crate::identity::pod_ca::tests::names;
 
 const HOUR: Duration = Duration::from_secs(3600);
 const LIFETIME: Duration = Duration::from_secs(16 * 3600);
-
-fn names(list: &[&str]) -> BTreeSet<String> {
-    list.iter().map(|name| (*name).to_owned()).collect()
-}
 
 /// A simulated guest with a virtual clock.
 struct Guest {
@@ -136,17 +133,12 @@ fn reports_expiry_and_successor() {
     assert_eq!(expiry_at(LIFETIME / 2), None);
     let snapshot = guest.refresh(LIFETIME / 2, &["api.test"]);
     let expires_at = guest.start + LIFETIME;
-    assert_eq!(
-        expiry_at(LIFETIME - HOUR),
-        Some(CaExpiry::NoSuccessor { expires_at }),
-        "an unconfirmed CA is not a successor"
-    );
+    let unconfirmed = expiry_at(LIFETIME - HOUR);
+    assert_eq!(unconfirmed, Some(CaExpiry::NoSuccessor { expires_at }), "an unconfirmed CA is not a successor");
     assert_eq!(expiry_at(LIFETIME), Some(CaExpiry::Expired));
     guest.cell.confirm(&snapshot);
-    assert_eq!(
-        expiry_at(LIFETIME - HOUR),
-        Some(CaExpiry::HasSuccessor { expires_at, successor_created_at: guest.start + LIFETIME / 2 })
-    );
+    let successor_created_at = guest.start + LIFETIME / 2;
+    assert_eq!(expiry_at(LIFETIME - HOUR), Some(CaExpiry::HasSuccessor { expires_at, successor_created_at }));
     assert_eq!(expiry_at(LIFETIME), None);
 }
 

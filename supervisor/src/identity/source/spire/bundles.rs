@@ -4,7 +4,6 @@
 //! federated with it. The second condition is needed because bundle streams keep reporting removed domains.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -20,6 +19,7 @@ use x509_parser::asn1_rs::{FromDer, Sequence};
 
 use super::SpireConfig;
 use super::agent::{AgentClient, describe_status, next_message};
+use crate::identity::subscription::publish_bundles;
 use crate::identity::{FederatedBundle, IdentityError, RootSet, TrustBundles, TrustDomain};
 
 /// The latest trust bundles received from the agent.
@@ -74,11 +74,8 @@ impl BundleStore {
     pub(super) fn readiness_error(&self) -> Option<String> {
         let state = self.lock_state();
         let no_update_yet = || "no trust bundle received from the SPIRE agent yet".to_owned();
-        self.trust_bundles
-            .borrow()
-            .local_roots()
-            .is_empty()
-            .then(|| state.agent_error.clone().unwrap_or_else(no_update_yet))
+        let has_no_roots = self.trust_bundles.borrow().local_roots().is_empty();
+        has_no_roots.then(|| state.agent_error.clone().unwrap_or_else(no_update_yet))
     }
 
     pub(super) fn warnings(&self) -> Vec<String> {
@@ -138,13 +135,7 @@ impl BundleStore {
             Some((domain.clone(), FederatedBundle { name: FederatedBundle::default_name(domain), roots }))
         });
         let current = TrustBundles::new(self.local_domain.clone(), local_roots).with_federated(federated.collect());
-        self.trust_bundles.send_if_modified(|previous| {
-            let changed = !current.same_as(previous);
-            if changed {
-                *previous = Arc::new(current);
-            }
-            changed
-        });
+        publish_bundles(&self.trust_bundles, current);
     }
 }
 
@@ -172,9 +163,8 @@ impl Drop for FederationGuard {
 /// Watches the X.509 bundles of all trust domains. Never returns.
 pub(super) async fn watch_x509_bundles(agent: Arc<AgentClient>, config: Arc<SpireConfig>, bundles: Arc<BundleStore>) {
     let on_message = |message: SubscribeToX509BundlesResponse| {
-        bundles.update(
-            message.ca_certificates.into_iter().map(|(domain, der)| (strip_scheme(&domain).to_owned(), der)).collect(),
-        );
+        let roots = message.ca_certificates.into_iter();
+        bundles.update(roots.map(|(domain, der)| (strip_scheme(&domain).to_owned(), der)).collect());
     };
     let on_error = |status: &Status| {
         let error = describe_status(status, &config);

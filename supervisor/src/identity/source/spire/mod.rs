@@ -56,9 +56,8 @@ pub struct SpireConfig {
 /// Timeouts and intervals of the SPIRE source. Production uses the defaults.
 #[derive(Debug, Clone, Copy)]
 pub struct SpireTiming {
-    /// Initial backoff after a failed call.
+    /// Bounds of the backoff after a failed call.
     pub min_backoff: Duration,
-    /// Maximum backoff.
     pub max_backoff: Duration,
     /// How long to keep an SVID that the agent no longer reports. The agent may have just started, or may be signing
     /// the next one.
@@ -120,7 +119,6 @@ impl SpireSource {
     /// Creates the source. It does not contact the agent until it is run, so the node can start without one.
     ///
     /// # Errors
-    ///
     /// Fails if the trust domain is invalid.
     pub fn new(config: SpireConfig, timing: SpireTiming) -> Result<Self, IdentityError> {
         let (command_tx, command_rx) = mpsc::unbounded_channel();

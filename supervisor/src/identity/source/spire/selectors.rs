@@ -9,7 +9,6 @@ use toml::de::DeValue;
 
 use crate::identity::IdentityRequest;
 
-/// The placeholders allowed in a template.
 const PLACEHOLDERS: [&str; 3] = ["{pod_uid}", "{workload}", "{tenant}"];
 
 /// A selector type and a value with placeholders, such as `nova:pod_uid:{pod_uid}`.

@@ -4,8 +4,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nova_bundle::BundleError;
 
-use super::{BundleFeed, PollState, is_retry_due, lock};
+use super::{BundleFeed, PollState, is_retry_due};
 use crate::policy::bundles::rejection::BundleLoadError;
+use crate::sync::lock;
 
 impl BundleFeed {
     /// Warns once when the active bundle expires, and deactivates it after the grace period. Returns true if it was

@@ -11,14 +11,13 @@
 mod expiry;
 mod watch;
 
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::digest;
 use nova_daemon::component::Component;
-use nova_daemon::file_watch;
-use nova_daemon::file_watch::{Fingerprint, fingerprint};
+use nova_daemon::file_watch::{self, Fingerprint, fingerprint};
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_engine::engine::Policy;
 use nova_proto::ids::WorkloadId;
@@ -31,6 +30,7 @@ use super::store::{BundleStore, StoreError};
 use super::verifier::{self, Verifier};
 use crate::config::{BundleSource, PolicyConfig};
 use crate::policy::active::PolicyCell;
+use crate::sync::lock;
 
 /// Delay before retrying a bundle that was rejected for a transient cause, such as a full disk or a wrong clock.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -57,7 +57,6 @@ pub struct BundleFeed {
     verifier: Verifier,
     source: BundleSource,
     timing: FetchTiming,
-    keys: PathBuf,
     grace: Duration,
     min_serial: u64,
     on_activate: OnActivate,
@@ -78,9 +77,6 @@ struct PollState {
 
 impl BundleFeed {
     /// Opens and locks the bundle store. No policy is active until [`BundleFeed::start`] is called.
-    ///
-    /// # Errors
-    /// Fails if the store is unusable, writable by other users, or locked by another supervisor.
     pub fn open(
         config: &PolicyConfig,
         node: &str,
@@ -93,7 +89,6 @@ impl BundleFeed {
             verifier: Verifier::new(config.keys.clone(), config.key_id.clone(), node.to_owned()),
             source: config.source.clone(),
             timing: FetchTiming::default(),
-            keys: config.keys.clone(),
             grace: config.stale_grace,
             min_serial: config.min_serial,
             on_activate,
@@ -102,20 +97,20 @@ impl BundleFeed {
         })
     }
 
-    /// Sets the node's trust domain.
     #[must_use]
-    pub(crate) fn with_trust_domain(self, trust_domain: &str) -> Self {
-        Self { verifier: self.verifier.with_trust_domain(trust_domain), ..self }
+    pub(crate) fn with_trust_domain(mut self, trust_domain: &str) -> Self {
+        trust_domain.clone_into(&mut self.verifier.trust_domain);
+        self
     }
 
     /// Sets the workload that this instance is dedicated to, if any, so that it also accepts bundles scoped to that
     /// workload.
     #[must_use]
-    pub fn dedicated_to(self, dedicated: Option<WorkloadId>) -> Self {
-        Self { verifier: self.verifier.dedicated_to(dedicated), ..self }
+    pub fn dedicated_to(mut self, dedicated: Option<WorkloadId>) -> Self {
+        self.verifier.dedicated = dedicated;
+        self
     }
 
-    /// Overrides the timing of requests to the bundle server.
     #[must_use]
     pub fn with_timing(self, timing: FetchTiming) -> Self {
         Self { timing, ..self }
@@ -157,7 +152,7 @@ impl BundleFeed {
     /// Loads the policy of an earlier revision, if its bundle is still stored and still verifies. The policy may have
     /// expired, so use it only for replay.
     pub fn by_revision(&self, revision: &str, now: SystemTime) -> Option<Arc<Policy>> {
-        let is_active = lock(&self.state).active.as_ref().is_some_and(|is_active| is_active.revision == revision);
+        let is_active = lock(&self.state).active.as_ref().is_some_and(|active| active.revision == revision);
         if let Some(policy) = is_active.then(|| self.cell.load()).flatten() {
             return Some(policy);
         }
@@ -212,7 +207,7 @@ impl BundleFeed {
     }
 
     fn poll_file(&self, file: &Path, poll_state: &mut PollState, now: SystemTime) -> FeedOutcome {
-        let files = (fingerprint(file), fingerprint(&self.keys));
+        let files = (fingerprint(file), fingerprint(&self.verifier.keys));
         let retry = poll_state.transient_failure_at.is_some_and(|since| is_retry_due(since, now));
         if poll_state.files == Some(files) && !retry {
             return FeedOutcome::Unchanged;
@@ -341,10 +336,4 @@ fn sha256_hex(bytes: &[u8]) -> String {
 /// moved backwards.
 fn is_retry_due(since: SystemTime, now: SystemTime) -> bool {
     now < since || now >= since + RETRY_DELAY
-}
-
-/// Ignores poisoning, so that a panic while loading does not stop the feed permanently. Every critical section leaves
-/// its value consistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

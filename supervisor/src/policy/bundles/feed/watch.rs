@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use super::{BundleFeed, FeedOutcome, lock};
+use super::{BundleFeed, FeedOutcome};
 use crate::config::{BundleSource, HttpSource};
 use crate::policy::bundles::http::{BundleClient, Fetched, jitter};
 use crate::policy::bundles::rejection::BundleLoadError;
+use crate::sync::lock;
 
 /// Interval at which the bundle and key files are polled with `stat(2)`. Renaming over a file replaces its inode, which
 /// an inotify watch on the file would miss.

@@ -16,7 +16,6 @@ const ACCEPTED_TYPES: &str = "application/gzip, application/vnd.openpolicyagent.
 /// Longer ETags are ignored.
 const MAX_ETAG_LEN: usize = 1024;
 
-/// A successful response.
 pub(crate) enum Fetched {
     /// The ETag still matches, so there is no new bundle.
     NotModified,
@@ -24,7 +23,6 @@ pub(crate) enum Fetched {
     Bundle { bytes: Vec<u8>, etag: Option<HeaderValue> },
 }
 
-/// A client for one bundle server.
 pub(crate) struct BundleClient {
     service: RemoteService,
     wait: Duration,

@@ -24,7 +24,6 @@ pub(super) use fetch::{BundleClient, Fetched};
 pub struct FetchTiming {
     /// Backoff after the first failure. Doubles with each further one.
     pub initial_backoff: Duration,
-    /// Upper bound on the backoff.
     pub max_backoff: Duration,
     /// Polling interval for a server without long polling.
     pub interval: Duration,
@@ -66,7 +65,6 @@ pub(super) fn jitter(delay: Duration) -> Duration {
 /// A failure to fetch a bundle from the server.
 #[derive(Debug, Error)]
 pub enum BundleFetchError {
-    /// The configured CA is unusable.
     #[error("policy.ca: {0}")]
     Ca(String),
     /// The connection failed, or the response was not HTTP.
@@ -76,10 +74,8 @@ pub enum BundleFetchError {
     TimedOut { server: String },
     #[error("{server} redirects ({status}); redirects are not followed: set policy.url to the final address")]
     Redirect { server: String, status: u16 },
-    /// The server returned an unexpected status.
     #[error("{server} returned status {status}; check that it serves a bundle at policy.url")]
     Status { server: String, status: u16 },
-    /// The response exceeds the maximum bundle size.
     #[error("{server} sent more than {MAX_BUNDLE_BYTES} bytes, the maximum size of a bundle")]
     TooLarge { server: String },
 }

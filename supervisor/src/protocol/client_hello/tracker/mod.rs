@@ -53,7 +53,6 @@ pub enum SniError {
     UnexpectedTls,
     /// The ClientHello names this other host.
     WrongName(String),
-    /// The ClientHello has no server name.
     NoName,
     /// The handshake cannot be parsed, so it may hide a name.
     Malformed,
@@ -292,9 +291,8 @@ impl RecordReader {
 
 /// Returns what follows the session ID, cipher suites and compression methods of `hello`, if it includes them.
 fn after_fixed_fields(hello: &[u8]) -> Option<&[u8]> {
-    [1, 2, 1]
-        .into_iter()
-        .try_fold(hello.get(SESSION_ID_OFFSET..)?, |fields, width| Some(split_vector(fields, width)?.1))
+    let fields = hello.get(SESSION_ID_OFFSET..)?;
+    [1, 2, 1].into_iter().try_fold(fields, |fields, width| Some(split_vector(fields, width)?.1))
 }
 
 /// Returns the server name of a complete ClientHello, if it has one, or `None` if two parsers could find different names.

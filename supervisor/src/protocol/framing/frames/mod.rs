@@ -108,7 +108,6 @@ pub struct FrameTracker {
 }
 
 impl FrameTracker {
-    /// Creates a tracker for a new connection.
     pub fn new(peer: PeerRole, now: Instant) -> Self {
         let preface =
             |from| FrameScanner { remaining: if from == peer { PREFACE_LEN } else { 0 }, ..FrameScanner::default() };
@@ -129,11 +128,7 @@ impl FrameTracker {
         }
     }
 
-    /// Processes bytes received from the peer.
-    ///
-    /// # Errors
-    ///
-    /// Returns the budget that was exhausted.
+    /// Processes bytes received from the peer. Fails with the budget that they exhaust, if any.
     pub fn on_received(&mut self, mut bytes: &[u8], now: Instant) -> Result<(), FloodReason> {
         while let Some(Frame { length, kind, flags, stream, .. }) = self.received.next(&mut bytes) {
             self.finish_header_block();
@@ -259,24 +254,18 @@ impl FrameTracker {
     }
 
     fn on_continuation(&mut self, stream: u32, flags: u8) {
-        if let Some(pending_headers) =
-            self.pending_headers.as_mut().filter(|pending_headers| pending_headers.stream == stream)
-        {
-            pending_headers.is_last = flags & END_HEADERS != 0;
+        if let Some(headers) = self.pending_headers.as_mut().filter(|headers| headers.stream == stream) {
+            headers.is_last = flags & END_HEADERS != 0;
         }
     }
 
     /// Called at a frame boundary. Queues the pending stream if that frame completed its header block.
     fn finish_header_block(&mut self) {
-        let Some(PendingHeaders { stream, .. }) =
-            self.pending_headers.take_if(|pending_headers| pending_headers.is_last)
-        else {
-            return;
-        };
+        let Some(headers) = self.pending_headers.take_if(|headers| headers.is_last) else { return };
         if self.undelivered.len() == MAX_TRACKED_STREAMS {
             self.undelivered.pop_front();
         }
-        self.undelivered.push_back(stream);
+        self.undelivered.push_back(headers.stream);
     }
 
     fn take_undelivered(&mut self, stream: u32) -> bool {

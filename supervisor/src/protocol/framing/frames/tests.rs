@@ -117,10 +117,8 @@ fn reports_each_rejected_stream_once() {
     frames.on_sent(&[stream_frame(HEADERS, 3, b"431"), stream_frame(RST_STREAM, 3, &[0, 0, 0, 1])].concat());
     // Stream 7 was delivered after all, but its reset was observed first.
     frames.mark_delivered(7);
-    assert_eq!(
-        [(); 3].map(|()| frames.pop_rejection()),
-        [Some(StreamRejection::Reset(5)), Some(StreamRejection::Responded), None]
-    );
+    let rejections = [(); 3].map(|()| frames.pop_rejection());
+    assert_eq!(rejections, [Some(StreamRejection::Reset(5)), Some(StreamRejection::Responded), None]);
 }
 
 #[test]
@@ -167,10 +165,8 @@ fn limits_response_headers_per_request() {
     let mut frames = FrameTracker::new(PeerRole::Server, now);
     frames.on_sent(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
     frames.on_sent(&[frame(SETTINGS, 0, 6), frame(HEADERS, 4, 7), frame(HEADERS, 4, 7)].concat());
-    assert_eq!(
-        count_until_flood(&mut frames, &frame(HEADERS, 4, 3), now),
-        (2 * HEADERS_PER_REQUEST, FloodReason::Headers)
-    );
+    let flood = count_until_flood(&mut frames, &frame(HEADERS, 4, 3), now);
+    assert_eq!(flood, (2 * HEADERS_PER_REQUEST, FloodReason::Headers));
 }
 
 #[test]

@@ -14,7 +14,6 @@
 //! A server that rejects an upload may respond and close without reading the rest. So that its response can still be
 //! read, data that can no longer be written is discarded, and the connection is not reused.
 
-mod insert;
 mod timeouts;
 mod write;
 
@@ -143,7 +142,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         self.inserts.clone()
     }
 
-    /// Returns a reference to the underlying stream.
     pub fn get_ref(&self) -> &S {
         &self.inner
     }
@@ -162,7 +160,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
     /// Performs a lingering close. For a stream recovered from hyper after a failed CONNECT.
     ///
     /// # Errors
-    ///
     /// Fails if the shutdown fails or times out.
     pub async fn close(mut self) -> io::Result<()> {
         let mut closing = self.closing.take().unwrap_or_else(|| LingeringClose::with_response(Bytes::new()));
@@ -176,16 +173,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         }
     }
 
-    /// Passes inbound bytes to the gate and returns how many it releases.
-    fn scan(exchange: &mut ExchangeTracker, role: Role, bytes: &[u8]) -> Result<usize, RejectReason> {
-        match role {
-            Role::Server => exchange.scan_requests(bytes),
-            Role::Client => exchange.scan_responses(bytes),
-        }
-    }
-
+    /// Passes inbound bytes to the gate and returns how many it releases, or `None` if it rejects them.
     fn scan_inbound(&mut self, bytes: &[u8]) -> Option<usize> {
-        match Self::scan(&mut self.exchange, self.role, bytes) {
+        let result = match self.role {
+            Role::Server => self.exchange.scan_requests(bytes),
+            Role::Client => self.exchange.scan_responses(bytes),
+        };
+        match result {
             Ok(release) => {
                 self.update_state(release);
                 Some(release)

@@ -1,4 +1,5 @@
-//! The write half of the gated stream. Tracks the messages sent, and tolerates a server that has stopped reading.
+//! The write half of the gated stream. Tracks the messages sent, splices interim responses and trailers into
+//! hyper's output, and tolerates a server that has stopped reading.
 
 use std::io;
 use std::pin::Pin;
@@ -14,14 +15,14 @@ use crate::protocol::framing::uri::unescape_head;
 
 impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
     /// Writes to the peer and records whether the write was blocked.
-    pub(super) fn poll_inner<T>(&mut self, write: impl FnOnce(Pin<&mut S>) -> Poll<T>) -> Poll<T> {
+    fn poll_inner<T>(&mut self, write: impl FnOnce(Pin<&mut S>) -> Poll<T>) -> Poll<T> {
         let written = write(Pin::new(&mut self.inner));
         self.write_blocked = written.is_pending();
         written
     }
 
     /// Feeds written bytes to the outbound gate.
-    pub(super) fn track_written(&mut self, written: &[u8]) -> io::Result<()> {
+    fn track_written(&mut self, written: &[u8]) -> io::Result<()> {
         self.half_close_timer.stop();
         if self.unscanned.is_empty() {
             let consumed = self.scan_outbound(written)?;
@@ -126,6 +127,50 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
     fn reject_outbound(&self, reason: RejectReason) -> io::Error {
         self.handle.set_outbound_rejection(reason);
         io::Error::new(io::ErrorKind::InvalidData, reason)
+    }
+
+    /// Returns whether output may have to be inserted before or within the next write.
+    fn has_inserts(&self) -> bool {
+        self.inserts.has_pending() || !self.current_insert.is_empty()
+    }
+
+    /// Writes the inserts that must precede hyper's next byte.
+    fn poll_inserts(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.current_insert.is_empty() && self.inserts.has_pending() {
+            self.current_insert = self.take_sendable_interim();
+        }
+        while !self.current_insert.is_empty() {
+            let insert = self.current_insert.clone();
+            let written = ready!(self.poll_inner(|inner| inner.poll_write(cx, &insert)))?;
+            if written == 0 {
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
+            }
+            let part = self.current_insert.slice(..written);
+            self.current_insert.advance(written);
+            self.track_written(&part)?;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Takes the queued interim responses, discarding them unless their request is the only outstanding one. Otherwise
+    /// hyper may still be buffering the response to another request.
+    fn take_sendable_interim(&self) -> Bytes {
+        let interim = self.inserts.take_interim();
+        let can_send = self.exchange.outstanding() == 1 && self.exchange.response_gate().between_messages();
+        if can_send && self.unscanned.is_empty() { interim.into() } else { Bytes::new() }
+    }
+
+    /// If the queued trailers belong within `buf`, queues `buf` with them spliced in and returns `true`.
+    ///
+    /// Everything is written at once, because Java's HTTP client closes the connection if the end of a response arrives
+    /// in pieces.
+    fn splice_trailers(&mut self, buf: &[u8]) -> bool {
+        if !self.inserts.has_trailers() {
+            return false;
+        }
+        let Some(offset) = self.exchange.trailers_offset(&self.unscanned, buf) else { return false };
+        self.current_insert = [&buf[..offset], &self.inserts.take_trailers(), &buf[offset..]].concat().into();
+        true
     }
 }
 

@@ -14,6 +14,7 @@ use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ use super::side::{CopySide, FLUSH_TIMEOUT};
 use super::splice::{self, Pipe};
 use crate::cause::log_cause;
 use crate::endpoint::bandwidth::BandwidthLimiter;
+use crate::endpoint::{Endpoint, EndpointSpec};
+use crate::limits::flow::Flow;
 use crate::net::stream::Stream;
 use crate::protocol::framing::deadline::LazyTimer;
 use crate::reason::Reason;
@@ -51,6 +54,14 @@ pub(crate) struct CopyLimits {
     pub down: BandwidthLimiter,
     /// How long both directions may be idle.
     pub idle: Duration,
+}
+
+impl CopyLimits {
+    /// Creates the limits for a stream whose caller sends in the direction `flow`.
+    pub(crate) fn new(endpoint: &Arc<Endpoint>, spec: &EndpointSpec, flow: Flow) -> Self {
+        let [up, down] = [flow, flow.reverse()].map(|flow| BandwidthLimiter::new(endpoint, flow));
+        Self { up, down, idle: spec.limits.stream_idle_timeout }
+    }
 }
 
 /// Byte counts and close reason of a finished copy.

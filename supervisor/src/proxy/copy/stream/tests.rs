@@ -8,7 +8,6 @@ use tokio::time::{sleep, timeout};
 
 use super::*;
 use crate::endpoint::table::tests::endpoint;
-use crate::limits::flow::Flow;
 
 pub(crate) async fn tcp_pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -40,8 +39,7 @@ pub(crate) async fn closed_upstream(is_reset: bool) -> TcpStream {
 
 pub(crate) fn copy_limits() -> CopyLimits {
     let endpoint = endpoint("a", "10.0.0.1", 3);
-    let [up, down] = [Flow::FromGuest, Flow::ToGuest].map(|flow| BandwidthLimiter::new(&endpoint, flow));
-    CopyLimits { up, down, idle: Duration::from_secs(3600) }
+    CopyLimits { idle: Duration::from_secs(3600), ..CopyLimits::new(&endpoint, &endpoint.spec(), Flow::FromGuest) }
 }
 
 #[tokio::test]

@@ -3,8 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use http::{Request, Response, StatusCode};
+use http::{HeaderValue, Request, Response, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use nova_model::host::Authority;
@@ -44,12 +43,11 @@ pub(super) async fn handle(
         Err(reason) => {
             guest.throttle_denial().await;
             call.set_denied_upgrade(hyper::upgrade::on(request));
-            return with_connection_close(error_response(
-                &mut record,
-                reason,
-                Some(&format!("CONNECT {target}")),
-                ErrorFormat::Problem,
-            ));
+            let summary = format!("CONNECT {target}");
+            let mut response = error_response(&mut record, reason, Some(&summary), ErrorFormat::Problem);
+            // Bytes that follow a denied CONNECT were meant for the tunnel and must not be parsed as another request.
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+            return response;
         }
     };
     record.set_status(200);
@@ -72,7 +70,7 @@ pub(super) async fn handle(
         }
     };
     tokio::task::spawn_local(memory::with_current_account(task.in_current_span()));
-    established_response()
+    Response::new(ResponseBody::Text(Full::default()))
 }
 
 /// Parses a CONNECT target. The port is required, since a default would authorize a destination that the app never
@@ -81,17 +79,4 @@ fn parse_target(target: &str) -> Option<(Authority, u16)> {
     let authority = Authority::parse(target).ok()?;
     let port = authority.port()?;
     Some((authority, port))
-}
-
-fn established_response() -> Response<ResponseBody> {
-    let mut response = Response::new(ResponseBody::Text(Full::new(Bytes::new())));
-    *response.status_mut() = StatusCode::OK;
-    response
-}
-
-/// Adds `Connection: close`. Bytes that follow a denied CONNECT were meant for the tunnel and must not be parsed as
-/// another request.
-fn with_connection_close(mut response: Response<ResponseBody>) -> Response<ResponseBody> {
-    response.headers_mut().insert(http::header::CONNECTION, http::HeaderValue::from_static("close"));
-    response
 }

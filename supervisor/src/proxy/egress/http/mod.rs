@@ -25,8 +25,7 @@ use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 use crate::limits::flow::Flow;
 use crate::net::stream::{PlaintextProof, PrefixedStream, Stream};
 use crate::proxy::copy::ForwardRequest;
-use crate::proxy::serve;
-use crate::proxy::serve::{AuthorityCache, CallState, PreparedRequest, ProxySide};
+use crate::proxy::serve::{self, AuthorityCache, CallState, PreparedRequest, ProxySide};
 use crate::reason::Reason;
 
 /// Determines which destinations a connection's requests may target.

@@ -18,7 +18,6 @@ use crate::credentials::BodyAction;
 use crate::dial::UpstreamProtocol;
 use crate::protocol::framing::{escape_target, is_socket_authority};
 use crate::protocol::headers;
-use crate::protocol::headers::join_cookies;
 use crate::proxy::accept::EgressSocket;
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::egress::credential;
@@ -45,15 +44,10 @@ impl Connection {
         let error_format = ErrorFormat::from_headers(request.headers());
         let expects_continue = headers::expects_continue(request.headers());
         match self.check_and_rebuild(request, call, &mut record) {
-            Ok((permit, forward, body)) => Ok(PreparedRequest {
-                permit,
-                forward,
-                body,
-                record,
-                error_format,
-                expects_continue,
-                summary: Some(summary),
-            }),
+            Ok((permit, forward, body)) => {
+                let summary = Some(summary);
+                Ok(PreparedRequest { permit, forward, body, record, error_format, expects_continue, summary })
+            }
             Err(reason) => {
                 record.deny(reason);
                 Err(Box::new(error_response(&mut record, reason, Some(&summary.format()), error_format)))
@@ -84,14 +78,8 @@ impl Connection {
         let port = self.port(&destination.authority).or(is_https.then_some(443));
         record.set_dest(destination.authority.host().as_str(), port.unwrap_or(80));
         let method_override = method_override(&head, record)?;
-        let query = PolicyQuery {
-            host: destination.authority.host(),
-            port,
-            is_https,
-            head: &head,
-            method_override,
-            is_websocket,
-        };
+        let host = destination.authority.host();
+        let query = PolicyQuery { host, port, is_https, head: &head, method_override, is_websocket };
         let path = self.select_path(&query, record)?;
         record.set_request(head.method.as_str(), path.path());
         if headers::requests_datagrams(&head.headers) {
@@ -118,13 +106,11 @@ impl Connection {
         let (body, body_action) = credential::inject(&permit, &mut head, body.with_rules(rules), record)?;
         let secret = credential::prepare_leak_check(&permit, &mut head);
         let pool = self.guest.egress.dialer.pool(&permit, &self.guest.endpoint, protocol, self.limits.response_head);
-        let request = Request::from_parts(head, body);
+        let mut request = Request::from_parts(head, body);
         // A body that is buffered here does not wait for the upstream's `100 Continue`.
-        let request = if can_await_continue && !body_action.requires_buffering() {
-            with_expect_continue(request)
-        } else {
-            request
-        };
+        if can_await_continue && !body_action.requires_buffering() {
+            request = with_expect_continue(request);
+        }
         let (quota, in_flight) = (Rc::clone(&self.quota), call.in_flight());
         let forward = ForwardRequest { request, meter, pool, quota, in_flight, secret };
         Ok((permit, forward, body_action))
@@ -309,7 +295,7 @@ pub(super) fn record_host_mismatch(headers: &HeaderMap, target: &Authority, defa
 /// Every forwarded request passes through here last. Values that the app must not control are set here, after all app
 /// input has been checked.
 fn finalize_head(head: &mut request::Parts, destination: &ParsedAuthority, path: &CanonicalPath) -> Result<(), Reason> {
-    join_cookies(&mut head.headers);
+    headers::join_cookies(&mut head.headers);
     rewrite_target(head, destination.canonical.clone(), path)
 }
 

@@ -53,7 +53,6 @@ pub(crate) fn is_intercepted(guest: &GuestConnection, host: &Host, port: u16) ->
     policy.egress_targets(workload, host, port).any(|(_, target)| target.intercepts()) && !is_opaque()
 }
 
-/// Waits for the app's first bytes.
 async fn read_first_bytes(
     guest: &GuestConnection,
     client: PrefixedStream,

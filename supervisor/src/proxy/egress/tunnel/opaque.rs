@@ -8,18 +8,14 @@ use super::sni_check::{OpeningError, TunnelOpening};
 use crate::audit::Record;
 use crate::authz::{Permit, until_revoked};
 use crate::conn::CloseWatcher;
-use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::limits::flow::Flow;
 use crate::net::stream::{PrefixedStream, Stream};
-use crate::protocol::client_hello;
-use crate::protocol::client_hello::{ExpectedTls, SniError};
-use crate::proxy::copy;
-use crate::proxy::copy::CopyLimits;
+use crate::protocol::client_hello::{self, ExpectedTls, SniError};
+use crate::proxy::copy::{CopyLimits, copy_bidirectional};
 use crate::proxy::egress::GuestConnection;
 use crate::reason::Reason;
 use crate::tls::until_distrusted;
 
-/// Runs the tunnel to completion.
 pub(super) async fn run(
     guest: &GuestConnection,
     permit: Permit,
@@ -29,11 +25,7 @@ pub(super) async fn run(
 ) {
     let mut close_watcher = CloseWatcher::new(&guest.endpoint, &guest.egress.policy);
     record.write_open();
-    let bounds = CopyLimits {
-        up: BandwidthLimiter::new(&guest.endpoint, Flow::FromGuest),
-        down: BandwidthLimiter::new(&guest.endpoint, Flow::ToGuest),
-        idle: guest.spec.limits.stream_idle_timeout,
-    };
+    let limits = CopyLimits::new(&guest.endpoint, &guest.spec, Flow::FromGuest);
     let callee = upstream.callee().cloned();
     let until_terminated = async |close_watcher: &mut CloseWatcher| {
         tokio::select! {
@@ -46,7 +38,7 @@ pub(super) async fn run(
     let checked = tokio::select! {
         biased;
         reason = until_terminated(&mut close_watcher) => Err(OpeningError::Closed(reason)),
-        checked = opening.check(expected_tls(&permit), &bounds) => checked,
+        checked = opening.check(expected_tls(&permit), &limits) => checked,
     };
     record.add_bytes(opening.from_caller, opening.to_caller);
     match checked {
@@ -61,7 +53,7 @@ pub(super) async fn run(
     }
     let mut record = record.into_sent();
     let outcome =
-        copy::copy_bidirectional(opening.caller, opening.callee, bounds, until_terminated(&mut close_watcher)).await;
+        copy_bidirectional(opening.caller, opening.callee, limits, until_terminated(&mut close_watcher)).await;
     record.add_bytes(outcome.from_caller, outcome.to_caller);
     record.set_close_reason(outcome.close);
     guest.set_close_reason(outcome.close);
@@ -91,9 +83,8 @@ async fn reject(guest: &GuestConnection, opening: TunnelOpening, violation: SniE
         }
         SniError::NoName => {
             record.set_detail(client_hello::NO_SNI);
-            record.set_fault(
-                "the ClientHello has no server name; send SNI, or add `sni: optional` to the rule".to_owned(),
-            );
+            let fault = "the ClientHello has no server name; send SNI, or add `sni: optional` to the rule";
+            record.set_fault(fault.to_owned());
         }
         SniError::Malformed => record.set_detail(client_hello::MALFORMED),
         SniError::TooLong => record.set_detail(client_hello::TOO_LONG),

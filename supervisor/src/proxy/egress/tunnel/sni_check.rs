@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use crate::cause::log_cause;
 use crate::endpoint::bandwidth::BandwidthLimiter;
-use crate::net::stream::{PrefixedStream, Stream};
+use crate::net::stream::{PrefixedStream, Stream, write_and_flush};
 use crate::protocol::client_hello::{ExpectedTls, SniError, SniTracker};
 use crate::proxy::copy::{CopyLimits, CopySide};
 use crate::reason::Reason;
@@ -42,7 +42,7 @@ impl TunnelOpening {
     }
 
     /// Forwards data until the client can send no further ClientHello. Unsent client bytes remain buffered in `caller`.
-    pub(super) async fn check(&mut self, expected: ExpectedTls<'_>, bounds: &CopyLimits) -> Result<(), OpeningError> {
+    pub(super) async fn check(&mut self, expected: ExpectedTls<'_>, limits: &CopyLimits) -> Result<(), OpeningError> {
         let mut tracker = SniTracker::new(expected);
         tracker.client_sent(&std::mem::take(&mut self.caller.prefix))?;
         let (mut caller_buf, mut callee_buf) = (vec![0; 4096], vec![0; 16 * 1024]);
@@ -51,7 +51,7 @@ impl TunnelOpening {
             let should_delay = tracker.has_likely_hello_prefix() && !std::mem::take(&mut delay_elapsed);
             let checked = if should_delay { Vec::new() } else { tracker.take_checked() };
             if !checked.is_empty() {
-                match send(&mut self.callee, &checked, &bounds.up, bounds.idle).await? {
+                match send(&mut self.callee, &checked, &limits.up, limits.idle).await? {
                     // The upstream has stopped reading. The copy loop delivers its remaining output.
                     0 => break,
                     sent => self.from_caller += sent as u64,
@@ -70,13 +70,13 @@ impl TunnelOpening {
                     let sent = match bytes {
                         [] if tracker.is_done() => 0,
                         [] => self.caller.stream.shutdown().await.map(|()| 0).or_else(|error| handle_write_error(&mut self.caller, error))?,
-                        bytes => send(&mut self.caller, bytes, &bounds.down, bounds.idle).await?,
+                        bytes => send(&mut self.caller, bytes, &limits.down, limits.idle).await?,
                     };
                     callee_closed = sent == 0;
                     self.to_caller += sent as u64;
                 },
                 () = sleep(PREFIX_DELAY), if should_delay => delay_elapsed = true,
-                () = sleep(bounds.idle) => return Err(OpeningError::Closed(Reason::IdleTimeout)),
+                () = sleep(limits.idle) => return Err(OpeningError::Closed(Reason::IdleTimeout)),
             }
         }
         self.caller.prefix = tracker.take_checked().into();
@@ -104,10 +104,7 @@ async fn send(peer: &mut CopySide, bytes: &[u8], limiter: &BandwidthLimiter, idl
     if limiter.chunk_size().is_some() {
         tokio::time::sleep(limiter.charge(bytes.len())).await;
     }
-    let sending = async {
-        peer.stream.write_all(bytes).await?;
-        peer.stream.flush().await
-    };
+    let sending = write_and_flush(&mut peer.stream, bytes);
     let sent = tokio::time::timeout(idle, sending).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
     sent.map(|()| bytes.len()).or_else(|error| handle_write_error(peer, error))
 }
@@ -139,13 +136,12 @@ mod tests {
     async fn flushes_upstream_data_before_reset() {
         let ((mut app, caller), callee) = (tcp_pair().await, closed_upstream(true).await);
         let caller = PrefixedStream::new(client_hello("api.test").into(), Stream::Tcp(caller));
-        let bounds = copy_limits();
+        let limits = copy_limits();
         let mut opening = TunnelOpening::new(caller, Stream::Tcp(callee));
-        assert_eq!(opening.check(ExpectedTls::Name("api.test"), &bounds).await, Ok(()));
-        let copy = copy_bidirectional(opening.caller, opening.callee, bounds, pending());
-        let outcome = tokio::time::timeout(Duration::from_secs(20), copy)
-            .await
-            .expect("copy should finish without waiting for the app");
+        assert_eq!(opening.check(ExpectedTls::Name("api.test"), &limits).await, Ok(()));
+        let copy = copy_bidirectional(opening.caller, opening.callee, limits, pending());
+        // The app never closes, which must not block the copy.
+        let outcome = tokio::time::timeout(Duration::from_secs(20), copy).await.unwrap();
         assert_eq!(outcome.close, Reason::Reset);
         let mut received = Vec::new();
         let end = app.read_to_end(&mut received).await;

@@ -28,8 +28,7 @@ use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::limits::flow::Flow;
 use crate::net::stream::Stream;
 use crate::protocol::framing::MessageLimits;
-use crate::proxy::serve;
-use crate::proxy::serve::{AuthorityCache, CallState, PreparedRequest, ProxySide};
+use crate::proxy::serve::{self, AuthorityCache, CallState, PreparedRequest, ProxySide};
 use crate::reason::Reason;
 
 /// Per-connection state shared by all requests.
@@ -46,7 +45,7 @@ struct Connection<'a> {
     quota: Rc<UpstreamQuota>,
     xfcc: Option<HeaderValue>,
     origin: ForwardedHeaders,
-    bounds: HttpLimits,
+    limits: HttpLimits,
     /// Whether any request has been allowed.
     served: Cell<bool>,
     authority_cache: AuthorityCache,
@@ -61,15 +60,14 @@ pub(super) async fn serve(
     stream: Stream,
     protocol: UpstreamProtocol,
 ) {
-    let close_watcher = ingress
-        .close_watcher(&conn, port)
-        .with_eviction(conn.endpoint.register_evictable(conn.caller.addr.map(|addr| addr.ip())));
-    let bounds = HttpLimits::new(&conn.endpoint, &conn.spec.limits, Flow::ToGuest);
+    let close_watcher = ingress.close_watcher(&conn, port);
+    let eviction = conn.endpoint.register_evictable(conn.caller.addr.map(|addr| addr.ip()));
+    let limits = HttpLimits::new(&conn.endpoint, &conn.spec.limits, Flow::ToGuest);
     let connection = Connection {
-        pool: pool_for(ingress, &conn, &connect_permit, protocol, bounds.response_head),
+        pool: pool_for(ingress, &conn, &connect_permit, protocol, limits.response_head),
         xfcc: xfcc::header(&conn),
         origin: origin(&conn, &connect_permit),
-        bounds,
+        limits,
         bearer: BearerAuth::new(&ingress.authn.tokens, &conn.spec, &connect_permit),
         protocol,
         ingress,
@@ -81,7 +79,7 @@ pub(super) async fn serve(
         served: Cell::new(false),
         authority_cache: AuthorityCache::default(),
     };
-    let outcome = serve::serve(&connection, stream.into(), close_watcher).await;
+    let outcome = serve::serve(&connection, stream.into(), close_watcher.with_eviction(eviction)).await;
     conn.record.set_close_reason(outcome.reason);
     let has_served = connection.served.get();
     if has_served {
@@ -112,7 +110,7 @@ impl ProxySide for Connection<'_> {
     }
 
     fn limits(&self) -> &HttpLimits {
-        &self.bounds
+        &self.limits
     }
 
     fn flow(&self) -> Flow {

@@ -15,7 +15,6 @@ use crate::conn::reply::{ErrorFormat, error_response};
 use crate::credentials::BodyAction;
 use crate::dial::UpstreamProtocol;
 use crate::protocol::headers;
-use crate::protocol::headers::join_cookies;
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve::{
     CallState, ParsedAuthority, PreparedRequest, body_rules, check_fields, is_websocket_upgrade, method_override,
@@ -34,21 +33,16 @@ impl Connection<'_> {
         call: &CallState,
     ) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
         let mut record = self.open_record();
-        let format = ErrorFormat::from_headers(request.headers());
-        let has_expect = request.headers().contains_key(header::EXPECT);
+        let error_format = ErrorFormat::from_headers(request.headers());
+        let expects_continue = headers::expects_continue(request.headers());
         match self.authorize(request, call, &mut record) {
-            Ok((permit, forward)) => Ok(PreparedRequest {
-                permit,
-                forward,
-                body: BodyAction::Pass,
-                record,
-                error_format: format,
-                expects_continue: has_expect,
-                summary: None,
-            }),
+            Ok((permit, forward)) => {
+                let body = BodyAction::Pass;
+                Ok(PreparedRequest { permit, forward, body, record, error_format, expects_continue, summary: None })
+            }
             Err(reason) => {
                 record.deny(reason);
-                Err(Box::new(error_response(&mut record, reason, None, format)))
+                Err(Box::new(error_response(&mut record, reason, None, error_format)))
             }
         }
     }
@@ -61,17 +55,11 @@ impl Connection<'_> {
     ) -> Result<(Permit, ForwardRequest), Reason> {
         let (mut head, body) = request.into_parts();
         record.set_request(head.method.as_str(), "");
-        check_fields(&head, &body, &self.bounds.request_head, record)?;
-        let authority = match self.request_authority(&head, record) {
-            Ok(authority) => authority,
-            Err(reason) => {
-                let (name, number) = self.local_port();
-                record.set_dest(name, number);
-                return Err(reason);
-            }
-        };
+        check_fields(&head, &body, &self.limits.request_head, record)?;
+        let (port_name, port) = self.local_port();
+        let authority = self.request_authority(&head, record).inspect_err(|_| record.set_dest(port_name, port))?;
         // Record the host from the request, but the port that the connection arrived on.
-        record.set_dest(authority.authority.host().as_str(), self.local_port().1);
+        record.set_dest(authority.authority.host().as_str(), port);
         let path = canonical_path(&head.method, &head.uri, record)?;
         record.set_request(head.method.as_str(), path.path());
         let is_upgrade = self.protocol == UpstreamProtocol::Http1 && is_websocket_upgrade(&head);
@@ -88,21 +76,13 @@ impl Connection<'_> {
             head.headers.insert(headers::XFCC, identity.clone());
         }
         self.origin.apply(&mut head.headers);
-        join_cookies(&mut head.headers);
+        headers::join_cookies(&mut head.headers);
         rewrite_target(&mut head, authority.canonical.clone(), &path)?;
-        let rules = body_rules(&self.bounds, &body, self.protocol);
+        let rules = body_rules(&self.limits, &body, self.protocol);
         let (body, meter) = RequestBody::new(body);
-        let body = body.with_rules(rules);
-        let request = Request::from_parts(head, body);
-        let forward = ForwardRequest {
-            request,
-            meter,
-            pool: Rc::clone(&self.pool),
-            quota: Rc::clone(&self.quota),
-            in_flight: call.in_flight(),
-            secret: None,
-        };
-        Ok((permit, forward))
+        let request = Request::from_parts(head, body.with_rules(rules));
+        let (pool, quota) = (Rc::clone(&self.pool), Rc::clone(&self.quota));
+        Ok((permit, ForwardRequest { request, meter, pool, quota, in_flight: call.in_flight(), secret: None }))
     }
 
     /// Returns the request's authority, from the request target or the `Host` header.

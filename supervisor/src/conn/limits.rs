@@ -1,15 +1,49 @@
-//! Bandwidth limiting and progress timeouts for HTTP bodies.
+//! Per-connection HTTP limits, and the enforcement of bandwidth limits and progress timeouts on bodies.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::Frame;
+use nova_model::Limits;
 use tokio::time::Instant;
 
+use crate::endpoint::Endpoint;
 use crate::endpoint::bandwidth::BandwidthLimiter;
+use crate::limits::flow::Flow;
+use crate::protocol::framing::MessageLimits;
 use crate::protocol::framing::deadline::LazyTimer;
+
+/// Limits for one HTTP server connection.
+pub struct HttpLimits {
+    /// Size limit and timeout for request heads.
+    pub request_head: MessageLimits,
+    /// Size limit for response heads.
+    pub response_head: MessageLimits,
+    /// How long the connection may stay open without a request.
+    pub idle_timeout: Duration,
+    pub request_body: BodyRules,
+    pub response_body: BodyRules,
+}
+
+impl HttpLimits {
+    /// Creates the limits for a connection whose requests travel in the direction `flow`.
+    pub fn new(endpoint: &Arc<Endpoint>, limits: &Limits, flow: Flow) -> Self {
+        // Use per-connection `Rc`s so that requests never touch a reference count shared between threads.
+        let limiter = |flow| Rc::new(BandwidthLimiter::new(endpoint, flow));
+        let response_head = MessageLimits { head_bytes: limits.max_header_bytes, ..MessageLimits::default() };
+        let ws_targets = flow == Flow::FromGuest;
+        Self {
+            request_head: MessageLimits { head_timeout: limits.header_timeout, ws_targets, ..response_head },
+            response_head,
+            idle_timeout: limits.idle_timeout,
+            request_body: BodyRules::for_request(limiter(flow), limits.body_timeout),
+            response_body: BodyRules::for_response(limiter(flow.reverse()), limits.response_timeout),
+        }
+    }
+}
 
 /// Bandwidth limit and progress requirement for the bodies in one direction of a connection.
 #[derive(Clone)]
@@ -22,12 +56,12 @@ pub struct BodyRules {
 impl BodyRules {
     /// Creates rules for request bodies. At least one byte per second is required, so that a client cannot hold a
     /// connection by trickling data.
-    pub(crate) fn for_request(limiter: Rc<BandwidthLimiter>, timeout: Duration) -> Self {
+    fn for_request(limiter: Rc<BandwidthLimiter>, timeout: Duration) -> Self {
         Self { limiter, progress: Some((timeout, timeout.as_secs().max(1))) }
     }
 
     /// Creates rules for response bodies. These may be sparse event streams, so any byte counts as progress.
-    pub(crate) fn for_response(limiter: Rc<BandwidthLimiter>, timeout: Duration) -> Self {
+    fn for_response(limiter: Rc<BandwidthLimiter>, timeout: Duration) -> Self {
         Self { limiter, progress: Some((timeout, 1)) }
     }
 
