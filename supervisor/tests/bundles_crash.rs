@@ -7,7 +7,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use nix::libc;
 use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
-use nova_supervisor::policy::bundles::FeedOutcome;
+use nova_supervisor::policy::bundles::{BundleStore, FeedOutcome};
 use nova_testkit::bundles::{BundleFixture, ONLY_A, now};
 
 /// Serializes the tests, whose children would otherwise inherit each other's store locks.
@@ -24,6 +24,21 @@ static TEST_LOCK: Mutex<()> = Mutex::new(());
 
 fn serialize_tests() -> MutexGuard<'static, ()> {
     TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns a command that runs `test` in a child process.
+fn rerun(test: &str) -> Command {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", test, "--include-ignored", "--nocapture"]).stdout(Stdio::null());
+    command
+}
+
+/// Restarts the feed, asserts that no partial file remains, and returns the active serial.
+fn recover(node: &BundleFixture) -> Option<u64> {
+    node.cell.activate(None);
+    node.feed().start(now());
+    assert!(node.stored_files().iter().all(|name| name.ends_with(".tar.gz")), "{:?}", node.stored_files());
+    node.active_serial()
 }
 
 /// Wherever the kill lands, the store contains only complete bundles and the newest one is activated.
@@ -39,14 +54,12 @@ fn store_survives_kill_during_save() {
         fs::write(node.dir.path().join(format!("{serial}.bundle")), node.bundle(serial, ONLY_A)).unwrap();
     }
     for round in 0..20 {
-        let child = std::process::Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "store_survives_kill_during_save", "--include-ignored", "--nocapture"])
+        let mut child = rerun("store_survives_kill_during_save")
             .env("NOVA_TEST_STORE", &node.config.store)
             .env("NOVA_TEST_BUNDLES", node.dir.path())
-            .stdout(std::process::Stdio::null())
-            .stderr(std::process::Stdio::null())
-            .spawn();
-        let mut child = child.unwrap();
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
         // Wait for the first write, then a little longer each round so that the kill hits different steps.
         let deadline = Instant::now() + Duration::from_secs(60);
         while !node.config.store.join("bundle-2.tar.gz").exists() && Instant::now() < deadline {
@@ -58,12 +71,7 @@ fn store_survives_kill_during_save() {
         }
         child.kill().unwrap();
         child.wait().unwrap();
-        node.cell.activate(None);
-        let feed = node.feed();
-        feed.start(now());
-        assert_eq!(node.active_serial(), Some(2), "round {round}");
-        drop(feed);
-        assert!(node.stored_files().iter().all(|name| name.ends_with(".tar.gz")), "{:?}", node.stored_files());
+        assert_eq!(recover(&node), Some(2), "round {round}");
         for serial in [1, 2] {
             let stored = fs::read(node.stored_path(serial)).unwrap();
             assert_eq!(stored, fs::read(node.dir.path().join(format!("{serial}.bundle"))).unwrap());
@@ -78,8 +86,8 @@ fn run_store_loop_if_child() {
     else {
         return;
     };
-    let store = nova_supervisor::policy::bundles::BundleStore::open(store.as_ref()).unwrap();
-    let bundles = std::path::PathBuf::from(bundles);
+    let store = BundleStore::open(store.as_ref()).unwrap();
+    let bundles = PathBuf::from(bundles);
     let read = |serial: u64| fs::read(bundles.join(format!("{serial}.bundle"))).unwrap();
     let (one, two) = (read(1), read(2));
     loop {
@@ -103,12 +111,7 @@ fn activation_survives_kill_at_any_syscall() {
     loop {
         let step = active_serials.len();
         let finished = kill_at(step, node.dir.path());
-        node.cell.activate(None);
-        let feed = node.feed();
-        feed.start(now());
-        let active = node.active_serial().unwrap();
-        drop(feed);
-        assert!(node.stored_files().iter().all(|name| name.ends_with(".tar.gz")), "{:?}", node.stored_files());
+        let active = recover(&node).unwrap();
         for serial in 1..=active {
             let stored = fs::read(node.stored_path(serial)).unwrap();
             assert!(stored == bundles[usize::from(serial == 2)], "step {step}: bundle {serial} is corrupt");
@@ -142,14 +145,9 @@ const IGNORED_SYSCALLS: [i64; 8] = [
 
 /// Starts an activation and kills it at syscall stop `step` (zero-based). Returns `true` if it finished first.
 fn kill_at(step: usize, dir: &Path) -> bool {
-    let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "activation_survives_kill_at_any_syscall", "--include-ignored", "--nocapture"])
-        .env("NOVA_TEST_ACTIVATE", dir)
-        .stdin(Stdio::piped())
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut command = rerun("activation_survives_kill_at_any_syscall");
+    let mut child =
+        command.env("NOVA_TEST_ACTIVATE", dir).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let thread = read_thread_id(&mut child);
     ptrace::attach(thread).unwrap();
     waitpid(thread, Some(WaitPidFlag::__WALL)).unwrap();

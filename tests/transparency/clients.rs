@@ -5,12 +5,11 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use nova_testkit::programs::{PYTHON, ProcessOutput, go_clients, java_program, run, run_with_env, script};
+use nova_testkit::programs::{PYTHON, ProcessOutput, go_command, installed, java_program, run, run_with_env, script};
 use serde_json::{Value, json};
 
 use crate::requests::RequestSpec;
 use crate::task::{Target, Task};
-use crate::tools::find;
 use crate::{curl, databases, git};
 
 /// A client, identified by its name in the table.
@@ -34,19 +33,19 @@ pub(crate) const CLIENTS: &[Client] = &[
     Client { name: "node", http2: false, run: Runner::Program(node) },
     Client { name: "node-http2", http2: true, run: Runner::Program(node) },
     Client { name: "fetch", http2: false, run: Runner::Program(fetch) },
-    Client { name: "requests", http2: false, run: Runner::Program(requests) },
-    Client { name: "httpx", http2: false, run: Runner::Program(httpx) },
-    Client { name: "httpx-h2", http2: true, run: Runner::Program(httpx) },
+    Client { name: "requests", http2: false, run: Runner::Program(|| python("requests")) },
+    Client { name: "httpx", http2: false, run: Runner::Program(|| python("httpx")) },
+    Client { name: "httpx-h2", http2: true, run: Runner::Program(|| python("httpx")) },
     Client { name: "java", http2: false, run: Runner::Custom(java) },
     Client { name: "java-h2", http2: true, run: Runner::Custom(java) },
     Client { name: "git", http2: false, run: Runner::Custom(git::client) },
     Client { name: "git-h2", http2: true, run: Runner::Custom(git::client) },
-    Client { name: "grpc-go", http2: true, run: Runner::Program(grpc_go) },
+    Client { name: "grpc-go", http2: true, run: Runner::Program(|| go_command("echo")) },
     Client { name: "grpc-python", http2: true, run: Runner::Program(grpc_python) },
     Client { name: "redis-cli", http2: false, run: Runner::Custom(databases::redis_cli) },
     Client { name: "psql", http2: false, run: Runner::Custom(databases::psql) },
-    Client { name: "go", http2: false, run: Runner::Program(go) },
-    Client { name: "go-h2", http2: true, run: Runner::Program(go) },
+    Client { name: "go", http2: false, run: Runner::Program(|| go_command("calls")) },
+    Client { name: "go-h2", http2: true, run: Runner::Program(|| go_command("calls")) },
 ];
 
 impl Client {
@@ -109,42 +108,22 @@ fn java(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     if !connect.is_empty() {
         options.push(format!("-Djdk.net.hosts.file={}", hosts.display()));
     }
-    let program = find("java");
+    let program = installed("java");
     parse_results(&run(dir, java_program(&program, &options, "java/Peer.java").arg("--task").arg(file)))
-}
-
-fn grpc_go() -> Command {
-    let mut command = Command::new(go_clients());
-    command.arg("echo");
-    command
 }
 
 fn grpc_python() -> Command {
     script(Path::new(PYTHON), "python/echo.py")
 }
 
-fn go() -> Command {
-    let mut command = Command::new(go_clients());
-    command.arg("calls");
-    command
-}
-
 fn node() -> Command {
-    script(&find("node"), "node/calls.mjs")
+    script(&installed("node"), "node/calls.mjs")
 }
 
 fn fetch() -> Command {
     let mut command = node();
     command.arg("--fetch");
     command
-}
-
-fn requests() -> Command {
-    python("requests")
-}
-
-fn httpx() -> Command {
-    python("httpx")
 }
 
 fn python(library: &str) -> Command {

@@ -48,16 +48,12 @@ fn run_batch(task: &Task<'_>, dir: &Path, batch: &[RequestSpec]) -> Vec<Value> {
     }
     let output = run(dir, command.arg("--config").arg(file));
     let reports: Vec<Value> = output.stdout.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-    let find = |index: usize| {
-        reports
-            .iter()
-            .find(|report| report["filename_effective"] == *output_path(dir, "body", index).display().to_string())
+    let result_of = |(index, request): (usize, &RequestSpec)| {
+        let body_file = output_path(dir, "body", index).display().to_string();
+        let report = reports.iter().find(|report| report["filename_effective"] == body_file);
+        to_result(request, report, dir, index, &output.stderr)
     };
-    requests
-        .iter()
-        .enumerate()
-        .map(|(index, request)| to_result(request, find(index), dir, index, &output.stderr))
-        .collect()
+    requests.into_iter().enumerate().map(result_of).collect()
 }
 
 fn output_path(dir: &Path, kind: &str, index: usize) -> PathBuf {
@@ -72,14 +68,8 @@ fn curl_options(task: &Task<'_>, request: &RequestSpec, dir: &Path, index: usize
         (true, false) => "http2-prior-knowledge",
         (false, _) => "http1.1",
     };
-    let mut options = vec![
-        flag("silent"),
-        flag("show-error"),
-        flag("path-as-is"),
-        flag("globoff"),
-        flag("suppress-connect-headers"),
-        flag(version),
-    ];
+    let flags = ["silent", "show-error", "path-as-is", "globoff", "suppress-connect-headers", version];
+    let mut options = flags.map(flag).to_vec();
     options.push(("max-time", "100".to_owned()));
     options.push(("write-out", "%{json}\\n".to_owned()));
     let files = [("output", "body"), ("dump-header", "head")].map(|(name, kind)| (name, output_path(dir, kind, index)));

@@ -2,22 +2,20 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use aws_lc_rs::digest::{SHA256, digest};
-use nova_testkit::programs::{ProcessOutput, run, run_with_input};
+use nova_testkit::programs::{installed, run, run_with_input, try_run};
 use serde_json::{Value, json};
 
 use crate::server_env::ServerEnv;
-use crate::task::Task;
-use crate::tools::find;
+use crate::task::{Task, to_result};
 
 /// Returns the Redis server command. `redis-check-rdb` ships in the client package and acts as the server when invoked
 /// as `redis-server`.
 pub(crate) fn redis(env: &ServerEnv) -> Command {
     let program = env.path().join("redis-server");
-    symlink(find("redis-check-rdb"), &program).unwrap();
+    symlink(installed("redis-check-rdb"), &program).unwrap();
     let port = env.port.to_string();
     let mut command = Command::new(program);
     command.args(["--bind", "127.0.0.1", "--protected-mode", "no", "--save", "", "--dir"]).arg(env.path());
@@ -36,9 +34,9 @@ pub(crate) fn postgres(env: &ServerEnv) -> Command {
     let (data, user) = (env.path().join("data"), nix::unistd::Uid::from_raw(65_534));
     let is_root = nix::unistd::geteuid().is_root();
     if is_root {
-        nix::unistd::chown(env.path(), Some(user), None).expect("root may");
+        nix::unistd::chown(env.path(), Some(user), None).unwrap();
     }
-    let program = find("postgres");
+    let program = postgres_program("postgres");
     let as_user = |program: &Path| {
         let mut command = Command::new(if is_root { Path::new("setpriv") } else { program });
         if is_root {
@@ -47,10 +45,9 @@ pub(crate) fn postgres(env: &ServerEnv) -> Command {
         command.current_dir(env.path()).env("LC_ALL", "C.UTF-8");
         command
     };
-    let mut initdb = as_user(&find("initdb"));
+    let mut initdb = as_user(&postgres_program("initdb"));
     initdb.args(["--no-sync", "--auth=trust", "--username=test", "--pgdata"]).arg(&data);
-    let output = initdb.output().expect("failed to run initdb");
-    assert!(output.status.success(), "initdb: {}", String::from_utf8_lossy(&output.stderr));
+    try_run(&mut initdb).expect("initdb");
     // Proxied connections come from their workloads' addresses.
     let rules = "host all all 127.0.0.0/8 trust\n";
     fs::write(data.join("pg_hba.conf"), rules).unwrap();
@@ -58,6 +55,13 @@ pub(crate) fn postgres(env: &ServerEnv) -> Command {
     command.arg("-D").arg(&data).args(["-p", &env.port.to_string(), "-h", "127.0.0.1", "-k", ""]);
     command.args(["-c", "fsync=off", "-c", "max_connections=250"]);
     command
+}
+
+/// Finds a program in Debian's PostgreSQL directories or on `PATH`. Panics if it is missing.
+fn postgres_program(name: &str) -> PathBuf {
+    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let mut candidates = versions.map(|version| version.path().join("bin").join(name));
+    candidates.find(|file| file.is_file()).unwrap_or_else(|| installed(name))
 }
 
 /// Runs redis-cli with simple commands, large values and a long pipeline.
@@ -100,26 +104,16 @@ pub(crate) fn psql(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     let psql = |args: &[&str]| {
         let mut command = Command::new("psql");
         command.args(["-X", "-At", "-U", "test", "-d", "postgres"]).args(args);
-        command
-            .env("PGHOST", name)
-            .env("PGHOSTADDR", &task.target.connect)
-            .env("PGPORT", port)
-            .env("PGSSLMODE", "prefer");
+        command.env("PGHOST", name).env("PGHOSTADDR", &task.target.connect).env("PGPORT", port);
+        command.env("PGSSLMODE", "prefer");
         command
     };
     let rows = dir.join("rows");
     fs::write(&rows, "some text\t7\n".repeat(200_000)).unwrap();
     let load = format!("\\copy t from '{}'", rows.display());
-    let script = [
-        "-c",
-        "create temp table t (a text, b int)",
-        "-c",
-        &load,
-        "-c",
-        "select count(*), sum(b) from t",
-        "-c",
-        "copy t to stdout",
-    ];
+    let statements =
+        ["create temp table t (a text, b int)", &load, "select count(*), sum(b) from t", "copy t to stdout"];
+    let script = statements.map(|statement| ["-c", statement]).concat();
     let mut results = vec![
         to_result("select", &run(dir, &mut psql(&["-c", "select repeat('z', 10000000)"]))),
         to_result("copy", &run(dir, &mut psql(&script))),
@@ -136,10 +130,4 @@ pub(crate) fn psql(task: &Task<'_>, dir: &Path) -> Vec<Value> {
         json!({"call": "32 concurrent", "exit": output.status.code(), "length": output.stdout.len()})
     }));
     results
-}
-
-fn to_result(name: &str, output: &ProcessOutput) -> Value {
-    let sum = hex::encode(digest(&SHA256, output.stdout.as_bytes()));
-    let error = if output.success { "" } else { &output.stderr };
-    json!({"call": name, "exit": i32::from(!output.success), "length": output.stdout.len(), "sum": sum, "failed": error})
 }

@@ -4,12 +4,11 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use aws_lc_rs::digest::{SHA256, digest};
-use nova_testkit::programs::{ProcessOutput, run};
-use serde_json::{Value, json};
+use nova_testkit::programs::{run, try_run};
+use serde_json::Value;
 
 use crate::server_env::ServerEnv;
-use crate::task::Task;
+use crate::task::{Task, to_result};
 use crate::web::apache_with;
 
 /// Environment that makes commits reproducible.
@@ -40,8 +39,7 @@ pub(crate) fn server(env: &ServerEnv) -> Command {
         &["clone", "--quiet", "--bare", &text(&work), &text(&bare)],
         &["-C", &text(&bare), "config", "http.receivepack", "true"],
     ] {
-        let output = Command::new("git").args(args).envs(GIT_ENV).output().expect("failed to run git");
-        assert!(output.status.success(), "git {args:?}: {}", String::from_utf8_lossy(&output.stderr));
+        try_run(Command::new("git").args(args).envs(GIT_ENV)).unwrap_or_else(|error| panic!("git {args:?}: {error}"));
     }
     fs::create_dir(env.path().join("root")).unwrap();
     let directives = "ScriptAlias /git/ /usr/lib/git-core/git-http-backend/
@@ -99,11 +97,6 @@ fn git_config(task: &Task<'_>) -> Vec<(&'static str, String)> {
     entries
         .extend(optional.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name, value.clone())));
     entries
-}
-
-fn to_result(name: &str, output: &ProcessOutput) -> Value {
-    let sum = hex::encode(digest(&SHA256, output.stdout.as_bytes()));
-    json!({"call": name, "exit": i32::from(!output.success), "sum": sum, "failed": if output.success { "" } else { &output.stderr }})
 }
 
 /// Returns deterministic, incompressible bytes.

@@ -20,7 +20,6 @@ mod server_env;
 mod servers;
 mod table;
 mod task;
-mod tools;
 mod web;
 
 use std::process::ExitCode;

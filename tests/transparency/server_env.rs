@@ -3,6 +3,7 @@
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use tempfile::TempDir;
@@ -38,18 +39,13 @@ impl ServerEnv {
         self.dir.path()
     }
 
-    /// Returns the command-line arguments for our own test servers.
-    pub(crate) fn arguments(&self) -> Vec<String> {
-        let mut args = vec!["--port".to_owned(), self.port.to_string()];
+    /// Adds the port and certificate arguments that our own test servers take.
+    pub(crate) fn configure(&self, mut command: Command) -> Command {
+        command.args(["--port", &self.port.to_string()]);
         if let Some((cert, key)) = &self.tls_files {
-            args.extend([
-                "--cert".to_owned(),
-                cert.display().to_string(),
-                "--key".to_owned(),
-                key.display().to_string(),
-            ]);
+            command.arg("--cert").arg(cert).arg("--key").arg(key);
         }
-        args
+        command
     }
 
     /// Writes a config file from the template `text` and returns its path. Substitutes `@DIR`, `@PORT`, `@CERT` and

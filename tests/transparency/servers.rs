@@ -6,11 +6,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use nova_testkit::programs::{KillOnDrop, PYTHON, go_clients, java_program, script};
+use nova_testkit::programs::{KillOnDrop, PYTHON, go_command, installed, java_program, script};
 use nova_testkit::wait_until_within;
 
 use crate::server_env::ServerEnv;
-use crate::tools::find;
 use crate::{databases, git, web};
 
 /// Allows for servers that must be compiled first, on a loaded machine.
@@ -86,27 +85,19 @@ impl Server {
 }
 
 fn go(env: &ServerEnv) -> Command {
-    let mut command = Command::new(go_clients());
-    command.arg("origin").args(env.arguments());
-    command
+    env.configure(go_command("origin"))
 }
 
 fn grpc_go(env: &ServerEnv) -> Command {
-    let mut command = Command::new(go_clients());
-    command.arg("echo-server").args(env.arguments());
-    command
+    env.configure(go_command("echo-server"))
 }
 
 fn grpc_python(env: &ServerEnv) -> Command {
-    let mut command = script(Path::new(PYTHON), "python/echo.py");
-    command.args(env.arguments());
-    command
+    env.configure(script(Path::new(PYTHON), "python/echo.py"))
 }
 
 fn node(env: &ServerEnv) -> Command {
-    let mut command = script(&find("node"), "node/origin.mjs");
-    command.args(env.arguments());
-    command
+    env.configure(script(&installed("node"), "node/origin.mjs"))
 }
 
 fn node_http2(env: &ServerEnv) -> Command {
@@ -116,13 +107,9 @@ fn node_http2(env: &ServerEnv) -> Command {
 }
 
 fn aiohttp(env: &ServerEnv) -> Command {
-    let mut command = script(Path::new(PYTHON), "python/origin.py");
-    command.args(env.arguments());
-    command
+    env.configure(script(Path::new(PYTHON), "python/origin.py"))
 }
 
 fn java(env: &ServerEnv) -> Command {
-    let mut command = java_program(&find("java"), &[], "java/Peer.java");
-    command.args(env.arguments());
-    command
+    env.configure(java_program(&installed("java"), &[], "java/Peer.java"))
 }

@@ -1,6 +1,9 @@
-//! The input of a client run.
+//! The input and output of a client run.
 
+use aws_lc_rs::digest::{SHA256, digest};
+use nova_testkit::programs::ProcessOutput;
 use serde::Serialize;
+use serde_json::{Value, json};
 
 use crate::requests::RequestSpec;
 
@@ -33,4 +36,11 @@ impl Target {
     pub(crate) fn host_and_port(&self) -> (&str, &str) {
         self.base.rsplit('/').next().and_then(|authority| authority.split_once(':')).unwrap()
     }
+}
+
+/// Converts the output of a command-line client to the result format of the other clients.
+pub(crate) fn to_result(name: &str, output: &ProcessOutput) -> Value {
+    let sum = hex::encode(digest(&SHA256, output.stdout.as_bytes()));
+    let error = if output.success { "" } else { &output.stderr };
+    json!({"call": name, "exit": i32::from(!output.success), "length": output.stdout.len(), "sum": sum, "failed": error})
 }

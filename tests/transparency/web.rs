@@ -3,14 +3,13 @@
 use std::path::Path;
 use std::process::Command;
 
-use nova_testkit::programs::{PYTHON, script};
+use nova_testkit::programs::{PYTHON, installed, script};
 
 use crate::server_env::ServerEnv;
-use crate::tools::find;
 
 pub(crate) fn http_server(env: &ServerEnv) -> Command {
-    let mut command = script(Path::new(PYTHON), "python/files.py");
-    command.args(env.arguments()).arg("--root").arg(env.write_document_root());
+    let mut command = env.configure(script(Path::new(PYTHON), "python/files.py"));
+    command.arg("--root").arg(env.write_document_root());
     command
 }
 
@@ -43,7 +42,7 @@ http {
         "listen 127.0.0.1:@PORT;",
         "listen 127.0.0.1:@PORT ssl http2; ssl_certificate @CERT; ssl_certificate_key @KEY;",
     );
-    let mut command = Command::new(find("nginx"));
+    let mut command = Command::new(installed("nginx"));
     command.args(["-e", "stderr", "-p"]).arg(env.path()).arg("-c").arg(config);
     command
 }
@@ -55,13 +54,9 @@ pub(crate) fn apache(env: &ServerEnv) -> Command {
 
 /// Returns an Apache command with additional modules and config directives.
 pub(crate) fn apache_with(env: &ServerEnv, modules: &[&str], directives: &str) -> Command {
-    let modules =
-        [&["mpm_event", "authz_core", "dir", "mime", "filter", "deflate", "alias", "ssl", "http2"][..], modules]
-            .concat();
-    let load: String = modules
-        .iter()
-        .map(|name| format!("LoadModule {name}_module /usr/lib/apache2/modules/mod_{name}.so\n"))
-        .collect();
+    let required = ["mpm_event", "authz_core", "dir", "mime", "filter", "deflate", "alias", "ssl", "http2"];
+    let load_module = |name| format!("LoadModule {name}_module /usr/lib/apache2/modules/mod_{name}.so\n");
+    let load: String = required.iter().chain(modules).map(load_module).collect();
     let text = "ServerRoot @DIR
 ServerName origin.web.test
 UseCanonicalName On
@@ -83,7 +78,7 @@ DocumentRoot @DIR/root
     let secure = "SSLEngine on\nSSLCertificateFile @CERT\nSSLCertificateKeyFile @KEY";
     let config = env.write_config(&format!("{load}{text}{directives}\n"), "", secure);
     // Run a single process, so that killing it leaves no children.
-    let mut command = Command::new(find("apache2"));
+    let mut command = Command::new(installed("apache2"));
     command.arg("-X").arg("-f").arg(config);
     command
 }

@@ -17,7 +17,7 @@ use nova_supervisor::conn::{ConnectionInfo, ConnectionRegistry};
 use nova_supervisor::identity::{DevCa, DevSource};
 use nova_supervisor::policy::bundles::BundleFeed;
 use nova_testkit::bundles::{ALSO_B, BundleFixture, NODE, ONLY_A, X_DELETES_A, X_READS_A, X_READS_B};
-use nova_testkit::wait_until;
+use nova_testkit::{supervisor_binary, wait_for};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -102,6 +102,15 @@ impl AdminFixture {
         exchange(&self.socket, format!("{request}\n").as_bytes())
     }
 
+    /// Sends one request and returns its result.
+    fn result(&self, request: &Value) -> Value {
+        self.request(request)["result"].take()
+    }
+
+    fn replay(&self, decision_id: &str) -> Value {
+        self.request(&json!({"op": "replay", "decision_id": decision_id}))
+    }
+
     /// Publishes and activates `rules` under `serial`.
     fn publish(&self, serial: u64, rules: &str) {
         self.node.publish(&self.node.bundle(serial, rules));
@@ -119,7 +128,7 @@ impl AdminFixture {
     }
 
     fn cli(&self, args: &[&str]) -> Output {
-        let mut command = Command::new(nova_testkit::supervisor_binary());
+        let mut command = Command::new(supervisor_binary());
         command.args(args).arg("--socket").arg(&self.socket).output().unwrap()
     }
 }
@@ -169,11 +178,7 @@ fn rejects_oversized_request() {
     let fixture = AdminFixture::start();
     let response = exchange(&fixture.socket, &vec![b'x'; MAX_REQUEST_LEN + 1]);
     assert_eq!(response["error"]["code"], "bad_input", "{response}");
-    assert_eq!(
-        fixture.request(&json!({"op": "ready"}))["result"]["ready"],
-        false,
-        "other clients should still be served"
-    );
+    assert_eq!(fixture.result(&json!({"op": "ready"}))["ready"], false, "other clients should still be served");
 }
 
 #[test]
@@ -212,20 +217,15 @@ fn rejects_other_user_despite_file_mode() {
     fs::set_permissions(&fixture.socket, fs::Permissions::from_mode(0o666)).unwrap();
     // Copy the binary to a directory from which the other user can execute it.
     let copy = fixture.node.dir.path().join("nova-supervisor");
-    fs::copy(nova_testkit::supervisor_binary(), &copy).unwrap();
+    fs::copy(supervisor_binary(), &copy).unwrap();
     fs::set_permissions(&copy, fs::Permissions::from_mode(0o755)).unwrap();
     let mut command = Command::new(&copy);
     command.uid(65_534).gid(65_534).args(["policy", "--socket"]).arg(&fixture.socket);
-    let mut result = command.output();
     // A child just forked by another test may still hold the copy's write descriptor, causing `ETXTBSY`.
-    wait_until("the copy is no longer open for writing", || {
-        let is_busy = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::ExecutableFileBusy);
-        if is_busy {
-            result = command.output();
-        }
-        !is_busy
+    let output = wait_for("the copy is no longer open for writing", || match command.output() {
+        Err(error) if error.kind() == ErrorKind::ExecutableFileBusy => None,
+        output => Some(output.unwrap()),
     });
-    let output = result.unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(stderr_text(&output).contains("this user may not use the admin socket"), "{}", stderr_text(&output));
 }
@@ -286,14 +286,14 @@ fn explain_reports_failed_condition() {
     let fixture = AdminFixture::start();
     fixture.publish(5, ONLY_A);
     let input: Value = serde_json::from_str(X_DELETES_A).unwrap();
-    let result = fixture.request(&json!({"op": "explain", "input": input}))["result"].clone();
+    let result = fixture.result(&json!({"op": "explain", "input": input}));
     assert_eq!((&result["verdict"], &result["reason"]), (&json!("deny"), &json!("l7_mismatch")), "{result}");
     let rule = &result["rules"][0];
     assert_eq!((&rule["rule"], &rule["candidate"]), (&json!("x-to-a"), &json!(true)), "{result}");
     let failed: Vec<_> = rule["tests"].as_array().unwrap().iter().filter(|test| test["ok"] == false).collect();
     assert_eq!(failed.len(), 1, "{result}");
-    assert_eq!((&failed[0]["test"], &failed[0]["got"]), (&json!("method"), &json!("DELETE")), "{result}");
-    let decided = fixture.request(&json!({"op": "decide", "input": input}))["result"].clone();
+    assert_eq!((&failed[0]["test"], &failed[0]["actual"]), (&json!("method"), &json!("DELETE")), "{result}");
+    let decided = fixture.result(&json!({"op": "decide", "input": input}));
     assert_eq!(decided["verdict"], "deny", "{decided}");
 }
 
@@ -324,7 +324,7 @@ fn overrides_capabilities_in_input() {
         let input = json!({"direction": "egress", "phase": "request", "source": "x", "dest_host": "api.example",
             "dest_port": 443, "method": "GET", "path": "/v1", "can": claimed});
         fixture.append_record("00aa-7", "node-1@5", "deny", "l7_mismatch", &input.to_string());
-        let result_of = |request: Value| fixture.request(&request)["result"].clone();
+        let result_of = |request: Value| fixture.result(&request);
         let explained = result_of(json!({"op": "explain", "input": input}));
         let decided = result_of(json!({"op": "decide", "input": input}));
         let pair = result_of(json!({"op": "explain_pair", "pair": "x -> api.example:443 GET /v1"}));
@@ -353,7 +353,7 @@ fn explains_both_sides_for_any_revision() {
     let response = fixture.request(&json!({"op": "explain_pair", "pair": read_b, "revision": "node-1@1"}));
     assert_eq!(response["error"]["code"], "not_found", "{response}");
 
-    let sides = fixture.request(&json!({"op": "explain_pair", "pair": read_b}))["result"].clone();
+    let sides = fixture.result(&json!({"op": "explain_pair", "pair": read_b}));
     let sides = sides.as_array().unwrap();
     let directions: Vec<_> = sides.iter().map(|side| side["input"]["direction"].as_str().unwrap()).collect();
     assert_eq!(directions, ["egress", "ingress"]);
@@ -362,15 +362,13 @@ fn explains_both_sides_for_any_revision() {
         assert_eq!((&explained["verdict"], &explained["rule"]), (&json!("allow"), &json!("x-to-b")), "{side}");
         assert_eq!(explained["revision"], "node-1@6", "{side}");
     }
-    let before =
-        fixture.request(&json!({"op": "explain_pair", "pair": read_b, "revision": "node-1@5"}))["result"].clone();
+    let before = fixture.result(&json!({"op": "explain_pair", "pair": read_b, "revision": "node-1@5"}));
     for side in before.as_array().unwrap() {
         let explained = &side["explanation"];
         assert_eq!((&explained["verdict"], &explained["reason"]), (&json!("deny"), &json!("no_grant")), "{side}");
         assert!(!explained["hint"].as_str().unwrap_or_default().is_empty(), "a denial should carry a hint: {side}");
     }
-    let denied =
-        fixture.request(&json!({"op": "explain_pair", "pair": "x -> service-a DELETE /v1/orders/1"}))["result"].clone();
+    let denied = fixture.result(&json!({"op": "explain_pair", "pair": "x -> service-a DELETE /v1/orders/1"}));
     for side in denied.as_array().unwrap() {
         let rule = &side["explanation"]["rules"][0];
         let failed: Vec<_> = rule["tests"].as_array().unwrap().iter().filter(|test| test["ok"] == false).collect();
@@ -403,13 +401,10 @@ fn replay_shows_changed_verdict() {
     fixture.publish(5, ONLY_A);
     fixture.append_record("00aa-1", "node-1@5", "deny", "no_grant", X_READS_B);
     fixture.publish(6, ALSO_B);
-    let response = fixture.request(&json!({"op": "replay", "decision_id": "00aa-1"}));
+    let response = fixture.replay("00aa-1");
     let result = &response["result"];
-    assert_eq!(
-        (&result["then"]["verdict"], &result["now"]["verdict"]),
-        (&json!("deny"), &json!("allow")),
-        "{response}"
-    );
+    assert_eq!(result["then"]["verdict"], "deny", "{response}");
+    assert_eq!(result["now"]["verdict"], "allow", "{response}");
     assert_eq!((&result["then"]["revision"], &result["now"]["rule"]), (&json!("node-1@5"), &json!("x-to-b")));
     assert_eq!(result["notes"], json!([]));
     let output = fixture.cli(&["replay", "00aa-1"]);
@@ -433,7 +428,7 @@ fn replay_finds_recent_record_in_huge_log() {
     fs::OpenOptions::new().write(true).open(&fixture.audit).and_then(|log| log.set_len(1 << 40)).unwrap();
     fs::OpenOptions::new().append(true).open(&fixture.audit).and_then(|mut log| log.write_all(b"\n")).unwrap();
     fixture.append_record("00aa-8", "node-1@5", "deny", "no_grant", X_READS_B);
-    let response = fixture.request(&json!({"op": "replay", "decision_id": "00aa-8"}));
+    let response = fixture.replay("00aa-8");
     assert_eq!(response["result"]["then"]["verdict"], "deny", "{response}");
 }
 
@@ -452,17 +447,12 @@ fn replay_rebuilds_input_and_checks_hash() {
     };
     write("00ab-1", &input["path"]);
     write("00ab-2", &json!("/another"));
-    let response = fixture.request(&json!({"op": "replay", "decision_id": "00ab-1"}));
-    assert_eq!(
-        (&response["result"]["input"], &response["result"]["then"]["verdict"]),
-        (&input, &json!("deny")),
-        "{response}"
-    );
-    let response = fixture.request(&json!({"op": "replay", "decision_id": "00ab-2"}));
-    assert!(
-        response["error"]["message"].as_str().is_some_and(|text| text.contains("does not match its input_hash")),
-        "{response}"
-    );
+    let response = fixture.replay("00ab-1");
+    assert_eq!(response["result"]["input"], input, "{response}");
+    assert_eq!(response["result"]["then"]["verdict"], "deny", "{response}");
+    let response = fixture.replay("00ab-2");
+    let message = response["error"]["message"].as_str().unwrap();
+    assert!(message.contains("does not match its input_hash"), "{response}");
 }
 
 #[test]
@@ -470,7 +460,7 @@ fn replay_notes_pruned_revision() {
     let fixture = AdminFixture::start();
     fixture.append_record("00aa-2", "node-1@1", "deny", "no_grant", X_READS_B);
     fixture.publish(6, ALSO_B);
-    let result = fixture.request(&json!({"op": "replay", "decision_id": "00aa-2"}))["result"].clone();
+    let result = fixture.result(&json!({"op": "replay", "decision_id": "00aa-2"}));
     assert!(result["then"].is_null() && result["now"]["verdict"] == "allow", "{result}");
     assert!(result["notes"][0].as_str().unwrap_or_default().contains("no longer in the store"), "{result}");
     let output = fixture.cli(&["replay", "00aa-2"]);
@@ -482,13 +472,13 @@ fn replay_notes_non_policy_denial() {
     let fixture = AdminFixture::start();
     fixture.publish(5, ONLY_A);
     fixture.append_record("00aa-3", "node-1@5", "deny", "address_forbidden", X_READS_A);
-    let result = fixture.request(&json!({"op": "replay", "decision_id": "00aa-3"}))["result"].clone();
+    let result = fixture.result(&json!({"op": "replay", "decision_id": "00aa-3"}));
     assert!(result["notes"][0].as_str().unwrap_or_default().contains("address_forbidden"), "{result}");
     for (id, verdict, reason) in [("00aa-3", "deny", "address_forbidden"), ("00aa-6", "error", "name_forbidden")] {
         fixture.append_record(id, "node-1@5", verdict, reason, X_READS_A);
         let out = stdout_text(&fixture.cli(&["replay", id]));
         let first_line = out.lines().next().unwrap_or_default();
-        let expected = format!("then: {verdict} ({reason}); the policy alone: then allow");
+        let expected = format!("then: {verdict} ({reason}); policy verdict then: allow");
         assert!(first_line.starts_with(&expected) && out.contains(&format!("for another reason: {reason}")), "{out}");
     }
 }
@@ -514,12 +504,12 @@ fn replay_rejects_ids_without_decision() {
     fixture.publish(5, ONLY_A);
     let mut file = fs::OpenOptions::new().append(true).open(&fixture.audit).unwrap();
     writeln!(file, r#"{{"decision_id":"00aa-4","verdict":"deny","reason":"bad_hello"}}"#).unwrap();
-    let response = fixture.request(&json!({"op": "replay", "decision_id": "00aa-4"}));
+    let response = fixture.replay("00aa-4");
     assert_eq!(response["error"]["code"], "no_decision", "{response}");
-    let response = fixture.request(&json!({"op": "replay", "decision_id": "00aa-5"}));
+    let response = fixture.replay("00aa-5");
     assert_eq!(response["error"]["code"], "not_found", "{response}");
     for bad in ["", "a b", "\"", "../x", &"a".repeat(65)] {
-        let response = fixture.request(&json!({"op": "replay", "decision_id": bad}));
+        let response = fixture.replay(bad);
         assert_eq!(response["error"]["code"], "bad_input", "{bad:?}: {response}");
     }
     let output = fixture.cli(&["replay", "00aa-5"]);
@@ -532,9 +522,8 @@ fn ready_requires_policy_and_audit_log() {
     let fixture = AdminFixture::start();
     let output = fixture.cli(&["ready"]);
     assert_eq!(output.status.code(), Some(1));
-    assert!(
-        stdout_text(&output).starts_with("not ready: node-1\n") && stdout_text(&output).contains("no policy is active")
-    );
+    let out = stdout_text(&output);
+    assert!(out.starts_with("not ready: node-1\n") && out.contains("no policy is active"), "{out}");
     fixture.publish(5, ONLY_A);
     let output = fixture.cli(&["ready"]);
     assert_eq!(output.status.code(), Some(0), "{}", stdout_text(&output));
@@ -573,12 +562,12 @@ fn lists_open_connections() {
     assert!(out.contains("00aa-6") && out.contains("db.example:5432"), "{out}");
     assert!(!out.contains('\u{1b}'), "terminal escapes should be stripped: {out:?}");
     drop(guard);
-    assert_eq!(fixture.request(&json!({"op": "connections"}))["result"], json!([]));
+    assert_eq!(fixture.result(&json!({"op": "connections"})), json!([]));
 }
 
 #[test]
 fn reports_missing_supervisor_with_remedy() {
-    let mut command = Command::new(nova_testkit::supervisor_binary());
+    let mut command = Command::new(supervisor_binary());
     let output = command.args(["endpoints", "--socket", "/nonexistent/admin.sock"]).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     assert!(stderr_text(&output).contains("check that the daemon is running"), "{}", stderr_text(&output));

@@ -5,7 +5,6 @@ use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -13,7 +12,7 @@ use std::thread::JoinHandle;
 use nova_testkit::h2::{Event, H2Conn};
 use nova_testkit::{
     AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, RAW_PORT, RULES, TIMEOUT, TlsClient, client_config, dial,
-    has_fields, serve_ok, wait_until,
+    read_request, serve_ok, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -103,10 +102,6 @@ impl Drop for SocketApp {
     }
 }
 
-fn endpoint_reason(node: &Node) -> String {
-    node.endpoint("u").and_then(|endpoint| Some(endpoint["reason"].as_str()?.to_owned())).unwrap_or_default()
-}
-
 fn explain(node: &Node) -> Value {
     node.admin(&json!({"op": "explain_socket", "pod": POD})).unwrap()
 }
@@ -114,7 +109,7 @@ fn explain(node: &Node) -> Value {
 fn connect_tls(node: &Node, port: u16, protocol: &str) -> TlsClient {
     let mut tls_config = rustls::ClientConfig::clone(&client_config(Some(&node.svid("x"))));
     tls_config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
-    let tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(41))).unwrap();
+    let tcp = dial(&node.ip(99), &node.addr(41, port)).unwrap();
     TlsClient::handshake(tcp, Arc::new(tls_config), "u.t.nova").unwrap()
 }
 
@@ -134,7 +129,7 @@ fn serve_grpc(link: GuestStream, _: &AppLog) {
     }
 }
 
-fn serve_echo(mut link: GuestStream, _: &AppLog) {
+fn echo_after_eof(mut link: GuestStream, _: &AppLog) {
     if let Ok(data) = link.read_remaining() {
         let _ = link.write_all(&data);
         link.finish();
@@ -144,7 +139,7 @@ fn serve_echo(mut link: GuestStream, _: &AppLog) {
 #[test]
 fn routes_all_ports_to_one_socket() {
     let node = start(SOCKETS_CONFIG);
-    wait_until("the first probe fails", || endpoint_reason(&node) == "guest_refused");
+    node.wait_for_endpoint("u", |endpoint| endpoint["reason"] == "guest_refused");
     assert_eq!(node.stage("u").as_deref(), Some("egress only"), "a missing socket should behave like a closed port");
     assert_eq!(explain(&node)["dial"], "absent");
 
@@ -172,19 +167,15 @@ fn routes_all_ports_to_one_socket() {
     wait_until("the gRPC call succeeds", || call_grpc().body.ends_with(b"ok"));
     drop(app);
 
-    let _app = SocketApp::start(&pod_dir(&node), serve_echo);
-    let mut raw = dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(41))).unwrap();
+    let _app = SocketApp::start(&pod_dir(&node), echo_after_eof);
+    let mut raw = dial(&node.ip(99), &node.addr(41, RAW_PORT)).unwrap();
     raw.write_all(b"hello").unwrap();
     raw.shutdown(std::net::Shutdown::Write).unwrap();
     let mut echoed = Vec::new();
     raw.read_to_end(&mut echoed).unwrap();
     assert_eq!(echoed, b"hello");
-    node.wait_for_records(1, |record| {
-        has_fields(record, &[("workload", "u"), ("kind", "request"), ("rule", "x-to-u")])
-    });
-    node.wait_for_records(1, |record| {
-        has_fields(record, &[("workload", "u"), ("kind", "close"), ("rule", "outside-to-u-raw")])
-    });
+    node.expect_record(&[("workload", "u"), ("kind", "request"), ("rule", "x-to-u")]);
+    node.expect_record(&[("workload", "u"), ("kind", "close"), ("rule", "outside-to-u-raw")]);
 }
 
 #[test]
@@ -193,10 +184,7 @@ fn explains_unreachable_socket() {
     let path = pod_dir(&node).join("app.sock");
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(&path, "").unwrap();
-    wait_until("the probe reports not_a_socket", || {
-        node.endpoint("u")
-            .is_some_and(|endpoint| endpoint["message"].as_str().is_some_and(|text| text.contains("not_a_socket: ")))
-    });
+    node.wait_for_endpoint("u", |row| row["message"].as_str().is_some_and(|text| text.contains("not_a_socket: ")));
     let explained = explain(&node);
     assert_eq!(explained["dial"], "not_a_socket");
     assert!(explained["remedy"].as_str().is_some_and(|text| text.contains("; remove it")), "{explained}");
@@ -208,9 +196,9 @@ fn health_check_uses_localhost() {
     let ports = json!({"https": {"health": {"http_path": "/live"}}, "rpc": null, "raw": null});
     node.edit_endpoint("u", json!({"generation": 2, "ports": ports}));
     // Otherwise the app could pass the previous connect-only check, and an endpoint that has served keeps its listeners.
-    wait_until("the edit is applied", || node.endpoint("u").is_some_and(|endpoint| endpoint["generation"] == 2));
+    node.wait_for_endpoint("u", |endpoint| endpoint["generation"] == 2);
     let unhealthy = SocketApp::start(&pod_dir(&node), |mut link, app| {
-        while let Ok(request) = nova_testkit::read_request(&mut link) {
+        while let Ok(request) = read_request(&mut link) {
             app.record(&request);
             link.send("HTTP/1.1 503 Not yet\r\nContent-Length: 0\r\n\r\n");
         }
@@ -218,9 +206,7 @@ fn health_check_uses_localhost() {
     wait_until("the app receives a health check", || !unhealthy.app.requests().is_empty());
     let probe = unhealthy.app.requests().remove(0);
     assert!(probe.starts_with("GET /live HTTP/1.1\r\n") && probe.contains("host: localhost\r\n"), "{probe}");
-    wait_until("the failed check is reported", || {
-        node.endpoint("u").is_some_and(|endpoint| endpoint.to_string().contains("/live must return 2xx"))
-    });
+    node.wait_for_endpoint("u", |endpoint| endpoint.to_string().contains("/live must return 2xx"));
     assert_eq!(node.stage("u").as_deref(), Some("egress only"));
     drop(unhealthy);
     let _healthy = SocketApp::start(&pod_dir(&node), serve_ok);
@@ -232,11 +218,9 @@ fn serves_other_ports_when_one_is_unhealthy() {
     let node = start(SOCKETS_CONFIG);
     let unhealthy = json!({"health": {"grpc": true}});
     node.edit_endpoint("u", json!({"generation": 2, "ports": {"rpc": unhealthy}}));
-    wait_until("the edit is applied", || node.endpoint("u").is_some_and(|endpoint| endpoint["generation"] == 2));
+    node.wait_for_endpoint("u", |endpoint| endpoint["generation"] == 2);
     let _http_only_app = SocketApp::start(&pod_dir(&node), serve_ok);
-    wait_until("the endpoint is unhealthy", || {
-        node.endpoint("u").is_some_and(|endpoint| endpoint["phase"] == "UNHEALTHY")
-    });
+    node.wait_for_endpoint("u", |endpoint| endpoint["phase"] == "UNHEALTHY");
     assert_eq!(get(&node), 200);
 }
 
@@ -246,7 +230,7 @@ fn socket_change_affects_only_its_workload() {
     let _app = SocketApp::start(&pod_dir(&node), serve_ok);
     node.wait_serving(&["u"]);
     let request = "GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
-    let mut other = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut other = node.connect_https();
     assert_eq!(other.round_trip(request).status, 200);
     let mut old_connection = connect_tls(&node, HTTPS_PORT, "http/1.1");
     assert_eq!(old_connection.round_trip(GET).status, 200);
@@ -254,9 +238,7 @@ fn socket_change_affects_only_its_workload() {
     // The new socket does not exist yet, which must affect only this workload.
     node.edit_endpoint("u", json!({"generation": 2, "backend": {"uds": {"file": "other.sock"}}}));
     assert!(old_connection.is_closed(), "connections of the old generation should be closed");
-    wait_until("the new generation probes its socket", || {
-        node.endpoint("u").is_some_and(|endpoint| endpoint["generation"] == 2 && endpoint["reason"] == "guest_refused")
-    });
+    node.wait_for_endpoint("u", |endpoint| endpoint["generation"] == 2 && endpoint["reason"] == "guest_refused");
     assert_eq!(other.round_trip(request).status, 200, "the other workload's connection should survive");
     let _new = SocketApp::bind(&pod_dir(&node).join("other.sock"), serve_ok);
     node.wait_serving(&["u"]);
@@ -276,11 +258,7 @@ fn rejects_unusable_socket_in_isolation() {
     wait_until("the socket is dialed", || explain(&node)["dial"] == "unmanaged_directory");
     assert_eq!(node.stage("u").as_deref(), Some("egress only"), "a directory that follows symlinks is unsafe");
     node.edit_endpoint("u", json!({"generation": 2, "backend": {"uds": {"file": "f".repeat(108)}}}));
-    let metrics = || {
-        let mut command = Command::new(nova_testkit::supervisor_binary());
-        let output = command.arg("metrics").arg("--socket").arg(node.dir.path().join("admin.sock")).output();
-        String::from_utf8(output.unwrap().stdout).unwrap()
-    };
+    let metrics = || String::from_utf8(node.cli(&["metrics"]).stdout).unwrap();
     let is_rejected_once = || metrics().contains("nova_sockets_refused{reason=\"path_too_long\"} 1\n");
     wait_until("the socket is rejected", is_rejected_once);
     for drain_timeout in [7000, 6000, 5000] {
@@ -317,9 +295,7 @@ fn accepts_read_only_csi_mount() {
     let app = SocketApp::start(&Path::new(writable).join(POD), serve_ok);
     node.wait_serving(&["u"]);
     assert_eq!(get(&node), 200);
-    let mut command = Command::new(nova_testkit::supervisor_binary());
-    let output = command.args(["explain", "uds", POD, "--socket"]).arg(node.dir.path().join("admin.sock")).output();
-    let stdout = String::from_utf8(output.unwrap().stdout).unwrap();
+    let stdout = String::from_utf8(node.cli(&["explain", "uds", POD]).stdout).unwrap();
     assert!(stdout.contains("connected") && stdout.contains(&format!("{root}/pod-u/app.sock")), "{stdout}");
     drop((app, node));
     // Unmount so that the temporary directories can be removed.

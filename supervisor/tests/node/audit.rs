@@ -1,13 +1,15 @@
 //! Every connection and request produces exactly one audit record, however it ends.
 
+use std::collections::{BTreeMap, HashMap};
 use std::io::{Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use nova_testkit::h2::{CANCEL, request_headers};
 use nova_testkit::{
-    HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, RAW_PORT, Upstream, boot_token, encode_hello, has_fields,
-    read_head, read_request, read_response, wait_until,
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, RAW_PORT, Upstream, assert_fields, boot_token, decision_input,
+    dial, encode_hello, has_fields, read_head, read_request, read_response, serve_silent, wait_until,
 };
 use serde_json::{Value, json};
 
@@ -17,7 +19,7 @@ fn count(records: &[Value], fields: &[(&str, &str)]) -> usize {
 
 /// Asserts that each decision id appears once, or exactly twice as an `open` and `close` pair.
 fn assert_unique_ids(records: &[Value]) {
-    let mut kinds_by_id = std::collections::HashMap::<&str, Vec<&str>>::new();
+    let mut kinds_by_id = HashMap::<&str, Vec<&str>>::new();
     for record in records {
         let id = record["decision_id"].as_str().unwrap();
         kinds_by_id.entry(id).or_default().push(record["kind"].as_str().unwrap());
@@ -30,8 +32,8 @@ fn assert_unique_ids(records: &[Value]) {
 #[test]
 fn records_all_connections_and_requests() {
     let node = Node::start();
-    let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-    let _tcp = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| drop(stream.write_all(b"hi")));
+    let _plain = node.plain_upstream();
+    let _tcp = Upstream::start(&node.addr(80, 5432), |mut stream| drop(stream.write_all(b"hi")));
     let x = node.svid("x");
     for _ in 0..7 {
         let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
@@ -42,23 +44,16 @@ fn records_all_connections_and_requests() {
     for _ in 0..5 {
         let mut link = node.connect_proxy(POD_X);
         for port in [8080, 8080, 8081] {
-            link.send(format!("GET http://plain.test:{port}/ HTTP/1.1\r\nHost: x\r\n\r\n"));
-            read_response(&mut link).unwrap();
+            link.round_trip(format!("GET http://plain.test:{port}/ HTTP/1.1\r\nHost: x\r\n\r\n"));
         }
     }
     for _ in 0..4 {
-        let mut link = node.connect_proxy(POD_X);
-        link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
+        let mut link = node.open_tunnel(POD_X, "tcp.test:5432");
         link.finish();
         assert_eq!(link.read_remaining().unwrap(), b"hi");
     }
-    wait_until("all connections are closed", || {
-        node.open_connections("x") == 0 && node.open_connections("service-a") == 0
-    });
-    node.wait_for_records(8, |record| {
-        has_fields(record, &[("kind", "open")]) || has_fields(record, &[("kind", "close")])
-    });
+    node.wait_idle(&["x", "service-a"]);
+    node.wait_for_records(8, |record| record["kind"] == "open" || record["kind"] == "close");
     wait_until("all records are written", || node.audit_records().len() >= 7 + 21 + 9 + 15 + 8);
     let records = node.audit_records();
     assert_unique_ids(&records);
@@ -86,12 +81,12 @@ fn records_disconnect_during_response() {
         link.send(PARTIAL_RESPONSE);
         app_closed.store(link.is_closed(), Ordering::SeqCst);
     });
-    let _plain = Upstream::start(&format!("{}:8080", node.ip(80)), |mut stream| {
+    let _plain = Upstream::start(&node.addr(80, 8080), |mut stream| {
         let _ = read_request(&mut stream);
         let _ = stream.write_all(PARTIAL_RESPONSE.as_bytes());
         let _ = stream.read(&mut [0; 8]);
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
     read_head(&mut tls).unwrap();
     drop(tls);
@@ -100,11 +95,10 @@ fn records_disconnect_during_response() {
     read_head(&mut link).unwrap();
     drop(link);
     for direction in ["ingress", "egress"] {
-        let record =
-            node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", direction)]));
+        let record = node.expect_record(&[("kind", "request"), ("direction", direction)]);
         let close = record["close"].as_str().unwrap();
         assert!(record["verdict"] == "allow" && ["reset", "aborted"].contains(&close), "{direction}: {record}");
-        node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("direction", direction)]));
+        node.expect_record(&[("kind", "connection"), ("direction", direction)]);
     }
     wait_until("the app sees the close", || closed.load(Ordering::SeqCst));
     assert_unique_ids(&node.audit_records());
@@ -113,16 +107,16 @@ fn records_disconnect_during_response() {
 #[test]
 fn records_disconnect_before_response() {
     let node = Node::start();
-    let _plain = Upstream::start(&format!("{}:8080", node.ip(80)), |mut stream| {
+    let plain = Upstream::start(&node.addr(80, 8080), |mut stream| {
         let _ = read_request(&mut stream);
         let _ = stream.read(&mut [0; 8]);
     });
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n");
-    wait_until("the request is in flight", || node.open_connections("x") == 1 && _plain.accepted() == 1);
+    wait_until("the request is in flight", || node.open_connections("x") == 1 && plain.accepted() == 1);
     drop(link);
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "egress")]));
-    assert!(has_fields(&record, &[("close", "aborted"), ("rule", "x-to-plain")]), "{record}");
+    let record = node.expect_record(&[("kind", "request"), ("direction", "egress")]);
+    assert_fields(&record, &[("close", "aborted"), ("rule", "x-to-plain")]);
     wait_until("all connections are closed", || node.open_connections("x") == 0 && node.connections().is_empty());
 }
 
@@ -136,19 +130,19 @@ fn records_upstream_close_during_response() {
             link.send(PARTIAL_RESPONSE);
         }
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
     assert!(read_response(&mut tls).is_err(), "a truncated response should not appear complete");
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
-    assert!(has_fields(&record, &[("verdict", "error"), ("reason", "upstream_closed")]), "{record}");
+    let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
+    assert_fields(&record, &[("verdict", "error"), ("reason", "upstream_closed")]);
     assert_eq!(record["bytes_out"], 5);
-    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+    let mut raw = node.connect_raw();
     raw.write_all(b"x").unwrap();
     assert!(!matches!(raw.read(&mut [0; 8]), Ok(1..)));
     // The app's close is forwarded as a half-close, so the client must close its own side.
     drop(raw);
-    node.wait_for_record(|record| has_fields(record, &[("kind", "open")]));
-    node.wait_for_record(|record| has_fields(record, &[("kind", "close")]));
+    node.expect_record(&[("kind", "open")]);
+    node.expect_record(&[("kind", "close")]);
     assert_unique_ids(&node.audit_records());
 }
 
@@ -156,39 +150,23 @@ fn records_upstream_close_during_response() {
 fn flushes_all_records_on_shutdown() {
     // Long enough for a busy machine to finish draining.
     let node = Node::start_with(NodeOptions::default().edit_endpoint("*", json!({"drain_timeout_ms": 16_000})));
-    let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-    let (release, wait) = std::sync::mpsc::channel::<()>();
-    let wait = std::sync::Mutex::new(wait);
-    node.guest(POD_A).serve(move |mut link, _| {
-        if link.target == "15432" {
-            return drop(link.read_remaining());
-        }
-        while let Ok(request) = read_request(&mut link) {
-            if request.contains("/last") {
-                link.send("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n");
-                let _ = wait.lock().unwrap().recv();
-                link.send("last");
-            } else {
-                link.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
-            }
-        }
-    });
+    let _plain = node.plain_upstream();
+    let release = node.guest(POD_A).serve_slow_response();
     let x = node.svid("x");
     let mut idle: Vec<_> = (0..10).map(|_| node.connect_mtls(Some(&x), HTTPS_PORT).unwrap()).collect();
     let mut links: Vec<_> = (0..10).map(|_| node.connect_proxy(POD_X)).collect();
     for (tls, link) in idle.iter_mut().zip(&mut links) {
         assert_eq!(tls.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
-        link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert_eq!(read_response(link).unwrap().status, 200);
+        assert_eq!(link.round_trip("GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n").status, 200);
     }
     // Connections that have sent nothing yet, and one with a partial hello.
     let _silent: Vec<_> = (0..5).map(|_| node.connect_proxy(POD_X)).collect();
     let mut partial_hello = node.guest(POD_X).connect();
     partial_hello.write_all(&encode_hello(1, false, boot_token(POD_X), "")[..10]).unwrap();
-    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+    let mut raw = node.connect_raw();
     raw.write_all(b"x").unwrap();
     let mut last = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
-    last.send("GET /v1/orders/last HTTP/1.1\r\nHost: a\r\n\r\n");
+    last.send("GET /v1/orders/slow HTTP/1.1\r\nHost: a\r\n\r\n");
     read_head(&mut last).unwrap();
     // The 2 s hello timeout may already have closed the partial hello.
     let hello_timed_out = || node.audit_records().iter().any(|record| record["reason"] == "bad_hello");
@@ -216,9 +194,20 @@ fn flushes_all_records_on_shutdown() {
     assert_eq!(count(&records, &[("kind", "close")]), 1);
 }
 
+/// Counts the events that `records` stand for, including those in summaries.
+fn total_count(records: &[Value]) -> u64 {
+    records.iter().map(|record| record["count"].as_u64().unwrap_or(1)).sum()
+}
+
+#[track_caller]
+fn assert_max_per_second(records: &[Value], max: usize) {
+    let seconds = count_by_second(records);
+    assert!(seconds.values().all(|count| *count <= max), "{seconds:?}");
+}
+
 /// Counts records per second of their timestamps.
-fn count_by_second<'a>(records: impl IntoIterator<Item = &'a Value>) -> std::collections::BTreeMap<String, usize> {
-    let mut seconds = std::collections::BTreeMap::new();
+fn count_by_second(records: &[Value]) -> BTreeMap<String, usize> {
+    let mut seconds = BTreeMap::new();
     for record in records {
         *seconds.entry(record["time"].as_str().unwrap()[..19].to_owned()).or_default() += 1;
     }
@@ -231,7 +220,7 @@ fn count_by_second<'a>(records: impl IntoIterator<Item = &'a Value>) -> std::col
 fn summarizes_denials_over_endpoint_budget() {
     const FLOOD: u64 = 1000;
     let node = Node::start_with(NodeOptions { audit: "denials_per_second = 20", ..NodeOptions::default() });
-    let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let _plain = node.plain_upstream();
     let mut neighbor = node.connect_proxy(POD_B);
     let start = Instant::now();
     for n in 0..FLOOD {
@@ -242,29 +231,21 @@ fn summarizes_denials_over_endpoint_budget() {
             assert_eq!(read_response(&mut neighbor).unwrap().status, if n == 0 { 403 } else { 200 });
         }
     }
-    let flood_records = |kind| {
-        let records = node.audit_records();
-        let is_match =
-            move |record: &Value| has_fields(record, &[("workload", "x"), ("reason", "wrong_token"), ("kind", kind)]);
-        records.into_iter().filter(is_match).collect::<Vec<_>>()
-    };
+    let flood_fields = |kind| [("workload", "x"), ("reason", "wrong_token"), ("kind", kind)];
+    let flood_records = |kind| node.audit_matching(|record| has_fields(record, &flood_fields(kind)));
     let summarized = || flood_records("summary").iter().filter_map(|record| record["count"].as_u64()).sum::<u64>();
     wait_until("every denial is recorded", || flood_records("connection").len() as u64 + summarized() >= FLOOD);
     assert_eq!(flood_records("connection").len() as u64 + summarized(), FLOOD);
     assert!(summarized() > 0);
-    assert!(
-        count_by_second(&flood_records("connection")).values().all(|count| *count <= 20),
-        "{:?}",
-        count_by_second(&flood_records("connection"))
-    );
+    assert_max_per_second(&flood_records("connection"), 20);
     // Summaries are a second apart, but a busy thread may timestamp one late, so compare against the total elapsed
     // time.
     let summaries = flood_records("summary").len() as u64;
     assert!(summaries <= start.elapsed().as_secs() + 1, "{:?}", count_by_second(&flood_records("summary")));
     let summary = flood_records("summary").remove(0);
-    assert!(has_fields(&summary, &[("direction", "egress"), ("verdict", "deny"), ("pod_uid", POD_X)]), "{summary}");
+    assert_fields(&summary, &[("direction", "egress"), ("verdict", "deny"), ("pod_uid", POD_X)]);
     assert!(["decision_id", "bytes_in", "duration_us"].iter().all(|field| summary[*field].is_null()), "{summary}");
-    node.wait_for_records(20, |record| has_fields(record, &[("workload", "b"), ("kind", "request")]));
+    node.expect_records(20, &[("workload", "b"), ("kind", "request")]);
 }
 
 /// Opens `count` concurrent guest connections, sends `payload` on each and waits for all of them to close.
@@ -289,34 +270,24 @@ fn connect_concurrently(node: &Node, count: usize, kind: u8, target: &str, paylo
 fn summarizes_denied_connection_flood() {
     const PER_KIND: usize = 120;
     let node = Node::start_with(NodeOptions { audit: "denials_per_second = 20", ..NodeOptions::default() });
-    let plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let plain = node.plain_upstream();
     let socks = b"\x05\x01\x00\x05\x01\x00\x03\x0aother.test\x01\xbb";
     connect_concurrently(&node, PER_KIND, 1, "", socks);
     connect_concurrently(&node, PER_KIND, 2, "other.test:443", b"");
-    connect_concurrently(
-        &node,
-        PER_KIND,
-        1,
-        "",
-        b"GET http://other.test/ HTTP/1.1\r\nHost: other.test\r\nConnection: close\r\n\r\n",
-    );
+    let http = b"GET http://other.test/ HTTP/1.1\r\nHost: other.test\r\nConnection: close\r\n\r\n";
+    connect_concurrently(&node, PER_KIND, 1, "", http);
     connect_concurrently(&node, PER_KIND, 1, "", b"");
     let is_from_x = |record: &Value, verdict: &str| has_fields(record, &[("workload", "x"), ("verdict", verdict)]);
     let total = |verdict: &str, kinds: [&str; 2]| {
-        let records = node.audit_records();
-        let is_match = |record: &&Value| is_from_x(record, verdict) && kinds.iter().any(|kind| record["kind"] == *kind);
-        records.iter().filter(is_match).map(|record| record["count"].as_u64().unwrap_or(1)).sum::<u64>()
+        let is_match = |record: &Value| is_from_x(record, verdict) && kinds.iter().any(|kind| record["kind"] == *kind);
+        total_count(&node.audit_matching(is_match))
     };
     wait_until("every denial is recorded", || total("deny", ["request", "summary"]) >= 3 * PER_KIND as u64);
     wait_until("every connection is recorded", || total("allow", ["connection", "summary"]) >= 4 * PER_KIND as u64);
     assert_eq!(total("deny", ["request", "summary"]), 3 * PER_KIND as u64);
     assert_eq!(total("allow", ["connection", "summary"]), 4 * PER_KIND as u64);
-    let records: Vec<_> = node
-        .audit_records()
-        .into_iter()
-        .filter(|record| record["workload"] == "x" && record["kind"] != "summary")
-        .collect();
-    assert!(count_by_second(&records).values().all(|count| *count <= 20), "{:?}", count_by_second(&records));
+    let records = node.audit_matching(|record| record["workload"] == "x" && record["kind"] != "summary");
+    assert_max_per_second(&records, 20);
     // Allowed requests and their connections are never summarized.
     for _ in 0..PER_KIND {
         let mut link = node.connect_proxy(POD_X);
@@ -341,13 +312,10 @@ fn summarizes_presence_flood() {
     const CONNECTIONS: usize = 120;
     let node = Node::start_with(NodeOptions { audit: "denials_per_second = 20", ..NodeOptions::default() });
     connect_concurrently(&node, CONNECTIONS, 5, "", b"");
-    let records_of_x =
-        || node.audit_records().into_iter().filter(|record| record["workload"] == "x").collect::<Vec<_>>();
-    wait_until("every connection is recorded", || {
-        records_of_x().iter().map(|record| record["count"].as_u64().unwrap_or(1)).sum::<u64>() >= CONNECTIONS as u64
-    });
+    let records_of_x = || node.audit_matching(|record| record["workload"] == "x");
+    wait_until("every connection is recorded", || total_count(&records_of_x()) >= CONNECTIONS as u64);
     let records: Vec<_> = records_of_x().into_iter().filter(|record| record["kind"] != "summary").collect();
-    assert!(count_by_second(&records).values().all(|count| *count <= 20), "{:?}", count_by_second(&records));
+    assert_max_per_second(&records, 20);
 }
 
 /// Denied requests on one connection are throttled to the audit rate, so none needs to be summarized.
@@ -356,7 +324,7 @@ fn throttles_only_the_denied_client() {
     /// Twelve seconds' worth, which outlasts the neighbor's requests even on a busy machine.
     const FLOOD: usize = 240;
     let node = Node::start_with(NodeOptions { audit: "denials_per_second = 40", ..NodeOptions::default() });
-    let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let _plain = node.plain_upstream();
     let mut flood = node.connect_proxy(POD_X);
     flood.send("GET http://other.test:8080/ HTTP/1.1\r\nHost: other.test\r\n\r\n".repeat(FLOOD));
     let mut responses = flood.duplicate();
@@ -367,32 +335,20 @@ fn throttles_only_the_denied_client() {
     wait_until("the flood has started", || node.audit_records().iter().any(denied));
     let mut neighbor = node.connect_proxy(POD_B);
     for _ in 0..20 {
-        neighbor.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test\r\n\r\n");
-        assert_eq!(read_response(&mut neighbor).unwrap().status, 200);
+        assert_eq!(neighbor.round_trip("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test\r\n\r\n").status, 200);
     }
     assert!(!reader.is_finished(), "the flood should still be throttled after the neighbor is served");
     assert_eq!(reader.join().unwrap(), FLOOD);
     let records = node.wait_for_records(FLOOD, denied);
-    let max_per_second = 20;
-    assert!(
-        count_by_second(&records).values().all(|count| *count <= max_per_second),
-        "{:?}",
-        count_by_second(&records)
-    );
+    assert_max_per_second(&records, 20);
     assert_eq!(count(&node.audit_records(), &[("kind", "summary")]), 0);
-}
-
-/// Returns a plan with a short body timeout and a small denial budget.
-fn small_budget_plan() -> NodeOptions {
-    let plan = NodeOptions::default().edit_endpoint("service-a", json!({"limits": {"body_timeout_ms": 500}}));
-    NodeOptions { audit: "denials_per_second = 2", ..plan }
 }
 
 /// Connects to the TCP port from a denied address in a tight loop until `stop` is set.
 fn flood_with_denials(node: &Node, stop: &AtomicBool) {
-    let address = format!("{}:{RAW_PORT}", node.ip(21));
+    let address = node.addr(21, RAW_PORT);
     while !stop.load(Ordering::Relaxed) {
-        if let Ok(mut stream) = nova_testkit::dial(&node.ip(50), &address) {
+        if let Ok(mut stream) = dial(&node.ip(50), &address) {
             let _ = stream.read(&mut [0; 1]);
         }
     }
@@ -402,12 +358,9 @@ fn flood_with_denials(node: &Node, stop: &AtomicBool) {
 /// get its own record, neither marked as denied nor summarized with the concurrent denials.
 #[test]
 fn records_forwarded_request_with_bad_body() {
-    let node = Node::start_with(small_budget_plan());
-    node.guest(POD_A).serve(|mut link, app| {
-        while let Ok(head) = read_head(&mut link) {
-            app.record(&head);
-        }
-    });
+    let options = NodeOptions::default().with_limits("service-a", json!({"body_timeout_ms": 500}));
+    let node = Node::start_with(NodeOptions { audit: "denials_per_second = 2", ..options });
+    node.guest(POD_A).serve(serve_silent);
     let x = node.svid("x");
     let stop = AtomicBool::new(false);
     let chunked = "Transfer-Encoding: chunked\r\n\r\n2\r\nab\r\n";
@@ -426,9 +379,7 @@ fn records_forwarded_request_with_bad_body() {
         ("Content-Length: 10\r\n\r\n", ""),
     ];
     let wait_for_head = |path: &str| {
-        wait_until("the app receives the head", || {
-            node.guest(POD_A).app.requests().iter().any(|head| head.contains(path))
-        })
+        wait_until("the app receives the head", || node.app_requests().iter().any(|head| head.contains(path)))
     };
     std::thread::scope(|scope| {
         scope.spawn(|| flood_with_denials(&node, &stop));
@@ -444,27 +395,23 @@ fn records_forwarded_request_with_bad_body() {
         for n in 0..4 {
             let path: &'static str = format!("/v1/orders/h2-{n}-").leak();
             let mut h2 = node.connect_h2(&x, HTTPS_PORT);
-            h2.headers(
-                1,
-                &[&nova_testkit::h2::request_headers("POST", path)[..], &[("content-length", "5")]].concat(),
-                false,
-            );
+            h2.headers(1, &[&request_headers("POST", path)[..], &[("content-length", "5")]].concat(), false);
             wait_for_head(path);
             match n {
                 0 => h2.data(1, b"more than five", true),
                 1 => h2.data(1, b"four", true),
                 2 => h2.headers(1, &[("connection", "close")], true),
-                _ => h2.reset(1, nova_testkit::h2::CANCEL),
+                _ => h2.reset(1, CANCEL),
             }
             h2.round_trip(3, "GET", "/admin");
         }
         stop.store(true, Ordering::Relaxed);
     });
-    let heads = node.guest(POD_A).app.requests();
+    let heads = node.app_requests();
     let paths: Vec<_> = heads.iter().filter_map(|head| head.split(' ').nth(1)).collect();
     assert_eq!(paths.len(), http1.len() + 4);
     for path in paths {
-        let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("path", path)]));
+        let record = node.expect_record(&[("kind", "request"), ("path", path)]);
         assert!(record["verdict"] == "allow" || record["verdict"] == "error", "{record}");
         assert_eq!(record["rule"], "x-to-a", "{record}");
     }
@@ -494,8 +441,8 @@ fn long_path() -> String {
 }
 
 /// Sums record sizes in bytes per second of their timestamps.
-fn bytes_by_second(node: &Node) -> std::collections::BTreeMap<String, usize> {
-    let mut seconds = std::collections::BTreeMap::new();
+fn bytes_by_second(node: &Node) -> BTreeMap<String, usize> {
+    let mut seconds = BTreeMap::new();
     for record in node.audit_records() {
         *seconds.entry(record["time"].as_str().unwrap()[..19].to_owned()).or_default() += record.to_string().len();
     }
@@ -508,10 +455,8 @@ fn charges_long_denials_by_size() {
     let path = long_path();
     let request = format!("GET http://other.test/{path} HTTP/1.1\r\nHost: other.test\r\nConnection: close\r\n\r\n");
     connect_concurrently(&node, 100, 1, "", request.as_bytes());
-    let denied =
-        |record: &&Value| has_fields(record, &[("workload", "x"), ("verdict", "deny"), ("reason", "no_grant")]);
-    let total =
-        || node.audit_records().iter().filter(denied).map(|record| record["count"].as_u64().unwrap_or(1)).sum::<u64>();
+    let denied = |record: &Value| has_fields(record, &[("workload", "x"), ("verdict", "deny"), ("reason", "no_grant")]);
+    let total = || total_count(&node.audit_matching(denied));
     wait_until("every denial is recorded", || total() >= 100);
     assert_eq!(total(), 100);
     // The budget is 20 records of 512 bytes, which each thread may overshoot by one record.
@@ -523,21 +468,20 @@ fn charges_long_denials_by_size() {
 fn throttles_endpoint_over_byte_budget() {
     const BUDGET: usize = 2_000_000;
     let node = Node::start_with(NodeOptions { audit: "bytes_per_hour = 2000000", ..NodeOptions::default() });
-    let plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let plain = node.plain_upstream();
     let size = || std::fs::metadata(node.dir.path().join("audit.jsonl")).unwrap().len() as usize;
     let get = |n: usize| format!("GET http://plain.test:8080/{}{n} HTTP/1.1\r\nHost: plain.test\r\n\r\n", long_path());
     let mut busy = node.connect_proxy(POD_X);
     let mut sent = 0;
     while sent * 9_000 < BUDGET {
-        busy.send(get(sent));
-        assert_eq!(read_response(&mut busy).unwrap().status, 200);
+        assert_eq!(busy.round_trip(get(sent)).status, 200);
         sent += 1;
     }
     // A few more requests exhaust the budget. After that, each record of this size costs 15 s.
     let mut responses = busy.duplicate();
     busy.send((0..30).map(get).collect::<String>());
     let reader = std::thread::spawn(move || (0..30).take_while(|_| read_response(&mut responses).is_ok()).count());
-    wait_until("x is throttled", || node.warnings().contains("calls of x are throttled"));
+    node.wait_for_warning("calls of x are throttled");
     let mut neighbor = node.connect_proxy(POD_B);
     for n in 0..20 {
         neighbor.send(format!("GET http://plain.test:8080/{n} HTTP/1.1\r\nHost: plain.test\r\n\r\n"));
@@ -556,35 +500,29 @@ fn throttles_endpoint_over_byte_budget() {
 #[test]
 fn replays_decisions_from_compact_records() {
     let node = Node::start();
-    let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-    let _tcp = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| drop(stream.write_all(b"hi")));
+    let _plain = node.plain_upstream();
+    let _tcp = Upstream::start(&node.addr(80, 5432), |mut stream| drop(stream.write_all(b"hi")));
     let path = long_path();
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     let mut link = node.connect_proxy(POD_X);
     for path in ["1", "a%2Fb", &path] {
         tls.round_trip(format!("GET /v1/orders/{path} HTTP/1.1\r\nHost: a\r\n\r\n"));
         tls.round_trip(format!("GET /{path}/admin HTTP/1.1\r\nHost: a\r\n\r\n"));
         for port in [8080, 8081] {
-            link.send(format!("GET http://plain.test:{port}/{path} HTTP/1.1\r\nHost: x\r\n\r\n"));
-            read_response(&mut link).unwrap();
+            link.round_trip(format!("GET http://plain.test:{port}/{path} HTTP/1.1\r\nHost: x\r\n\r\n"));
         }
     }
-    let mut tunnel = node.connect_proxy(POD_X);
-    tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
-    read_head(&mut tunnel).unwrap();
+    let mut tunnel = node.open_tunnel(POD_X, "tcp.test:5432");
     tunnel.finish();
     let _ = tunnel.read_remaining();
-    let _ =
-        nova_testkit::dial(&node.ip(50), &format!("{}:{RAW_PORT}", node.ip(21))).map(|mut tcp| tcp.read(&mut [0; 1]));
+    let _ = dial(&node.ip(50), &node.addr(21, RAW_PORT)).map(|mut tcp| tcp.read(&mut [0; 1]));
     drop((tls, link, tunnel));
-    wait_until("all connections are closed", || {
-        node.open_connections("x") == 0 && node.open_connections("service-a") == 0
-    });
+    node.wait_idle(&["x", "service-a"]);
     let has_decision = |record: &Value| record["input_hash"].is_string();
     let records = node.wait_for_records(16, has_decision);
     for record in records {
         let replayed = node.admin(&json!({"op": "replay", "decision_id": record["decision_id"]})).unwrap();
-        assert_eq!(replayed["input"], nova_testkit::decision_input(&record), "{record}");
+        assert_eq!(replayed["input"], decision_input(&record), "{record}");
         assert_eq!(replayed["then"]["rule"].as_str(), Some(record["rule"].as_str().unwrap_or_default()), "{record}");
         assert!(record["path"].as_str().is_none_or(|path| record.to_string().matches(path).count() == 1), "{record}");
         assert!(record.to_string().len() < record["path"].as_str().map_or(0, str::len) + 900, "{record}");
@@ -599,7 +537,7 @@ fn exits_nonzero_after_losing_records() {
     let node = Node::start_with(NodeOptions { prepare: link_to_dev_full, ..NodeOptions::default() });
     // A client without a certificate produces a record.
     drop(node.connect_mtls(None, HTTPS_PORT));
-    wait_until("the connection is closed", || node.open_connections("service-a") == 0);
+    node.wait_idle(&["service-a"]);
     node.terminate();
     assert_eq!(node.wait_exit(), Some(1));
     assert!(node.log().contains("records could not be written to the audit log"), "{}", node.log());

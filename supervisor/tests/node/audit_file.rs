@@ -3,8 +3,10 @@
 use std::fs;
 use std::process::Command;
 
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, has_fields, read_request, wait_until};
-use serde_json::{Value, json};
+use nova_testkit::{
+    HTTPS_PORT, Node, NodeOptions, POD_A, has_fields, namespaces, read_head, supervisor_binary, wait_until,
+};
+use serde_json::Value;
 
 /// Starts a node whose audit log is in a separate `logs` directory that tests can move.
 fn start_node() -> Node {
@@ -12,17 +14,11 @@ fn start_node() -> Node {
         fs::create_dir(dir.join("logs")).unwrap();
         std::os::unix::fs::symlink("logs/audit.jsonl", dir.join("audit.jsonl")).unwrap();
     };
-    let node = Node::start_with(NodeOptions { prepare, ..NodeOptions::default() });
-    node.guest(POD_A).serve(|mut link, _| {
-        while read_request(&mut link).is_ok() {
-            link.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
-        }
-    });
-    node
+    Node::start_with(NodeOptions { prepare, ..NodeOptions::default() })
 }
 
 fn get(node: &Node, n: usize) -> u16 {
-    let mut client = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut client = node.connect_https();
     client.round_trip(format!("GET /v1/orders/{n} HTTP/1.1\r\nHost: a\r\n\r\n")).status
 }
 
@@ -34,10 +30,6 @@ fn read_records(node: &Node, name: &str) -> Vec<Value> {
         text.is_empty() || text.ends_with('\n')
     });
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
-}
-
-fn ready(node: &Node) -> Value {
-    node.admin(&json!({"op": "ready"})).unwrap()
 }
 
 #[test]
@@ -52,7 +44,7 @@ fn rotation_loses_no_records() {
         // The file is recreated even if there is nothing to write.
         wait_until("the log is recreated", || logs.join("audit.jsonl").exists());
     }
-    assert_eq!(ready(&node)["ready"], true);
+    assert_eq!(node.ready()["ready"], true);
     drop(node.connect_mtls(Some(&node.svid("b")), HTTPS_PORT));
     let file_names = || (0..4).map(|round| format!("audit.{round}")).chain(["audit.jsonl".to_owned()]);
     let record_count = |n: usize| {
@@ -70,13 +62,13 @@ fn fails_closed_while_log_is_missing() {
     // Rename first so that the removal is atomic: the log may be recreated at any time.
     let removed = node.dir.path().join("removed");
     fs::rename(&logs, &removed).and_then(|()| fs::remove_dir_all(&removed)).unwrap();
-    wait_until("the node is not ready", || ready(&node)["ready"] == false);
-    let checks = ready(&node)["checks"].to_string();
+    wait_until("the node is not ready", || node.ready()["ready"] == false);
+    let checks = node.ready()["checks"].to_string();
     assert!(checks.contains("No such file") && checks.contains("audit log cannot be written"), "{checks}");
     let denied = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).map_or(true, |mut client| client.is_closed());
     assert!(denied, "connections should be denied while they cannot be recorded");
     fs::create_dir(&logs).unwrap();
-    wait_until("the node is ready", || ready(&node)["ready"] == true);
+    wait_until("the node is ready", || node.ready()["ready"] == true);
     assert_eq!(get(&node, 2), 200);
     wait_until("the denial and the next request are recorded", || {
         let records = read_records(&node, "audit.jsonl");
@@ -96,10 +88,7 @@ fn fails_closed_while_log_is_missing() {
 fn mount_small_disk(dir: &std::path::Path, _: &nova_supervisor::identity::DevCa) {
     let logs = dir.join("logs");
     fs::create_dir(&logs).unwrap();
-    let mounted = nova_testkit::namespaces::run(
-        "mount",
-        &["-t", "tmpfs", "-o", "size=100m", "none", &logs.display().to_string()],
-    );
+    let mounted = namespaces::run("mount", &["-t", "tmpfs", "-o", "size=100m", "none", logs.to_str().unwrap()]);
     assert!(mounted.status.success(), "{}", String::from_utf8_lossy(&mounted.stderr));
     std::os::unix::fs::symlink("logs/audit.jsonl", dir.join("audit.jsonl")).unwrap();
 }
@@ -107,21 +96,21 @@ fn mount_small_disk(dir: &std::path::Path, _: &nova_supervisor::identity::DevCa)
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn denies_new_connections_on_low_disk() {
-    if !nova_testkit::namespaces::enter_netns_with_loopback(&denies_new_connections_on_low_disk) {
+    if !namespaces::enter_netns_with_loopback(&denies_new_connections_on_low_disk) {
         return;
     }
     let unshared = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS);
     assert!(unshared.is_ok(), "{unshared:?}");
     let node = Node::start_with(NodeOptions { prepare: mount_small_disk, ..NodeOptions::default() });
     let release = node.guest(POD_A).serve_split_response();
-    let mut in_flight = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut in_flight = node.connect_https();
     in_flight.send("GET /v1/orders/open HTTP/1.1\r\nHost: a\r\n\r\n");
-    nova_testkit::read_head(&mut in_flight).unwrap();
-    assert!(ready(&node)["warnings"].to_string().contains("MiB are free on the audit log's disk"));
+    read_head(&mut in_flight).unwrap();
+    assert!(node.ready()["warnings"].to_string().contains("MiB are free on the audit log's disk"));
     let filler = node.dir.path().join("logs/other");
     fs::write(&filler, vec![0; 60 << 20]).unwrap();
-    wait_until("the node is not ready", || ready(&node)["ready"] == false);
-    let checks = ready(&node)["checks"].to_string();
+    wait_until("the node is not ready", || node.ready()["ready"] == false);
+    let checks = node.ready()["checks"].to_string();
     assert!(checks.contains("MiB are free on its disk") && checks.contains("free space"), "{checks}");
     let denied = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).map_or(true, |mut client| client.is_closed());
     assert!(denied, "new connections should be denied");
@@ -131,7 +120,7 @@ fn denies_new_connections_on_low_disk() {
     wait_until("the in-flight request is recorded", || has_record(&[("path", "/v1/orders/open"), ("close", "done")]));
     wait_until("the denial is recorded", || has_record(&[("reason", "audit_unavailable")]));
     fs::remove_file(filler).unwrap();
-    wait_until("the node is ready", || ready(&node)["ready"] == true);
+    wait_until("the node is ready", || node.ready()["ready"] == true);
 }
 
 #[test]
@@ -140,50 +129,35 @@ fn hash_chain_detects_tampering_not_kills() {
     let log = node.dir.path().join("audit.jsonl");
     let denials = || fs::read_to_string(&log).unwrap_or_default().matches("/admin").count();
     for expected in 1..=3 {
-        node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT)
-            .unwrap()
-            .round_trip("GET /admin HTTP/1.1\r\nHost: a\r\n\r\n");
+        node.connect_https().round_trip("GET /admin HTTP/1.1\r\nHost: a\r\n\r\n");
         // The denial is sent before its record is written.
         wait_until("the denial is recorded", || denials() == expected);
         node.restart();
     }
     node.terminate();
     node.wait_exit();
-    let verify = || {
-        let mut command = Command::new(nova_testkit::supervisor_binary());
-        let output = command.args(["audit", "verify"]).arg(&log).output().unwrap();
+    let verify = |options: &[&str]| {
+        let output =
+            Command::new(supervisor_binary()).args(["audit", "verify"]).args(options).arg(&log).output().unwrap();
         (output.status.code(), String::from_utf8(output.stdout).unwrap())
     };
-    let (code, stdout) = verify();
+    let (code, stdout) = verify(&[]);
     assert!(code == Some(0) && stdout.contains("records form an unbroken chain"), "{stdout}");
     let text = fs::read_to_string(&log).unwrap();
     fs::write(&log, text.clone() + "{\"kind\":").unwrap();
-    let (code, stdout) = verify();
+    let (code, stdout) = verify(&[]);
     assert!(code == Some(1) && stdout.contains("is not covered"), "{stdout}");
     node.restart();
-    wait_until("the restart covers the torn line", || verify().0 == Some(0));
+    wait_until("the restart covers the torn line", || verify(&[]).0 == Some(0));
     node.terminate();
     node.wait_exit();
     fs::write(&log, text.split_once('\n').unwrap().1).unwrap();
-    let (code, stdout) = verify();
+    let (code, stdout) = verify(&[]);
     assert_eq!(code, Some(0), "{stdout}");
-    let args = ["audit", "verify", "--known", stdout.lines().last().unwrap()];
-    let exit_code_with = |extra_args: &[&str]| {
-        Command::new(nova_testkit::supervisor_binary())
-            .args(args)
-            .args(extra_args)
-            .arg(&log)
-            .output()
-            .unwrap()
-            .status
-            .code()
-    };
-    assert_eq!(
-        (exit_code_with(&[]), exit_code_with(&["--partial"])),
-        (Some(1), Some(0)),
-        "a missing first record should require --partial"
-    );
+    let last = stdout.lines().last().unwrap();
+    assert_eq!(verify(&["--known", last]).0, Some(1), "a missing first record should require --partial");
+    assert_eq!(verify(&["--known", last, "--partial"]).0, Some(0));
     fs::write(&log, text.replacen("/admin", "/other", 1)).unwrap();
-    let (code, stdout) = verify();
+    let (code, stdout) = verify(&[]);
     assert!(code == Some(1) && stdout.contains("does not chain to"), "{stdout}");
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::io::Read;
 
 use nova_engine::decision::Decision;
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_X, Upstream, has_fields, read_head, read_response, wait_until};
+use nova_testkit::{Node, NodeOptions, POD_X, Upstream, decision_input, wait_for, wait_until};
 use serde_json::{Value, json};
 
 fn start_node() -> Node {
@@ -23,9 +23,9 @@ fn read_events(node: &Node) -> Vec<Value> {
 
 /// Sends allowed and denied traffic of every kind, then waits for all connections to close.
 fn generate_traffic(node: &Node) {
-    let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-    let _tcp = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| drop(stream.read(&mut [0; 16])));
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let _plain = node.plain_upstream();
+    let _tcp = Upstream::start(&node.addr(80, 5432), |mut stream| drop(stream.read(&mut [0; 16])));
+    let mut tls = node.connect_https();
     for path in ["/v1/orders/1?card=secret-in-query", "/admin"] {
         let secrets = "Authorization: Bearer secret-in-header\r\nCookie: secret-in-header";
         tls.round_trip(format!("GET {path} HTTP/1.1\r\nHost: a\r\n{secrets}\r\n\r\n"));
@@ -34,17 +34,12 @@ fn generate_traffic(node: &Node) {
     for port in [8080, 8081] {
         let body = "secret-in-body";
         let head = format!("POST http://plain.test:{port}/p?secret-in-query HTTP/1.1\r\nHost: plain.test");
-        link.send(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
-        read_response(&mut link).unwrap();
+        link.round_trip(format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
     }
-    let mut tunnel = node.connect_proxy(POD_X);
-    tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
-    read_head(&mut tunnel).unwrap();
+    let tunnel = node.open_tunnel(POD_X, "tcp.test:5432");
     drop((tls, link, tunnel));
-    wait_until("all connections are closed", || {
-        node.open_connections("x") == 0 && node.open_connections("service-a") == 0
-    });
-    node.wait_for_records(1, |record| has_fields(record, &[("kind", "close")]));
+    node.wait_idle(&["x", "service-a"]);
+    node.expect_record(&[("kind", "close")]);
 }
 
 #[test]
@@ -63,20 +58,13 @@ fn logs_one_redacted_event_per_decision() {
         assert_eq!(matching.len(), 1, "{record}: {matching:#?}");
         let event = matching[0];
         assert_eq!(event["bundles"], json!({"nova": {"revision": record["revision"]}}));
-        assert_eq!(
-            (&event["path"], &event["input"]),
-            (&json!("nova/authz/decision"), &nova_testkit::decision_input(record))
-        );
+        assert_eq!((&event["path"], &event["input"]), (&json!("nova/authz/decision"), &decision_input(record)));
         let result: Decision = serde_json::from_value(event["result"].clone()).unwrap();
         assert_eq!(result.allow, record["verdict"] == "allow", "{record}");
-        assert_eq!(
-            (result.reason.as_str(), &*result.rule_id),
-            (record["reason"].as_str().unwrap(), record["rule"].as_str().unwrap_or_default())
-        );
-        assert_eq!(
-            (&event["labels"]["node"], &event["labels"]["version"]),
-            (&json!("node-1"), &json!(env!("CARGO_PKG_VERSION")))
-        );
+        assert_eq!(result.reason.as_str(), record["reason"].as_str().unwrap());
+        assert_eq!(&*result.rule_id, record["rule"].as_str().unwrap_or_default());
+        assert_eq!(event["labels"]["node"], "node-1");
+        assert_eq!(event["labels"]["version"], env!("CARGO_PKG_VERSION"));
         let requested_by = if record["direction"] == "ingress" { record["src"].clone() } else { json!(node.ip(11)) };
         assert_eq!(event["requested_by"], requested_by);
         assert!(
@@ -84,11 +72,8 @@ fn logs_one_redacted_event_per_decision() {
             "the decision should precede its audit record: {event}"
         );
     }
-    assert_eq!(
-        events.len(),
-        records.iter().filter(|record| is_decision(record)).count(),
-        "only decisions should be logged"
-    );
+    let decisions = records.iter().filter(|record| is_decision(record)).count();
+    assert_eq!(events.len(), decisions, "only decisions should be logged");
     let request_ids: BTreeSet<_> = events.iter().map(|event| event["req_id"].as_u64().unwrap()).collect();
     assert_eq!(request_ids.len(), events.len());
     let ids: BTreeSet<_> = events.iter().map(|event| event["labels"]["id"].to_string()).collect();
@@ -105,10 +90,9 @@ fn logs_one_redacted_event_per_decision() {
 fn only_warns_when_log_is_unwritable() {
     let node = Node::start_with(NodeOptions { audit: "opa_file = \"/dev/full\"", ..NodeOptions::default() });
     generate_traffic(&node);
-    let ready = || node.admin(&json!({"op": "ready"})).unwrap();
-    wait_until("the node warns", || ready()["warnings"].to_string().contains("opa_file cannot be written"));
-    assert_eq!(ready()["ready"], true);
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    node.wait_for_warning("opa_file cannot be written");
+    assert_eq!(node.ready()["ready"], true);
+    let mut tls = node.connect_https();
     assert_eq!(tls.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
 }
 
@@ -132,12 +116,10 @@ fn event_fields_match_real_opa() {
     let server = opa::OpaServer::start(&program, dir.path(), &arguments).unwrap();
     let our_event = ours.iter().find(|event| event["input"]["direction"] == "egress").unwrap();
     let result: Value = server.client().query(&our_event["input"]).unwrap().unwrap();
-    let mut opa_event = Value::Null;
-    wait_until("OPA logs the decision", || {
+    let opa_event = wait_for("OPA logs the decision", || {
         let text = std::fs::read_to_string(dir.path().join("opa.log")).unwrap_or_default();
         let mut logged = text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-        opa_event = logged.rfind(|line| line["decision_id"].is_string()).unwrap_or_default();
-        opa_event.is_object()
+        logged.rfind(|line| line["decision_id"].is_string())
     });
     let names = |value: &Value| value.as_object().unwrap().keys().cloned().collect::<BTreeSet<_>>();
     // Fields added by OPA's console logger, and `metrics`, which we do not collect.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use nova_supervisor::identity::DevCa;
 use nova_testkit::{
-    Node, NodeOptions, POD_A, POD_X, RAW_PORT, TIMEOUT, dial, has_fields, wait_until, wait_until_within,
+    Node, NodeOptions, POD_A, POD_X, RAW_PORT, TIMEOUT, dial, read_until, wait_until, wait_until_within,
 };
 
 /// Long enough for the supervisor to probe twice.
@@ -34,13 +34,7 @@ fn boot_slowly(dir: &Path, _: &DevCa) {
 }
 
 fn greet(mut stream: UnixStream) -> io::Result<()> {
-    let mut line = Vec::new();
-    while line.last() != Some(&b'\n') {
-        let mut byte = [0];
-        stream.read_exact(&mut byte)?;
-        line.push(byte[0]);
-    }
-    assert_eq!(line, b"CONNECT 15080\n");
+    assert_eq!(read_until(&mut stream, "\n")?, "CONNECT 15080\n");
     stream.write_all(b"OK 10")?;
     std::thread::sleep(Duration::from_millis(200));
     stream.write_all(b"24\n")?;
@@ -56,14 +50,13 @@ fn greet(mut stream: UnixStream) -> io::Result<()> {
 fn waits_for_boot_and_preserves_greeting() {
     // Blocks until service-a is serving.
     let node = Node::start_with(NodeOptions { prepare: boot_slowly, ..NodeOptions::default() });
-    let mut client = dial(&node.ip(97), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
-    client.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let mut client = dial(&node.ip(97), &node.addr(21, RAW_PORT)).unwrap();
     let mut greeting = [0; 8];
     client.read_exact(&mut greeting).unwrap();
     assert_eq!(&greeting, b"220 hi\r\n");
     drop(client);
-    node.wait_for_records(1, |record| has_fields(record, &[("kind", "close"), ("workload", "service-a")]));
-    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
+    node.expect_record(&[("kind", "close"), ("workload", "service-a")]);
+    node.wait_idle(&["service-a"]);
 }
 
 #[test]

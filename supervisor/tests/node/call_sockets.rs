@@ -18,7 +18,7 @@ use nova_testkit::pair::SecondSupervisor;
 use nova_testkit::programs::{GrpcApp, go_clients, run};
 use nova_testkit::{
     GuestStream, HttpResponse, Node, NodeOptions, RULES, TIMEOUT, Upstream, has_fields, namespaces, read_request,
-    read_response, svids, wait_until, wait_until_within,
+    svids, wait_until, wait_until_within,
 };
 use nova_uds_csi::broker::{Broker, BrokerSocket, ClientIds, serve};
 use serde_json::json;
@@ -50,10 +50,8 @@ const EXTRA_RULES: &str = "
 struct BrokerFixture {
     node: Node,
     dir: PathBuf,
-    #[allow(dead_code, reason = "keeps the broker running")]
-    runtime: Runtime,
-    #[allow(dead_code, reason = "keeps the directories alive")]
-    root: tempfile::TempDir,
+    _runtime: Runtime,
+    _root: tempfile::TempDir,
 }
 
 impl BrokerFixture {
@@ -84,7 +82,7 @@ impl BrokerFixture {
         });
         node.edit_endpoint("u", endpoint);
         node.publish(&format!("{RULES}{EXTRA_RULES}"));
-        let fixture = Self { node, dir, runtime, root };
+        let fixture = Self { node, dir, _runtime: runtime, _root: root };
         wait_until("the egress sockets are served", || {
             let sockets =
                 ["mesh.sock", PLAIN_SOCKET, WORKLOAD_SOCKET, GRPC_SOCKET].map(|name| fixture.dir.join(name).exists());
@@ -92,10 +90,6 @@ impl BrokerFixture {
             sockets == [true; 4] && fixture.node.stage("u").as_deref() == Some("serving")
         });
         fixture
-    }
-
-    fn connect(&self, socket: &str) -> GuestStream {
-        connect(&self.dir.join(socket))
     }
 
     fn get(&self, socket: &str, target: &str, host: &str) -> HttpResponse {
@@ -110,9 +104,7 @@ fn connect(socket: &Path) -> GuestStream {
 }
 
 fn get(socket: &Path, target: &str, host: &str) -> HttpResponse {
-    let mut link = connect(socket);
-    link.send(format!("GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
-    read_response(&mut link).unwrap()
+    connect(socket).round_trip(format!("GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n"))
 }
 
 impl Drop for BrokerFixture {
@@ -133,7 +125,7 @@ fn serves_egress_on_pod_sockets() {
         return;
     }
     let fixture = BrokerFixture::start();
-    let upstream = Upstream::http(&format!("{}:8080", fixture.node.ip(80)));
+    let upstream = fixture.node.plain_upstream();
     // Origin form, as sent by `curl --unix-socket`, and absolute form, as sent to a proxy.
     assert_eq!(fixture.get("mesh.sock", "/v1/one", "plain.test:8080").status, 200);
     assert_eq!(fixture.get("mesh.sock", "http://plain.test:8080/v1/two", "plain.test:8080").status, 200);
@@ -146,18 +138,15 @@ fn serves_egress_on_pod_sockets() {
     // A dependency's socket implies the destination, so a placeholder host is accepted.
     assert_eq!(fixture.get(PLAIN_SOCKET, "/v1/five", "localhost").status, 200);
     assert_eq!(fixture.get(PLAIN_SOCKET, "/v1/six", "plain.test:8080").status, 200);
-    assert_eq!(
-        fixture.get(PLAIN_SOCKET, "/v1/seven", "other.test").status,
-        400,
-        "a conflicting host should be rejected"
-    );
+    let status = fixture.get(PLAIN_SOCKET, "/v1/seven", "other.test").status;
+    assert_eq!(status, 400, "a conflicting host should be rejected");
     assert_eq!(fixture.get(PLAIN_SOCKET, "/v1/eight", "docker").status, 200, "a placeholder host should be accepted");
     assert_eq!(fixture.get(PLAIN_SOCKET, "http://unix/v1/nine", "unix").status, 200);
     // The same holds for HTTP/2. The target is a workload because a plaintext external host would be dialed with HTTP/2
     // too.
     let names = ["/run/app/mesh.sock", "%2Frun%2Fapp%2Fmesh.sock", "localhost", "unix"];
     for authority in names.map(Some).into_iter().chain([None]) {
-        let mut h2 = H2Conn::client(fixture.connect(WORKLOAD_SOCKET));
+        let mut h2 = H2Conn::client(connect(&fixture.dir.join(WORKLOAD_SOCKET)));
         let authority_field = authority.map(|authority| (":authority", authority));
         let fields = [(":method", "GET"), (":scheme", "http"), (":path", "/v1/h2")];
         h2.headers(1, &fields.into_iter().chain(authority_field).collect::<Vec<_>>(), true);
@@ -167,9 +156,7 @@ fn serves_egress_on_pod_sockets() {
     assert_eq!(requests.len(), 6, "{requests:?}");
     let has_real_host = |request: &String| request.to_ascii_lowercase().contains("\r\nhost: plain.test:8080\r\n");
     assert!(requests.iter().all(has_real_host), "the upstream should see its own host name: {requests:?}");
-    fixture.node.wait_for_records(11, |record| {
-        has_fields(record, &[("workload", "u"), ("kind", "request"), ("reason", "rule")])
-    });
+    fixture.node.expect_records(11, &[("workload", "u"), ("kind", "request"), ("reason", "rule")]);
 
     fixture.node.remove_endpoint("u");
     wait_until_within(3 * TIMEOUT, "the sockets are removed", || !fixture.dir.join("mesh.sock").exists());
@@ -182,7 +169,7 @@ fn shares_socket_between_instances() {
         return;
     }
     let fixture = BrokerFixture::start();
-    let _upstream = Upstream::http(&format!("{}:8080", fixture.node.ip(80)));
+    let _upstream = fixture.node.plain_upstream();
     let second = SecondSupervisor::start_serving(&fixture.node);
     wait_until("the second instance serves the app", || {
         second.endpoint("u").is_some_and(|endpoint| endpoint["stage"] != "waiting")
@@ -218,7 +205,7 @@ fn unready_instance_defers_to_peer() {
         return;
     }
     let fixture = BrokerFixture::with_plan(NodeOptions { prepare: write_svids, ..svids::node_config() }, 10_000);
-    let _upstream = Upstream::http(&format!("{}:8080", fixture.node.ip(80)));
+    let _upstream = fixture.node.plain_upstream();
     let status = || fixture.get("mesh.sock", "/v1/one", "plain.test:8080").status;
     // The first instance keeps its active bundle.
     fixture.node.write_bundle(b"no bundle");
@@ -235,7 +222,7 @@ fn unready_instance_defers_to_peer() {
 
 /// Runs `work` while apps send requests continuously, and asserts that every request succeeds.
 fn with_background_traffic(fixture: &mut BrokerFixture, work: impl FnOnce(&mut Node)) {
-    let _upstream = Upstream::start(&format!("{}:8080", fixture.node.ip(80)), |mut stream| {
+    let _upstream = Upstream::start(&fixture.node.addr(80, 8080), |mut stream| {
         while read_request(&mut stream).is_ok() {
             // Delay responses so that some requests are always in flight.
             thread::sleep(Duration::from_millis(100));
@@ -302,7 +289,7 @@ fn serves_grpc_client_with_unix_target() {
     }
     let program = go_clients();
     let fixture = BrokerFixture::start();
-    let _app = GrpcApp::start(&program, &format!("{}:50051", fixture.node.ip(80)));
+    let _app = GrpcApp::start(&program, &fixture.node.addr(80, 50051));
     let target = format!("unix://{}", fixture.dir.join(GRPC_SOCKET).display());
     let results = run(fixture.node.dir.path(), Command::new(&program).args(["grpc", "--url", &target])).json_lines();
     assert!(results.len() > 12 && results.iter().all(|record| record["error"].is_null()), "{results:#?}");

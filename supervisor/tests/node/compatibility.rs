@@ -5,32 +5,18 @@ use std::io::{Read, Write};
 use base64::Engine as _;
 use nova_testkit::tls_upstream::{LeafCert, TlsUpstream, dns};
 use nova_testkit::{
-    HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, Upstream, has_fields, header, issue_cert, read_head, read_raw_head,
+    Node, NodeOptions, POD_A, POD_X, RULES, Upstream, client_hello, decision_input, header, read_head, read_raw_head,
     read_request, read_response,
 };
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa};
-use rustls::ClientConnection;
 use serde_json::json;
-
-use crate::credentials_support::send_request;
 
 fn plain_request(method: &str, target: &str, headers: &str) -> String {
     format!("{method} http://plain.test:8080{target} HTTP/1.1\r\nHost: plain.test:8080\r\n{headers}\r\n")
 }
 
-fn plain_address(node: &Node) -> String {
-    format!("{}:8080", node.ip(80))
-}
-
-fn client_hello(name: &str) -> Vec<u8> {
-    let name = name.to_owned().try_into().unwrap();
-    let mut hello = Vec::new();
-    ClientConnection::new(nova_testkit::client_config(None), name).unwrap().write_tls(&mut hello).unwrap();
-    hello
-}
-
 fn echo_server(node: &Node) -> Upstream {
-    Upstream::start(&format!("{}:5432", node.ip(80)), |stream| drop(std::io::copy(&mut &stream, &mut &stream)))
+    Upstream::start(&node.addr(80, 5432), |stream| drop(std::io::copy(&mut &stream, &mut &stream)))
 }
 
 /// Sends each message through a tunnel to the echo server, and returns whether all of them came back.
@@ -52,7 +38,7 @@ fn checks_sni_after_postgres_ssl_request() {
     let ssl_request = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
     assert!(is_echoed(&node, "tcp.test", &[&ssl_request, &client_hello("tcp.test")]));
     assert!(!is_echoed(&node, "tcp.test", &[&ssl_request, &client_hello("evil.test")]));
-    let record = node.wait_for_record(|record| has_fields(record, &[("reason", "sni_mismatch"), ("sni", "evil.test")]));
+    let record = node.expect_record(&[("reason", "sni_mismatch"), ("sni", "evil.test")]);
     assert_eq!(record["bytes_in"], 8, "{record}");
 }
 
@@ -74,15 +60,14 @@ fn missing_sni_needs_rule_option() {
     assert!(is_echoed(&node, "dep.test", &[&hello_without_sni]));
     assert!(!is_echoed(&node, "dep.test", &[&client_hello("evil.test")]));
     assert!(!is_echoed(&node, "tcp.test", &[&hello_without_sni]));
-    let record =
-        node.wait_for_record(|record| has_fields(record, &[("reason", "sni_mismatch"), ("detail", "no_name")]));
+    let record = node.expect_record(&[("reason", "sni_mismatch"), ("detail", "no_name")]);
     assert!(record["fault"].as_str().is_some_and(|fault| fault.contains("sni: optional")), "{record}");
 }
 
 #[test]
 fn preserves_header_name_case() {
     let node = Node::start();
-    let _upstream = Upstream::start(&plain_address(&node), |mut stream| {
+    let _upstream = Upstream::start(&node.addr(80, 8080), |mut stream| {
         let request = read_raw_head(&mut stream).unwrap();
         let head =
             format!("HTTP/1.1 200 OK\r\nx-amz-meta-sha256: 1\r\nETag: 2\r\nContent-Length: {}\r\n\r\n", request.len());
@@ -105,7 +90,7 @@ fn client_cannot_respell_framing_or_identity_headers() {
         link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{request}", request.len()));
         let _ = link.read_remaining();
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     tls.send("POST /v1/orders/1 HTTP/1.1\r\nhOST: a\r\nx-FORWARDED-client-cert: me\r\ntRANSFER-encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n");
     let forwarded = read_response(&mut tls).unwrap().text();
     for start in ["Host: a", "X-Forwarded-Client-Cert: By=", "Transfer-Encoding: chunked"] {
@@ -117,7 +102,7 @@ fn client_cannot_respell_framing_or_identity_headers() {
 fn forwards_204_with_length_and_drops_connection() {
     let node = Node::start();
     let responses = ["Content-Length: 2\r\n\r\n", "Content-Length: 2\r\n\r\n{}", "Transfer-Encoding: chunked\r\n\r\n"];
-    let upstream = Upstream::start(&plain_address(&node), move |mut stream| {
+    let upstream = Upstream::start(&node.addr(80, 8080), move |mut stream| {
         while let Ok(request) = read_request(&mut stream) {
             let index: usize = request["GET /".len()..][..1].parse().unwrap();
             let _ = stream.write_all(format!("HTTP/1.1 204 No Content\r\n{}", responses[index]).as_bytes());
@@ -125,12 +110,10 @@ fn forwards_204_with_length_and_drops_connection() {
     });
     let mut link = node.connect_proxy(POD_X);
     for index in [0, 1, 2, 0] {
-        link.send(plain_request("GET", &format!("/{index}"), ""));
-        let response = read_response(&mut link).unwrap();
-        assert_eq!(
-            (response.status, response.header("content-length"), response.header("transfer-encoding")),
-            (204, None, None)
-        );
+        let response = link.round_trip(plain_request("GET", &format!("/{index}"), ""));
+        assert_eq!(response.status, 204);
+        assert_eq!(response.header("content-length"), None);
+        assert_eq!(response.header("transfer-encoding"), None);
     }
     assert_eq!(upstream.accepted(), 4, "a late body must not become the next response");
 }
@@ -138,7 +121,7 @@ fn forwards_204_with_length_and_drops_connection() {
 #[test]
 fn method_override_needs_both_methods() {
     let node = Node::start();
-    let upstream = Upstream::http(&plain_address(&node));
+    let upstream = node.plain_upstream();
     for (target, headers, status) in [
         ("/", "X-HTTP-Method-Override: GET\r\n", 200),
         ("/?_method=put", "", 200),
@@ -147,54 +130,52 @@ fn method_override_needs_both_methods() {
         ("/?_method=PUT", "X-Method-Override: GET\r\n", 400),
         ("/", "X-HTTP-Method-Override: TRACE\r\n", 400),
     ] {
-        let response = send_request(&node, &plain_request("POST", target, headers));
+        let response = node.send_egress(plain_request("POST", target, headers));
         assert_eq!(response.status, status, "{target} {headers}");
         assert!(status != 403 || response.text().contains("both POST and DELETE"), "{}", response.text());
     }
-    assert_eq!(send_request(&node, &plain_request("DELETE", "/", "X-HTTP-Method-Override: GET\r\n")).status, 403);
+    assert_eq!(node.send_egress(plain_request("DELETE", "/", "X-HTTP-Method-Override: GET\r\n")).status, 403);
     let requests = upstream.received();
     assert_eq!((requests.len(), header(&requests[0], "x-http-method-override").as_deref()), (2, Some("GET")));
     let record =
         node.wait_for_record(|record| record["verdict"] == "allow" && record["input"]["method_override"] == "PUT");
-    assert_eq!(nova_testkit::decision_input(&record)["method_override"], "PUT");
+    assert_eq!(decision_input(&record)["method_override"], "PUT");
 }
 
 #[test]
 fn literal_paths_need_rule_option() {
     let http = json!({"http": {"paths": ["/bucket/**"], "literal_paths": true}});
     let node = Node::start_with(NodeOptions::default().edit_rule("x-to-plain", http));
-    let upstream = Upstream::http(&plain_address(&node));
+    let upstream = node.plain_upstream();
     for key in ["a%5Cb", "a%252Fb", "a/../b", "a/./b", "a//b", "%2Fa", "line%0Abreak", "a%2Fb?x=.."] {
-        let response = send_request(&node, &plain_request("GET", &format!("/bucket/{key}"), ""));
+        let response = node.send_egress(plain_request("GET", &format!("/bucket/{key}"), ""));
         assert_eq!((response.status, response.text()), (200, format!("GET /bucket/{key} HTTP/1.1")));
     }
     let record = node.wait_for_record(|record| record["path"] == "/bucket/a/../b");
-    assert_eq!(nova_testkit::decision_input(&record)["path"], "/bucket/a/../b");
+    assert_eq!(decision_input(&record)["path"], "/bucket/a/../b");
     for target in ["/other/../bucket/a", "/bucket/a%00b", "/bucket/a\\b"] {
-        assert_eq!(send_request(&node, &plain_request("GET", target, "")).status, 400, "{target}");
+        assert_eq!(node.send_egress(plain_request("GET", target, "")).status, 400, "{target}");
     }
-    assert_eq!(send_request(&node, &plain_request("TRACE", "/bucket/a%5Cb", "")).status, 400);
+    assert_eq!(node.send_egress(plain_request("TRACE", "/bucket/a%5Cb", "")).status, 400);
     assert_eq!(upstream.received().len(), 8);
-    let strict = send_request(&node, "GET http://api.test:9443/v1/a%5Cb HTTP/1.1\r\nHost: api.test\r\n\r\n");
+    let strict = node.send_egress("GET http://api.test:9443/v1/a%5Cb HTTP/1.1\r\nHost: api.test\r\n\r\n");
     assert!(strict.status == 400 && strict.text().contains("literal_paths"), "{strict:?}");
 }
 
 #[test]
 fn https_target_leaves_only_over_tls() {
     let node = Node::start_with(NodeOptions::default().edit_rule("x-to-tcp", json!({"to": {"ca": "web-ca"}})));
-    let https = |host: &str, port: u16| {
-        Upstream::https(&format!("{}:{port}", node.ip(80)), &issue_cert(&node.web_ca, "spiffe://web/host", host))
-    };
+    let https = |host: &str, port: u16| Upstream::https(&node.addr(80, port), &node.web_cert(host));
     let (_originated, passthrough) = (https("api.test", 9443), https("tcp.test", 5432));
-    let plaintext = Upstream::http(&plain_address(&node));
-    let get = |url: &str| send_request(&node, &format!("GET {url} HTTP/1.1\r\nHost: ignored\r\n\r\n")).status;
+    let plaintext = node.plain_upstream();
+    let get = |url: &str| node.send_egress(format!("GET {url} HTTP/1.1\r\nHost: ignored\r\n\r\n")).status;
     assert_eq!(get("https://api.test:9443/v1/a"), 200);
     assert_eq!(get("https://api.test:9443/other"), 403);
     assert_eq!(get("https://tcp.test:5432/a"), 200);
     // The plaintext request must not be sent on the pooled TLS connection, nor the reverse.
     assert_eq!((get("http://tcp.test:5432/a"), passthrough.received().len()), (502, 1));
     assert_eq!((get("https://plain.test:8080/"), plaintext.accepted()), (403, 0));
-    node.wait_for_record(|record| has_fields(record, &[("reason", "tls_downgrade")]));
+    node.expect_record(&[("reason", "tls_downgrade")]);
     assert_eq!(get("https://api.test/v1/a"), 403);
     node.wait_for_record(|record| record["reason"] == "no_grant" && record["dest_port"] == 443);
 }
@@ -211,13 +192,13 @@ fn accepts_self_signed_upstream_named_as_ca() {
         })
     };
     let unpinned = server(true, "api.test", |_| {});
-    let host = TlsUpstream::start_ok(&format!("{}:9443", node.ip(80)), unpinned.server_config(&["http/1.1"]));
+    let host = TlsUpstream::start_ok(&node.addr(80, 9443), unpinned.server_config(&["http/1.1"]));
     let status = |pinned: &LeafCert, presented: &LeafCert| {
         let der = base64::engine::general_purpose::STANDARD.encode(&pinned.chain[0]);
         let pem = json!(format!("-----BEGIN CERTIFICATE-----\n{der}\n-----END CERTIFICATE-----\n"));
-        node.publish(&nova_testkit::RULES.replace("pem_file: web-ca.pem", &format!("pem: {pem}")));
+        node.publish(&RULES.replace("pem_file: web-ca.pem", &format!("pem: {pem}")));
         host.set_config(presented.server_config(&["http/1.1"]));
-        send_request(&node, "GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test\r\n\r\n").status
+        node.send_egress("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test\r\n\r\n").status
     };
     for (case, leaf, expected) in [
         ("CA", server(true, "api.test", |_| {}), 200),
@@ -233,9 +214,7 @@ fn accepts_self_signed_upstream_named_as_ca() {
 
 #[test]
 fn response_header_timeout_is_configurable() {
-    let node = Node::start_with(
-        NodeOptions::default().edit_endpoint("x", json!({"limits": {"response_body_timeout_ms": 200}})),
-    );
-    let _upstream = Upstream::start(&plain_address(&node), |mut stream| drop(stream.read_to_end(&mut Vec::new())));
-    assert_eq!(send_request(&node, &plain_request("GET", "/", "")).status, 504);
+    let node = Node::start_with(NodeOptions::default().with_limits("x", json!({"response_body_timeout_ms": 200})));
+    let _upstream = Upstream::start(&node.addr(80, 8080), |mut stream| drop(stream.read_to_end(&mut Vec::new())));
+    assert_eq!(node.send_egress(plain_request("GET", "/", "")).status, 504);
 }

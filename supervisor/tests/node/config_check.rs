@@ -5,9 +5,9 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 use std::process::{Command, Output};
 
-use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::DevCa;
 use nova_supervisor::net::routes::ensure_isolated_namespace;
+use nova_testkit::{supervisor_binary, svids};
 
 const CONFIG: &str = r#"
 [node]
@@ -32,10 +32,19 @@ mode = "none"
 "#;
 
 fn run(args: &[&str], dir: &Path) -> (Option<i32>, String) {
-    let mut command = Command::new(nova_testkit::supervisor_binary());
+    let mut command = Command::new(supervisor_binary());
     let Output { status, stderr, stdout } = command.args(args).current_dir(dir).output().unwrap();
     let text = String::from_utf8([stdout, stderr].concat()).unwrap();
     (status.code(), text)
+}
+
+fn check(dir: &Path) -> (Option<i32>, String) {
+    run(&["check", "--config", "supervisor.toml"], dir)
+}
+
+/// Returns the result of a successful check.
+fn valid() -> (Option<i32>, String) {
+    (Some(0), "configuration is valid\n".to_owned())
 }
 
 fn file_names(dir: &Path) -> Vec<String> {
@@ -72,17 +81,14 @@ fn check_reports_errors_in_both_files() {
 fn check_validates_endpoints_file() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("supervisor.toml"), CONFIG).unwrap();
-    let (code, text) = run(&["check", "--config", "supervisor.toml"], dir.path());
+    let (code, text) = check(dir.path());
     assert_eq!(code, Some(2), "{text}");
     assert!(text.contains("endpoints.yaml does not exist"), "{text}");
     let (run_code, run_output) = run(&["run", "--config", "supervisor.toml"], dir.path());
-    assert!(
-        run_code == code && run_output.ends_with(&text),
-        "`run` should report the same error as `check`: {run_code:?} {run_output}"
-    );
+    assert_eq!(run_code, code, "{run_output}");
+    assert!(run_output.ends_with(&text), "`run` should report the same error as `check`: {run_output}");
     fs::write(dir.path().join("endpoints.yaml"), "endpoints: []\n").unwrap();
-    let (code, text) = run(&["check", "--config", "supervisor.toml"], dir.path());
-    assert_eq!((code, text.as_str()), (Some(0), "configuration is valid\n"));
+    assert_eq!(check(dir.path()), valid());
 }
 
 #[test]
@@ -93,12 +99,12 @@ fn check_rejects_unknown_certificate() {
         [{name: edge, port: 443, mode: tls, protocol: http, certificate: edge}]\n";
     fs::write(dir.path().join("endpoints.yaml"), endpoints).unwrap();
     fs::write(dir.path().join("supervisor.toml"), CONFIG).unwrap();
-    let (code, text) = run(&["check", "--config", "supervisor.toml"], dir.path());
+    let (code, text) = check(dir.path());
     assert_eq!(code, Some(2), "{text}");
     assert!(text.contains("endpoints.yaml:2: endpoint a: port edge names certificate \"edge\""), "{text}");
     let with_certificate = format!("{CONFIG}[[certificates]]\nname = \"edge\"\nchain = \"a.crt\"\nkey = \"a.key\"\n");
     fs::write(dir.path().join("supervisor.toml"), with_certificate).unwrap();
-    let (code, text) = run(&["check", "--config", "supervisor.toml"], dir.path());
+    let (code, text) = check(dir.path());
     assert_eq!(code, Some(2), "missing certificate files should fail the check: {text}");
     assert!(text.starts_with("[[certificates]]: cannot read") && text.lines().count() == 1, "{text}");
 }
@@ -120,7 +126,7 @@ fn check_rejects_inapplicable_tls_options() {
              [{{name: edge, port: 443, {port}}}]\n"
         );
         fs::write(dir.path().join("endpoints.yaml"), endpoints).unwrap();
-        let (code, text) = run(&["check", "--config", "supervisor.toml"], dir.path());
+        let (code, text) = check(dir.path());
         assert!(code == Some(2) && text.contains(expected), "{port}: {text}");
     }
 }
@@ -133,54 +139,38 @@ fn run_reports_all_errors_and_exits() {
     assert_eq!(code, Some(2), "{text}");
     assert!(text.contains("8 errors; nothing was started or changed"), "{text}");
     assert_eq!(file_names(dir.path()), ["supervisor.toml"]);
-    let (code, _) = run(&["run", "--config", "absent.toml"], dir.path());
-    assert_eq!(code, Some(2));
-    let (code, _) = run(&["run"], dir.path());
-    assert_eq!(code, Some(2));
+    assert_eq!(run(&["run", "--config", "absent.toml"], dir.path()).0, Some(2));
+    assert_eq!(run(&["run"], dir.path()).0, Some(2));
 }
 
 #[test]
 fn check_and_run_report_same_error() {
     let config_with = |from: &str, to: &str| CONFIG.replace(from, to);
+    let dev_source = "source = \"dev\"";
+    let with_identity = |line: &str| config_with(dev_source, &format!("{dev_source}\n{line}"));
+    let with_audit_file = |path: &str| config_with("audit.jsonl", path);
+    let with_socket = |path: &str| config_with("admin.sock", path);
     let config_plus = |sections: &str| format!("{CONFIG}{sections}");
     let files_source = "source = \"files\"\ndir = \"none\"\ntrust_domain = \"example.org\"";
     for (config, expected) in [
         (config_with("\"store\"", "\"file\""), "[policy] store: "),
         (config_with("\"store\"", "\"file/store\""), "[policy] store: "),
-        (config_with("source = \"dev\"", files_source), "[identity]: "),
-        (
-            config_with("source = \"dev\"", "source = \"dev\"\nbundle_out = \"none/ca.pem\""),
-            "[identity] bundle_out: none cannot be",
-        ),
-        (
-            config_with("source = \"dev\"", "source = \"dev\"\ncrls = [\"none.crl\"]"),
-            "[identity]: cannot read none.crl",
-        ),
-        (config_with("\"audit.jsonl\"", "\"none/audit.jsonl\""), "[audit] file: none cannot be used"),
-        (
-            config_with("\"audit.jsonl\"", "\"shut/audit.jsonl\""),
-            "[audit] file: shut cannot be used (Permission denied",
-        ),
-        (
-            config_with("\"audit.jsonl\"", "\"shut-file\""),
-            "[audit] file: shut-file cannot be written (Permission denied",
-        ),
+        (config_with(dev_source, files_source), "[identity]: "),
+        (with_identity("bundle_out = \"none/ca.pem\""), "[identity] bundle_out: none cannot be"),
+        (with_identity("crls = [\"none.crl\"]"), "[identity]: cannot read none.crl"),
+        (with_audit_file("none/audit.jsonl"), "[audit] file: none cannot be used"),
+        (with_audit_file("shut/audit.jsonl"), "[audit] file: shut cannot be used (Permission denied"),
+        (with_audit_file("shut-file"), "[audit] file: shut-file cannot be written (Permission denied"),
         (config_with("\"store\"", "\"shut/store\""), "[policy] store: cannot write to shut;"),
-        (
-            config_with("\"admin.sock\"", "\"shut/admin.sock\""),
-            "[admin] socket: cannot use shut, the directory of admin.socket",
-        ),
-        (config_with("\"audit.jsonl\"", "\"subdir\""), "[audit] file: subdir is a directory"),
-        (config_with("\"audit.jsonl\"", "\"pipe\""), "[audit] file: pipe is a pipe"),
+        (with_socket("shut/admin.sock"), "[admin] socket: cannot use shut, the directory of admin.socket"),
+        (with_audit_file("subdir"), "[audit] file: subdir is a directory"),
+        (with_audit_file("pipe"), "[audit] file: pipe is a pipe"),
         (config_with("\"audit.jsonl\"", "\"audit.jsonl\"\nopa_file = \"pipe\""), "[audit] opa_file: pipe is a pipe"),
-        (config_with("\"audit.jsonl\"", "\"./subdir/../bundle.tar.gz\""), "are both"),
-        (config_with("\"audit.jsonl\"", "\"endpoints.yaml\""), "[audit] file and [endpoints] file are both"),
-        (
-            config_with("\"admin.sock\"", "\"none/admin.sock\""),
-            "[admin] socket: cannot use none, the directory of admin.socket",
-        ),
-        (config_with("\"admin.sock\"", "\"open/admin.sock\""), "can be changed by others"),
-        (config_with("\"admin.sock\"", "\"file\""), "is not a socket"),
+        (with_audit_file("./subdir/../bundle.tar.gz"), "are both"),
+        (with_audit_file("endpoints.yaml"), "[audit] file and [endpoints] file are both"),
+        (with_socket("none/admin.sock"), "[admin] socket: cannot use none, the directory of admin.socket"),
+        (with_socket("open/admin.sock"), "can be changed by others"),
+        (with_socket("file"), "is not a socket"),
         (config_with("\"endpoints.yaml\"", "\"large.yaml\""), "[endpoints]: large.yaml is larger than"),
         (config_with("\"endpoints.yaml\"", "\"pipe\""), "[endpoints]: pipe is not a regular file"),
         (config_plus("[credentials]\ndir = \"none\"\n"), "[credentials]: failed to read directory none"),
@@ -195,14 +185,10 @@ fn check_and_run_report_same_error() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let path_of = |name: &str| dir.path().join(name);
-        for (name, text) in [
-            ("supervisor.toml", config.as_str()),
-            ("endpoints.yaml", "endpoints: []\n"),
-            ("file", ""),
-            ("shut-file", ""),
-            ("bundle.tar.gz", ""),
-        ] {
-            fs::write(path_of(name), text).unwrap();
+        fs::write(path_of("supervisor.toml"), config).unwrap();
+        fs::write(path_of("endpoints.yaml"), "endpoints: []\n").unwrap();
+        for name in ["file", "shut-file", "bundle.tar.gz"] {
+            fs::write(path_of(name), "").unwrap();
         }
         fs::File::create(path_of("large.yaml")).and_then(|file| file.set_len(17 << 20)).unwrap();
         for dir in ["subdir", "open", "shut"] {
@@ -213,7 +199,7 @@ fn check_and_run_report_same_error() {
         }
         nix::unistd::mkfifo(&path_of("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
         let before = file_names(dir.path());
-        let (code, text) = run(&["check", "--config", "supervisor.toml"], dir.path());
+        let (code, text) = check(dir.path());
         assert!(code == Some(2) && text.contains(expected), "{expected}: {code:?} {text}");
         assert_eq!(text.lines().count(), 1, "expected exactly one error: {text}");
         assert!(text.matches("os error").count() <= 1, "{text}");
@@ -232,17 +218,11 @@ fn check_tests_access_as_configured_user() {
     let config = CONFIG.replace("mode = \"dev\"", "mode = \"dev\"\nuid = 990\ngid = 990");
     fs::write(dir.path().join("supervisor.toml"), config).unwrap();
     fs::write(dir.path().join("endpoints.yaml"), "endpoints: []\n").unwrap();
-    let (code, text) = run(&["check", "--config", "supervisor.toml"], dir.path());
-    assert_eq!(
-        (code, text.matches("Permission denied").count()),
-        (Some(2), 3),
-        "expected errors for the store, log and socket: {text}"
-    );
+    let (code, text) = check(dir.path());
+    assert_eq!(code, Some(2), "{text}");
+    assert_eq!(text.matches("Permission denied").count(), 3, "expected errors for the store, log and socket: {text}");
     chown(dir.path(), Some(990), Some(990)).unwrap();
-    assert_eq!(
-        run(&["check", "--config", "supervisor.toml"], dir.path()),
-        (Some(0), "configuration is valid\n".to_owned())
-    );
+    assert_eq!(check(dir.path()), valid());
 }
 
 #[test]
@@ -250,13 +230,8 @@ fn check_reports_every_unservable_endpoint() {
     let dir = tempfile::tempdir().unwrap();
     let path_of = |name: &str| dir.path().join(name);
     let ca = DevCa::generate().unwrap();
-    fs::create_dir(path_of("svids")).unwrap();
-    fs::write(path_of("svids/bundle.pem"), ca.certificate_pem()).unwrap();
-    let id = SpiffeId::new("spiffe://prod.test/t/t/w/good").unwrap();
-    let issued = ca.issue(&id, "good.t.nova", std::time::Duration::from_secs(3600)).unwrap();
-    fs::write(path_of("svids/good.t.crt"), issued.chain_pem()).unwrap();
-    fs::write(path_of("svids/good.t.key"), issued.key_pem().as_bytes()).unwrap();
-    fs::set_permissions(path_of("svids/good.t.key"), Permissions::from_mode(0o600)).unwrap();
+    svids::write_all(dir.path(), &ca);
+    svids::write_pair(dir.path(), "good", &svids::issue_for(&ca, "good"));
     let endpoint_yaml = |name: &str, ip: u8, extra_fields: &str| {
         format!(
             "  - {{workload_id: {name}, tenant: t, pod_uid: {name}, workload_ip: 10.0.0.{ip}, backend: {{vsock_cid: {ip}}}{extra_fields}}}\n"
@@ -265,13 +240,14 @@ fn check_reports_every_unservable_endpoint() {
     let token = ", boot_token: 00000000000000000000000000000001";
     let files_source = "source = \"files\"\ndir = \"svids\"\ntrust_domain = \"prod.test\"";
     fs::write(path_of("supervisor.toml"), CONFIG.replace("source = \"dev\"", files_source)).unwrap();
-    let check = |yaml: &str| {
+    let check_endpoints = |yaml: &str| {
         fs::write(path_of("endpoints.yaml"), yaml).unwrap();
-        run(&["check", "--config", "supervisor.toml"], dir.path())
+        check(dir.path())
     };
     let good = format!("endpoints:\n{}", endpoint_yaml("good", 3, token));
-    assert_eq!(check(&good), (Some(0), "configuration is valid\n".to_owned()));
-    let (code, text) = check(&format!("{good}{}{}", endpoint_yaml("bare", 4, token), endpoint_yaml("mute", 5, "")));
+    assert_eq!(check_endpoints(&good), valid());
+    let (code, text) =
+        check_endpoints(&format!("{good}{}{}", endpoint_yaml("bare", 4, token), endpoint_yaml("mute", 5, "")));
     assert_eq!((code, text.lines().count()), (Some(2), 2), "{text}");
     for expected in ["endpoint bare: it has no SVID: cannot read svids/bare.t.crt", "\"mute\" generation 1: bad_token"]
     {
@@ -286,10 +262,7 @@ fn check_reports_every_unservable_endpoint() {
         fs::write(path_of("placements.yaml"), yaml).unwrap();
         run(&["check", "--config", "supervisor.toml", "--placements", "placements.yaml"], dir.path())
     };
-    assert_eq!(
-        check_placements(&format!("{placements}{on_other_node}")),
-        (Some(0), "configuration is valid\n".to_owned())
-    );
+    assert_eq!(check_placements(&format!("{placements}{on_other_node}")), valid());
     let (code, text) = check_placements(&format!("{placements}{without_svid}"));
     assert_eq!((code, text.lines().count()), (Some(2), 2), "{text}");
     for expected in
@@ -300,7 +273,7 @@ fn check_reports_every_unservable_endpoint() {
     let (code, text) = check_placements(&format!("trust_domain: other.test\n{placements}"));
     assert!(code == Some(2) && text.contains("is not in this node's trust domain prod.test"), "{text}");
     // No endpoint has an SVID in a foreign trust domain.
-    let (code, text) = check(&format!("trust_domain: other.test\n{good}"));
+    let (code, text) = check_endpoints(&format!("trust_domain: other.test\n{good}"));
     assert!(code == Some(2) && text.contains("is not in this node's trust domain prod.test"), "{text}");
 }
 
@@ -310,7 +283,7 @@ fn check_reports_non_isolated_namespace() {
     let managed = CONFIG.replace("mode = \"none\"", "mode = \"managed\"\nsubnet = \"10.64.3.0/24\"");
     fs::write(dir.path().join("supervisor.toml"), managed).unwrap();
     fs::write(dir.path().join("endpoints.yaml"), "endpoints: []\n").unwrap();
-    let (_, text) = run(&["check", "--config", "supervisor.toml"], dir.path());
+    let (_, text) = check(dir.path());
     let namespace_error = ensure_isolated_namespace().err();
     assert_eq!(text.contains("[routes]: managed routes are not allowed"), namespace_error.is_some(), "{text}");
 }

@@ -2,17 +2,16 @@
 
 use std::fs;
 use std::io::{Read, Write};
-use std::sync::Arc;
 
+use nova_testkit::tls_upstream::TlsUpstream;
 use nova_testkit::{
-    Node, NodeOptions, POD_X, Upstream, has_fields, read_head, read_request, server_config, wait_until,
+    Node, NodeOptions, POD_X, assert_fields, header, read_head, read_request, read_response, wait_until,
 };
-use rustls::{ServerConnection, StreamOwned};
 use serde_json::json;
 
 use crate::credentials_support::{
-    AWS, BASIC, BEARER, CREDENTIALS, HEADER, PLACEHOLDER_SECRET, QUERY, SESSION, address, get, is_egress_request, plan,
-    post, send_request, upstream, write_secret,
+    AWS, BASIC, BEARER, CREDENTIALS, HEADER, PLACEHOLDER_SECRET, QUERY, SESSION, get, plan, post, scripted_upstream,
+    upstream, write_secret,
 };
 use crate::secrecy::contains_secret;
 
@@ -43,40 +42,34 @@ fn assert_no_credential_leaks(proc_name: &str) {
     let mut responses = Vec::new();
     // Exercise every form with the upstream down and then up: allowed, denied by path, and with a stray placeholder.
     for (name, ..) in CREDENTIALS {
-        responses.push(send_request(&node, &get(&format!("{name}.test"), "/v1/x?key=1", "")));
+        responses.push(node.send_egress(get(&format!("{name}.test"), "/v1/x?key=1", "")));
         let upstream = upstream(&node, name);
         // The circuit breaker delays redialing an upstream that was down.
         wait_until("the upstream is dialed", || {
-            send_request(&node, &get(&format!("{name}.test"), "/v1/x?key=2", "")).status == 200
+            node.send_egress(get(&format!("{name}.test"), "/v1/x?key=2", "")).status == 200
         });
         for target in ["/v1/x?key=1&a=b", "/other", "/v1/x?a=nova_credential_filled"] {
-            responses.push(send_request(&node, &get(&format!("{name}.test"), target, "Authorization: Bearer own\r\n")));
+            responses.push(node.send_egress(get(&format!("{name}.test"), target, "Authorization: Bearer own\r\n")));
         }
         if name == "filled" {
             let fields = "Authorization: Basic dTpub3ZhX2NyZWRlbnRpYWxfZmlsbGVk\r\nContent-Type: application/json\r\n";
-            responses.push(send_request(&node, &post("filled.test", fields, r#"{"k": "nova_credential_filled"}"#)));
-            responses.push(send_request(&node, &get("filled.test", "/v1/x?key=nova_credential_filled", "")));
-            assert!(
-                upstream.received().iter().any(|request| request.contains(r#"filled-\"value\"-2b6d90"#)),
-                "{:?}",
-                upstream.received()
-            );
+            responses.push(node.send_egress(post("filled.test", fields, r#"{"k": "nova_credential_filled"}"#)));
+            responses.push(node.send_egress(get("filled.test", "/v1/x?key=nova_credential_filled", "")));
+            let received = upstream.received();
+            assert!(received.iter().any(|request| request.contains(r#"filled-\"value\"-2b6d90"#)), "{received:?}");
         }
         assert!(!upstream.received().is_empty(), "no request reached the upstream for {name}");
     }
     // Invalid secret files produce warnings, which must not quote them.
     write_secret(node.dir.path(), "bearer", "hidden-a\r\nEvil: 1");
-    write_secret(
-        node.dir.path(),
-        "aws",
-        "{\"access_key_id\": \"a\", \"secret_access_key\": \"hidden-b\\n\",\n\"more\": \"hidden-c\"}",
-    );
+    let keys = "{\"access_key_id\": \"a\", \"secret_access_key\": \"hidden-b\\n\",\n\"more\": \"hidden-c\"}";
+    write_secret(node.dir.path(), "aws", keys);
     wait_until("the invalid files are reported", || {
         ["bearer", "aws"].iter().all(|name| node.warnings().contains(&format!("credential {name}: ")))
     });
     write_secret(node.dir.path(), "query", "hidden-query-rotated");
     wait_until("the rotated secret is injected", || {
-        let response = send_request(&node, &get("query.test", "/v1/x", ""));
+        let response = node.send_egress(get("query.test", "/v1/x", ""));
         response.status == 502 || response.status == 200
     });
     for request in [
@@ -89,9 +82,7 @@ fn assert_no_credential_leaks(proc_name: &str) {
     ] {
         assert_no_secret(&request.to_string(), &node.admin(&request).unwrap().to_string());
     }
-    node.wait_for_records(CREDENTIALS.len(), |record| {
-        is_egress_request(record) && has_fields(record, &[("detail", "placeholder")])
-    });
+    node.expect_records(CREDENTIALS.len(), &[("direction", "egress"), ("kind", "request"), ("detail", "placeholder")]);
     for (index, response) in responses.iter().enumerate().filter(|(_, response)| response.status != 200) {
         assert_no_secret(&format!("response {index}"), &format!("{}{}", response.head, response.text()));
     }
@@ -100,24 +91,13 @@ fn assert_no_credential_leaks(proc_name: &str) {
         assert!(text.len() > 1000, "{file} is unexpectedly short: {text}");
         assert_no_secret(file, &text);
     }
-    assert!(
-        fs::read_to_string(node.dir.path().join("stderr")).unwrap().contains("TRACE"),
-        "trace logging should be enabled"
-    );
+    assert!(node.log().contains("TRACE"), "trace logging should be enabled");
     assert_no_secret(proc_name, &fs::read_to_string(format!("/proc/{}/{proc_name}", node.pid)).unwrap());
 }
 
 /// Starts a TLS upstream that responds with `respond(request)`.
-fn start_upstream(node: &Node, name: &str, respond: impl Fn(&str) -> String + Send + Sync + 'static) -> Upstream {
-    let tls_config = server_config(&nova_testkit::issue_cert(
-        &node.web_ca,
-        &format!("spiffe://web/{name}"),
-        &format!("{name}.test"),
-    ));
-    let listen_address = if name == "echo" { format!("{}:9443", node.ip(91)) } else { address(node, name) };
-    Upstream::start(&listen_address, move |stream| {
-        let Ok(server) = ServerConnection::new(Arc::clone(&tls_config)) else { return };
-        let mut stream = StreamOwned::new(server, stream);
+fn start_upstream(node: &Node, name: &str, respond: impl Fn(&str) -> String + Send + Sync + 'static) -> TlsUpstream {
+    scripted_upstream(node, name, move |mut stream| {
         while let Ok(request) = read_request(&mut stream) {
             let _ = stream.write_all(respond(&request).as_bytes());
         }
@@ -138,22 +118,16 @@ fn withholds_secret_echoed_in_headers() {
     let _hosts = CREDENTIALS.map(|(name, ..)| start_upstream(&node, name, echo_in_headers));
     for (name, ..) in CREDENTIALS {
         let fields = if name == "filled" { "Authorization: Token nova_credential_filled\r\n" } else { "" };
-        let response = send_request(&node, &get(&format!("{name}.test"), "/v1/x", fields));
+        let response = node.send_egress(get(&format!("{name}.test"), "/v1/x", fields));
         // An AWS signature is not secret; only a session token would be.
         let expected = if name == "aws" { 307 } else { 502 };
         assert_eq!(response.status, expected, "{name}: {response:?}");
         if expected == 502 {
             assert_no_secret(name, &format!("{}{}", response.head, response.text()));
             assert!(response.text().contains("withheld because it echoes data"), "{response:?}");
-            let record =
-                node.wait_for_record(|record| is_egress_request(record) && has_fields(record, &[("credential", name)]));
-            assert!(
-                has_fields(
-                    &record,
-                    &[("reason", "credential_echoed"), ("verdict", "error"), ("close", "credential_echoed")]
-                ),
-                "{record}"
-            );
+            let record = node.expect_record(&[("direction", "egress"), ("kind", "request"), ("credential", name)]);
+            let echoed = [("reason", "credential_echoed"), ("verdict", "error"), ("close", "credential_echoed")];
+            assert_fields(&record, &echoed);
         }
     }
 }
@@ -162,20 +136,20 @@ fn withholds_secret_echoed_in_headers() {
 fn withholds_secret_in_reason_phrase() {
     let node = Node::start_with(plan());
     let _host = start_upstream(&node, "bearer", |request| {
-        let authorization = nova_testkit::header(request, "authorization").unwrap_or_default();
+        let authorization = header(request, "authorization").unwrap_or_default();
         format!("HTTP/1.1 200 Hello {authorization}\r\nContent-Length: 0\r\n\r\n")
     });
-    let response = send_request(&node, &get("bearer.test", "/v1/x", ""));
+    let response = node.send_egress(get("bearer.test", "/v1/x", ""));
     assert_eq!(response.status, 502, "{response:?}");
     assert!(!response.head.contains(BEARER), "{response:?}");
-    node.wait_for_record(|record| is_egress_request(record) && has_fields(record, &[("reason", "credential_echoed")]));
+    node.expect_record(&[("direction", "egress"), ("kind", "request"), ("reason", "credential_echoed")]);
 }
 
 #[test]
 fn skips_scan_without_injected_credential() {
     let node = Node::start_with(plan());
     let _host = start_upstream(&node, "echo", echo_in_headers);
-    let response = send_request(&node, &get("echo.test", "/v1/x", &format!("X-Own: {BEARER}\r\n")));
+    let response = node.send_egress(get("echo.test", "/v1/x", &format!("X-Own: {BEARER}\r\n")));
     assert_eq!((response.status, response.header("x-got-x-own").as_deref()), (307, Some(BEARER)), "{response:?}");
 }
 
@@ -183,7 +157,7 @@ fn skips_scan_without_injected_credential() {
 fn aborts_on_secret_in_trailers() {
     let node = Node::start_with(plan());
     let _host = start_upstream(&node, "bearer", |request| {
-        let authorization = nova_testkit::header(request, "authorization").unwrap_or_default();
+        let authorization = header(request, "authorization").unwrap_or_default();
         format!(
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\nTrailer: x-t\r\n\r\n1\r\na\r\n0\r\nx-t: {authorization}\r\n\r\n"
         )
@@ -195,7 +169,7 @@ fn aborts_on_secret_in_trailers() {
     let _ = link.read_to_end(&mut body);
     let body = String::from_utf8_lossy(&body);
     assert!(!body.contains(BEARER) && !body.contains("0\r\n\r\n"), "{body}");
-    node.wait_for_record(|record| has_fields(record, &[("credential", "bearer"), ("reason", "credential_echoed")]));
+    node.expect_record(&[("credential", "bearer"), ("reason", "credential_echoed")]);
 }
 
 /// Renders the request as JSON, as debugging services do.
@@ -235,10 +209,10 @@ fn aborts_body_before_echoed_secret() {
     };
     let _hosts = CREDENTIALS.map(|(name, ..)| {
         start_upstream(&node, name, move |request| {
-            let coding = nova_testkit::header(request, "accept-encoding").unwrap_or_default();
+            let coding = header(request, "accept-encoding").unwrap_or_default();
             assert_eq!(coding == "identity", name != "aws", "{request}");
             let text = request_as_json(request);
-            match nova_testkit::header(request, "x-how").as_deref() {
+            match header(request, "x-how").as_deref() {
                 Some("length") => format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{text}", text.len()),
                 _ => chunked(&text),
             }
@@ -248,15 +222,11 @@ fn aborts_body_before_echoed_secret() {
         for (name, ..) in CREDENTIALS {
             let placeholder = if name == "filled" { "Authorization: Token nova_credential_filled\r\n" } else { "" };
             let mut link = node.connect_proxy(POD_X);
-            link.send(get(
-                &format!("{name}.test"),
-                "/v1/x",
-                &format!("{placeholder}Accept-Encoding: gzip, br\r\nX-How: {framing}\r\n"),
-            ));
+            let fields = format!("{placeholder}Accept-Encoding: gzip, br\r\nX-How: {framing}\r\n");
+            link.send(get(&format!("{name}.test"), "/v1/x", &fields));
             let mut received = Vec::new();
-            link.stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).unwrap();
             if name == "aws" {
-                assert_eq!(nova_testkit::read_response(&mut link).unwrap().status, 200);
+                assert_eq!(read_response(&mut link).unwrap().status, 200);
                 continue;
             }
             let _ = link.read_to_end(&mut received);
@@ -266,10 +236,8 @@ fn aborts_body_before_echoed_secret() {
                 assert!(received.is_empty() && framing == "length", "{name}: {received}");
                 continue;
             };
-            assert!(
-                head.starts_with("HTTP/1.1 200") && !body.ends_with("0\r\n\r\n"),
-                "{name}: the response should be visibly truncated: {received}"
-            );
+            assert!(head.starts_with("HTTP/1.1 200"), "{name}: {received}");
+            assert!(!body.ends_with("0\r\n\r\n"), "{name}: the response should be visibly truncated: {received}");
             let body = if framing == "chunked" { decode_chunked(body) } else { body.to_owned() };
             // Data that arrived in the same read as the secret is withheld too.
             let is_aborted_immediately = body.is_empty() && framing == "length";
@@ -282,9 +250,8 @@ fn aborts_body_before_echoed_secret() {
             }
         }
     }
-    let records = node.wait_for_records(2 * (CREDENTIALS.len() - 1), |record| {
-        is_egress_request(record) && has_fields(record, &[("reason", "credential_echoed")])
-    });
+    let echoed = [("direction", "egress"), ("kind", "request"), ("reason", "credential_echoed")];
+    let records = node.expect_records(2 * (CREDENTIALS.len() - 1), &echoed);
     assert!(records.iter().all(|record| record["status"] == 200), "{records:#?}");
 }
 
@@ -298,6 +265,6 @@ fn forwards_large_scanned_body_intact() {
     let mut link = node.connect_proxy(POD_X);
     for _ in 0..2 {
         link.send(get("bearer.test", "/v1/x", ""));
-        assert!(nova_testkit::read_response(&mut link).unwrap().text() == text);
+        assert!(read_response(&mut link).unwrap().text() == text);
     }
 }

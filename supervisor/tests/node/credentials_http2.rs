@@ -1,22 +1,18 @@
 //! Credential injection over HTTP/2, both to upstreams that negotiate h2 and from apps that use it inside a tunnel.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use nova_testkit::h2::{END_STREAM, Event, H2Conn, HEADERS};
-use nova_testkit::{Node, NodeOptions, POD_X, Upstream, has_fields, read_head, server_config};
-use rustls::{ServerConfig, ServerConnection, StreamOwned};
+use nova_testkit::tls_upstream::TlsUpstream;
+use nova_testkit::{Node, NodeOptions, POD_X, Shared, Upstream};
 
-use crate::credentials_support::{
-    AWS, CREDENTIALS, PLACEHOLDER_SECRET, SESSION, address, get, plan, post, round_trip, send_request,
-};
-
-type Fields = Vec<(String, String)>;
+use crate::credentials_support::{AWS, CREDENTIALS, PLACEHOLDER_SECRET, SESSION, address, get, plan, post};
 
 /// A request as received by the upstream, with its never-indexed header names and whether the secret entered the HPACK
 /// dynamic table.
 #[derive(Clone, Debug, Default)]
 struct ReceivedRequest {
-    fields: Fields,
+    fields: Vec<(String, String)>,
     never_indexed: Vec<String>,
     is_secret_indexed: bool,
     body: String,
@@ -29,26 +25,19 @@ impl ReceivedRequest {
 }
 
 /// Starts an HTTP/2 upstream for credential `name` that responds with 200.
-fn start_h2_upstream(node: &Node, name: &str, secret: &'static str) -> (Upstream, Arc<Mutex<Vec<ReceivedRequest>>>) {
-    let identity = nova_testkit::issue_cert(&node.web_ca, &format!("spiffe://web/{name}"), &format!("{name}.test"));
-    let mut config = ServerConfig::clone(&server_config(&identity));
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    let (config, requests) = (Arc::new(config), Arc::<Mutex<Vec<ReceivedRequest>>>::default());
+fn start_h2_upstream(node: &Node, name: &str, secret: &'static str) -> (Upstream, Shared<Vec<ReceivedRequest>>) {
+    let config = node.web_tls_config(&format!("{name}.test"), &["h2"]);
+    let requests = Shared::<Vec<ReceivedRequest>>::default();
     let received = Arc::clone(&requests);
-    let upstream = Upstream::start(&address(node, name), move |stream| {
-        let Ok(server) = ServerConnection::new(Arc::clone(&config)) else { return };
-        let Ok(mut h2) = H2Conn::server(StreamOwned::new(server, stream)) else { return };
+    let host = TlsUpstream::start(&address(node, name), config, move |_, tls| {
+        let Ok(mut h2) = H2Conn::server(tls) else { return };
         let mut current = ReceivedRequest::default();
         while let Ok(event) = h2.next_event() {
             let (stream, is_complete) = match event {
                 Event::Headers { stream, fields, end } => {
                     let never_indexed = std::mem::take(&mut h2.decoder.never_indexed);
-                    current = ReceivedRequest {
-                        fields,
-                        never_indexed,
-                        is_secret_indexed: h2.decoder.table_contains(secret),
-                        body: String::new(),
-                    };
+                    let is_secret_indexed = h2.decoder.table_contains(secret);
+                    current = ReceivedRequest { fields, never_indexed, is_secret_indexed, body: String::new() };
                     (stream, end)
                 }
                 Event::Data { stream, bytes, end } => {
@@ -63,7 +52,7 @@ fn start_h2_upstream(node: &Node, name: &str, secret: &'static str) -> (Upstream
             }
         }
     });
-    (upstream, requests)
+    (host.upstream, requests)
 }
 
 #[test]
@@ -77,11 +66,7 @@ fn never_indexes_or_logs_secrets() {
         // Reuse one app connection so that all requests are served by the same worker thread.
         let mut link = node.connect_proxy(POD_X);
         for _ in 0..3 {
-            assert_eq!(
-                round_trip(&mut link, &get(&format!("{name}.test"), "/v1/x?key=1", fields)).status,
-                200,
-                "{name}"
-            );
+            assert_eq!(link.round_trip(get(&format!("{name}.test"), "/v1/x?key=1", fields)).status, 200, "{name}");
         }
         let requests = requests.lock().unwrap().clone();
         assert_eq!((upstream.accepted(), requests.len()), (1, 3), "{name}: requests should share one connection");
@@ -92,16 +77,11 @@ fn never_indexes_or_logs_secrets() {
                 _ => "authorization",
             };
             let sent = request.get(header_name);
-            assert!(
-                !sent.is_empty() && !sent.contains("own") && !sent.contains("nova_credential"),
-                "{name}: {request:?}"
-            );
+            assert!(!sent.is_empty(), "{name}: {request:?}");
+            assert!(!sent.contains("own") && !sent.contains("nova_credential"), "{name}: {request:?}");
             assert!(!request.is_secret_indexed, "{name}: {request:?}");
-            assert!(
-                name == "query"
-                    || request.never_indexed.iter().any(|never_indexed_name| never_indexed_name == header_name),
-                "{name}: {request:?}"
-            );
+            let is_never_indexed = request.never_indexed.iter().any(|field| field == header_name);
+            assert!(name == "query" || is_never_indexed, "{name}: {request:?}");
             assert_eq!(request.get(":authority"), format!("{name}.test:9443"));
         }
     }
@@ -116,10 +96,7 @@ fn never_indexes_or_logs_secrets() {
 fn injects_and_denies_per_stream() {
     let node = Node::start_with(plan());
     let (_upstream, requests) = start_h2_upstream(&node, "filled", "filled-");
-    let mut link = node.connect_proxy(POD_X);
-    link.send("CONNECT filled.test:9443 HTTP/1.1\r\nHost: filled.test:9443\r\n\r\n");
-    assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
-    let mut app = H2Conn::client(link);
+    let mut app = H2Conn::client(node.open_tunnel(POD_X, "filled.test:9443"));
     let head = |method, extra: &[(&'static str, &'static str)]| {
         let mut fields =
             vec![(":method", method), (":scheme", "http"), (":authority", "filled.test:9443"), (":path", "/v1/x")];
@@ -136,13 +113,11 @@ fn injects_and_denies_per_stream() {
     assert_eq!(app.read_response(5).status(), 200);
     let requests = requests.lock().unwrap().clone();
     assert_eq!(requests[0].get("authorization"), format!("Bearer {PLACEHOLDER_SECRET}"));
-    assert_eq!(
-        (requests[1].body.as_str(), requests[1].get("content-length")),
-        (r#"{"k": "filled-\"value\"-2b6d90"}"#, "32")
-    );
+    assert_eq!(requests[1].body.as_str(), r#"{"k": "filled-\"value\"-2b6d90"}"#);
+    assert_eq!(requests[1].get("content-length"), "32");
     assert!(!requests.iter().any(|request| request.body.contains("nova_credential")), "{requests:?}");
     let denial = [("reason", "credential_not_granted"), ("detail", "placeholder")];
-    node.wait_for_record(|record| has_fields(record, &denial));
+    node.expect_record(&denial);
 }
 
 #[test]
@@ -150,7 +125,7 @@ fn substitutes_placeholder_in_large_body() {
     let node = Node::start_with(plan());
     let (_upstream, requests) = start_h2_upstream(&node, "filled", "filled-");
     let body = format!(r#"{{"pad": "{}", "k": "nova_credential_filled"}}"#, "x".repeat(200_000));
-    let response = send_request(&node, &post("filled.test", "Content-Type: application/json\r\n", &body));
+    let response = node.send_egress(post("filled.test", "Content-Type: application/json\r\n", &body));
     assert_eq!(response.status, 200, "{response:?}");
     let expected = body.replace("nova_credential_filled", r#"filled-\"value\"-2b6d90"#);
     assert!(requests.lock().unwrap()[0].body == expected);

@@ -1,11 +1,11 @@
 //! Fixtures for the credential tests: a node with one credential of each form and an upstream for each.
 
 use std::fs;
-use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use nova_testkit::{self, GuestStream, HttpResponse, Node, NodeOptions, POD_X, Upstream, has_fields, read_response};
+use nova_testkit::tls_upstream::{TlsServer, TlsUpstream};
+use nova_testkit::{HttpResponse, Node, NodeOptions, Upstream, has_fields};
 use serde_json::{Value, json};
 
 /// Secret values are unique across the test suite, so any occurrence indicates a leak.
@@ -30,8 +30,12 @@ pub(crate) const CREDENTIALS: [(&str, &str, &str); 7] = [
 
 /// Returns the address of `<name>.test`. Addresses are assigned from `NET.81` upwards.
 pub(crate) fn address(node: &Node, name: &str) -> String {
-    let index = CREDENTIALS.iter().position(|(known, ..)| *known == name).unwrap();
-    format!("{}:9443", node.ip(81 + u8::try_from(index).unwrap()))
+    let octet = match name {
+        "echo" => 91,
+        "audit" => 92,
+        _ => CREDENTIALS.iter().zip(81..).find(|((known, ..), _)| *known == name).unwrap().1,
+    };
+    node.addr(octet, 9443)
 }
 
 /// Returns rules for all credentials, followed by `extra_rules`.
@@ -46,10 +50,8 @@ pub(crate) fn rules(extra_rules: &str) -> String {
     let to = |host: &str| format!("to: {{external: {host}, port: 9443, ca: web-ca, addresses: [NET.0/24]}}");
     for (name, ..) in CREDENTIALS {
         let http = "http: {methods: [GET, POST, PUT], paths: ['/v1/**']}";
-        text += &format!(
-            "- {{id: to-{name}, tenant: t, from: {{workload: x}}, {}, {http}, credential: {name}}}\n",
-            to(&format!("{name}.test"))
-        );
+        let to = to(&format!("{name}.test"));
+        text += &format!("- {{id: to-{name}, tenant: t, from: {{workload: x}}, {to}, {http}, credential: {name}}}\n");
     }
     let http = "http: {methods: [GET, POST], paths: ['/**']}";
     text += &format!("- {{id: to-echo, tenant: t, from: {{workload: x}}, {}, {http}}}\n", to("echo.test"));
@@ -88,12 +90,6 @@ pub(crate) fn plan() -> NodeOptions {
     }
 }
 
-/// Returns a node configuration in which workload x may use every credential except `credential`.
-pub(crate) fn plan_without(credential: &str) -> NodeOptions {
-    let others: Vec<_> = CREDENTIALS.iter().map(|(name, ..)| *name).filter(|name| *name != credential).collect();
-    plan().edit_endpoint("x", json!({"credentials": others}))
-}
-
 /// Atomically writes a secret file.
 pub(crate) fn write_secret(dir: &Path, name: &str, value: &str) {
     let (temp_file, file) = (dir.join("secrets/.new"), dir.join("secrets").join(name));
@@ -104,14 +100,17 @@ pub(crate) fn write_secret(dir: &Path, name: &str, value: &str) {
 
 /// Starts the HTTPS upstream for a credential, with a valid certificate.
 pub(crate) fn upstream(node: &Node, name: &str) -> Upstream {
-    let host = format!("{name}.test");
-    let identity = nova_testkit::issue_cert(&node.web_ca, &format!("spiffe://web/{name}"), &host);
-    let address = match name {
-        "echo" => format!("{}:9443", node.ip(91)),
-        "audit" => format!("{}:9443", node.ip(92)),
-        name => address(node, name),
-    };
-    Upstream::https(&address, &identity)
+    Upstream::https(&address(node, name), &node.web_cert(&format!("{name}.test")))
+}
+
+/// Like [`upstream`], but passes each connection to `serve`.
+pub(crate) fn scripted_upstream(
+    node: &Node,
+    name: &str,
+    serve: impl Fn(TlsServer) + Send + Sync + 'static,
+) -> TlsUpstream {
+    let config = node.web_tls_config(&format!("{name}.test"), &[]);
+    TlsUpstream::start(&address(node, name), config, move |_, tls| serve(tls))
 }
 
 pub(crate) fn get(host: &str, target: &str, headers: &str) -> String {
@@ -123,16 +122,6 @@ pub(crate) fn post(host: &str, headers: &str, body: &str) -> String {
     format!(
         "POST http://{host}:9443/v1/x HTTP/1.1\r\nHost: {host}:9443\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
     )
-}
-
-pub(crate) fn send_request(node: &Node, request: &str) -> HttpResponse {
-    round_trip(&mut node.connect_proxy(POD_X), request)
-}
-
-pub(crate) fn round_trip(link: &mut GuestStream, request: &str) -> HttpResponse {
-    // Ignore write errors: the body of a denied request is drained for only one second.
-    let _ = link.write_all(request.as_bytes());
-    read_response(link).unwrap()
 }
 
 pub(crate) fn is_egress_request(record: &Value) -> bool {

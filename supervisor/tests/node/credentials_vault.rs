@@ -1,12 +1,10 @@
 //! Credentials from a secret store, tested against a real Vault server.
 
 use nova_testkit::vault::Vault;
-use nova_testkit::{Node, NodeOptions, POD_B, POD_X, Upstream, has_fields, header, wait_until};
+use nova_testkit::{Node, NodeOptions, POD_B, POD_X, Upstream, assert_fields, has_fields, header, wait_until};
 use serde_json::json;
 
-use crate::credentials_support::{
-    CREDENTIALS, get, is_egress_request, plan, round_trip, rules, send_request, upstream,
-};
+use crate::credentials_support::{CREDENTIALS, get, is_egress_request, plan, rules, upstream};
 
 const X_SECRET: &str = "store-value-of-x-4be1";
 const B_SECRET: &str = "store-value-of-b-97d0";
@@ -16,20 +14,21 @@ const B_BEARER_RULE: &str = "- {id: b-to-bearer, tenant: t, from: {workload: b},
 
 /// Returns a configuration in which x lists every credential and b lists only `bearer`.
 fn vault_plan(vault: &Vault, extra_config: &str) -> NodeOptions {
-    let plan = NodeOptions {
-        rules: rules(B_BEARER_RULE),
-        sections: vault.config_section(extra_config),
-        log: "trace",
-        ..plan()
-    };
+    let sections = vault.config_section(extra_config);
+    let plan = NodeOptions { rules: rules(B_BEARER_RULE), sections, log: "trace", ..plan() };
     plan.edit_endpoint("b", json!({"credentials": ["bearer"]}))
 }
 
 /// Returns the token injected into a request from `pod` to bearer.test, or `None` if the request is denied.
 fn injected_token(node: &Node, server: &Upstream, pod: &str) -> Option<String> {
-    let status = round_trip(&mut node.connect_proxy(pod), &get("bearer.test", "/v1/x", "")).status;
+    let status = node.connect_proxy(pod).round_trip(get("bearer.test", "/v1/x", "")).status;
     let authorization = || header(&server.received().pop()?, "authorization");
     if status == 200 { authorization()?.strip_prefix("Bearer ").map(str::to_owned) } else { None }
+}
+
+#[track_caller]
+fn wait_for_token(node: &Node, server: &Upstream, pod: &str, token: &str) {
+    wait_until(&format!("{token} is injected"), || injected_token(node, server, pod).as_deref() == Some(token));
 }
 
 #[test]
@@ -43,15 +42,13 @@ fn injects_and_rotates_per_workload_secrets() {
     vault.put_secret("t/x/aws", json!({"access_key_id": "AKIDEXAMPLE", "secret_access_key": "secret-of-aws"}));
     let node = Node::start_with(vault_plan(&vault, ""));
     let server = upstream(&node, "bearer");
-    wait_until("x's secret is injected", || injected_token(&node, &server, POD_X).as_deref() == Some(X_SECRET));
-    wait_until("b's secret is injected", || injected_token(&node, &server, POD_B).as_deref() == Some(B_SECRET));
+    wait_for_token(&node, &server, POD_X, X_SECRET);
+    wait_for_token(&node, &server, POD_B, B_SECRET);
     vault.put_secret("t/x/bearer", json!({"value": "store-value-of-x-new"}));
-    wait_until("the rotated secret is injected", || {
-        injected_token(&node, &server, POD_X).as_deref() == Some("store-value-of-x-new")
-    });
+    wait_for_token(&node, &server, POD_X, "store-value-of-x-new");
     assert_eq!(injected_token(&node, &server, POD_B).as_deref(), Some(B_SECRET));
     let aws_server = upstream(&node, "aws");
-    assert_eq!(send_request(&node, &get("aws.test", "/v1/x", "")).status, 200);
+    assert_eq!(node.send_egress(get("aws.test", "/v1/x", "")).status, 200);
     assert!(aws_server.received()[0].contains("Credential=AKIDEXAMPLE/"));
     // Once b stops listing the credential, its secret is no longer fetched, while x's still is.
     let fetch_count =
@@ -76,22 +73,19 @@ fn serves_cached_secret_until_max_stale() {
     vault.put_secret("t/x/bearer", json!({"value": X_SECRET}));
     let node = Node::start_with(vault_plan(&vault, "max_stale = \"12s\""));
     let server = upstream(&node, "bearer");
-    wait_until("x's secret is injected", || injected_token(&node, &server, POD_X).as_deref() == Some(X_SECRET));
+    wait_for_token(&node, &server, POD_X, X_SECRET);
     vault.stop();
-    wait_until("the outage is reported", || node.warnings().contains("has not been refreshed for 12s"));
+    node.wait_for_warning("has not been refreshed for 12s");
     assert_eq!(injected_token(&node, &server, POD_X).as_deref(), Some(X_SECRET), "the cached secret should be used");
     wait_until("the cached secret expires", || injected_token(&node, &server, POD_X).is_none());
     let is_stale = |record: &serde_json::Value| is_egress_request(record) && record["detail"] == "credential_stale";
     wait_until("the denial is audited", || !node.audit_matching(is_stale).is_empty());
     let record = node.audit_matching(is_stale).remove(0);
-    assert!(
-        has_fields(&record, &[("reason", "credential_unavailable"), ("credential", "bearer"), ("verdict", "deny")]),
-        "{record}"
-    );
+    assert_fields(&record, &[("reason", "credential_unavailable"), ("credential", "bearer"), ("verdict", "deny")]);
     vault.spawn();
-    wait_until("the sealed store is reported", || node.warnings().contains("unseal it"));
+    node.wait_for_warning("unseal it");
     vault.unseal();
-    wait_until("the secret is injected again", || injected_token(&node, &server, POD_X).as_deref() == Some(X_SECRET));
+    wait_for_token(&node, &server, POD_X, X_SECRET);
     wait_until("the warning clears", || !node.warnings().contains("the store is unavailable"));
 }
 
@@ -115,10 +109,10 @@ fn warns_about_missing_or_forbidden_path() {
         "credential basic of x.t: permission denied for secret/data/nova/t/x/basic",
         "credential bearer of x.t: unusable: the value contains a line break",
     ] {
-        wait_until(warning, || node.warnings().contains(warning));
+        node.wait_for_warning(warning);
     }
     assert!(!node.warnings().contains("the supervisor's token is no longer valid"), "{}", node.warnings());
-    assert_eq!(send_request(&node, &get("header.test", "/v1/x", "")).status, 403);
+    assert_eq!(node.send_egress(get("header.test", "/v1/x", "")).status, 403);
     node.wait_for_record(|record| {
         is_egress_request(record) && has_fields(record, &[("detail", "credential_missing"), ("credential", "header")])
     });
@@ -134,10 +128,8 @@ fn oversized_secret_does_not_block_others() {
     vault.put_secret("t/x/bearer", json!({"value": X_SECRET}));
     let node = Node::start_with(vault_plan(&vault, ""));
     let server = upstream(&node, "bearer");
-    wait_until("x's secret is injected", || injected_token(&node, &server, POD_X).as_deref() == Some(X_SECRET));
-    wait_until("b's secret is reported", || {
-        node.warnings().contains("credential bearer of b.t: unusable: the value has more than")
-    });
+    wait_for_token(&node, &server, POD_X, X_SECRET);
+    node.wait_for_warning("credential bearer of b.t: unusable: the value has more than");
     assert_eq!(injected_token(&node, &server, POD_B), None);
 }
 
@@ -148,7 +140,7 @@ fn renews_and_reloads_token_file() {
     vault.put_secret("t/x/bearer", json!({"value": X_SECRET}));
     let node = Node::start_with(vault_plan(&vault, ""));
     let server = upstream(&node, "bearer");
-    wait_until("x's secret is injected", || injected_token(&node, &server, POD_X).as_deref() == Some(X_SECRET));
+    wait_for_token(&node, &server, POD_X, X_SECRET);
     // Create the short-lived token only after the node has started, so that a slow start cannot outlast it.
     let short_lived = vault.create_token("8s");
     vault.write_token(&short_lived);
@@ -159,16 +151,12 @@ fn renews_and_reloads_token_file() {
     });
     assert_eq!(injected_token(&node, &server, POD_X).as_deref(), Some(X_SECRET));
     vault.admin_request("POST", "auth/token/revoke", json!({"token": short_lived}));
-    wait_until("the revoked token is reported", || {
-        node.warnings().contains("the supervisor's token is no longer valid")
-    });
+    node.wait_for_warning("the supervisor's token is no longer valid");
     assert_eq!(injected_token(&node, &server, POD_X).as_deref(), Some(X_SECRET), "the cached secret should be used");
     let new_token = vault.create_token("1h");
     vault.write_token(&new_token);
     vault.put_secret("t/x/bearer", json!({"value": "behind-the-new-token"}));
-    wait_until("the new token is used", || {
-        injected_token(&node, &server, POD_X).as_deref() == Some("behind-the-new-token")
-    });
+    wait_for_token(&node, &server, POD_X, "behind-the-new-token");
     let output = format!("{}{}", node.warnings(), node.log());
     assert!(!output.contains(&short_lived) && !output.contains(&new_token) && !output.contains(X_SECRET), "{output}");
 }

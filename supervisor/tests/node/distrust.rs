@@ -5,10 +5,7 @@ use std::sync::Arc;
 
 use nova_supervisor::identity::DevCa;
 use nova_testkit::tls_upstream::{TlsServer, TlsUpstream, server_tls_config};
-use nova_testkit::{
-    GuestStream, HTTPS_PORT, Node, NodeOptions, POD_X, has_fields, read_head, read_request, read_response,
-    read_response_with, svids, wait_until,
-};
+use nova_testkit::{GuestStream, HTTPS_PORT, Node, POD_X, read_head, read_request, read_response, svids, wait_until};
 
 const TUNNEL_PORT: u16 = 7443;
 const STALLED_REQUEST: &str =
@@ -53,33 +50,26 @@ fn read_partial_response(link: &mut GuestStream, request: &str) {
 
 #[test]
 fn aborts_calls_when_callee_ca_is_removed() {
-    let hosts = vec![("service-a.t.nova".to_owned(), "NET.70".to_owned())];
-    let plan = svids::node_config();
-    let node = Node::start_with(NodeOptions { hosts, rules: format!("{}{WEBSOCKET_RULE}", plan.rules), ..plan });
+    let node =
+        Node::start_with(svids::node_config().with_host("service-a.t.nova", "NET.70").with_rules(WEBSOCKET_RULE));
     // The callee simulates another node that has not seen the new bundle yet, so it never closes connections itself.
     let server_config = server_tls_config(&svids::issue_for(&node.ca, "service-a"), &[]);
     let [host, _tunnel_host] = [HTTPS_PORT, TUNNEL_PORT].map(|port| {
-        let address = format!("{}:{port}", node.ip(70));
+        let address = node.addr(70, port);
         TlsUpstream::start(&address, Arc::clone(&server_config), |_, mut tls| serve(&mut tls))
     });
-    let (mut http, mut websocket, mut tunnel) =
-        (node.connect_proxy(POD_X), node.connect_proxy(POD_X), node.connect_proxy(POD_X));
+    let [mut http, mut websocket] = [(); 2].map(|()| node.connect_proxy(POD_X));
     read_partial_response(&mut http, STALLED_REQUEST);
     read_partial_response(&mut websocket, UPGRADE_REQUEST);
-    tunnel.send("CONNECT service-a.t.nova:7443 HTTP/1.1\r\nHost: service-a.t.nova:7443\r\n\r\n");
-    assert_eq!(read_response_with(&mut tunnel, true).unwrap().status, 200);
+    let mut tunnel = node.open_tunnel(POD_X, "service-a.t.nova:7443");
     read_partial_response(&mut tunnel, "GET / HTTP/1.1\r\nHost: a\r\n\r\n");
 
     let new_ca = DevCa::generate().unwrap();
     svids::write_file(node.dir.path(), "bundle.pem", new_ca.certificate_pem().as_bytes());
-    assert!(
-        http.is_closed() && websocket.is_closed() && tunnel.is_closed(),
-        "all three connections should close without further data"
-    );
+    let mut links = [http, websocket, tunnel];
+    assert!(links.iter_mut().all(GuestStream::is_closed), "the connections should close without further data");
     for (kind, count) in [("request", 1), ("close", 2)] {
-        node.wait_for_records(count, |record| {
-            has_fields(record, &[("kind", kind), ("direction", "egress"), ("close", "upstream_identity")])
-        });
+        node.expect_records(count, &[("kind", kind), ("direction", "egress"), ("close", "upstream_identity")]);
     }
 
     // Give both workloads SVIDs from the new CA.

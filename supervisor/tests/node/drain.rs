@@ -4,11 +4,12 @@ use std::io::{ErrorKind, Read, Write};
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::Signal;
 use nova_testkit::h2::{Event, GOAWAY, H2Conn, NO_ERROR, find_field};
-use nova_testkit::tls_upstream::{TlsServer, TlsUpstream, server_tls_config};
+use nova_testkit::tls_upstream::TlsUpstream;
 use nova_testkit::{
-    GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RAW_PORT, RULES, Upstream, has_fields, issue_cert,
-    read_head, read_request, read_response, wait_until,
+    GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RAW_PORT, TIMEOUT, Upstream, assert_all_fields,
+    assert_fields, boot_token, guest_socket, has_fields, latency, read_head, read_request, read_response, wait_until,
 };
 use serde_json::json;
 
@@ -46,8 +47,7 @@ fn finishes_response_and_refuses_new_clients() {
     assert!(!matches!(idle.read(&mut [0; 8]), Ok(1..)));
     wait_until("only the slow connection remains", || node.open_connections("service-a") == 1);
     wait_until("new connections are refused", || {
-        node.connect_mtls(Some(&x), HTTPS_PORT).is_err()
-            && nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).is_err()
+        node.connect_mtls(Some(&x), HTTPS_PORT).is_err() && node.connect_tcp(RAW_PORT).is_err()
     });
     for _ in 0..3 {
         release_tx.send(()).unwrap();
@@ -59,7 +59,7 @@ fn finishes_response_and_refuses_new_clients() {
     assert_eq!(slow.read(&mut [0; 8]).unwrap(), 0);
     wait_until("the endpoint is drained", || node.endpoint("service-a").is_none_or(|row| row["phase"] == "DRAINED"));
     assert!(node.guest(POD_A).try_connect().is_err(), "the guest socket should be removed");
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
+    let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
     assert!(has_fields(&record, &[("close", "done")]) && record["bytes_out"] == 40, "{record}");
     // Other endpoints are unaffected.
     assert_eq!(node.stage("b").as_deref(), Some("serving"));
@@ -67,29 +67,14 @@ fn finishes_response_and_refuses_new_clients() {
 
 /// Returns a configuration in which service-a has a plaintext port and accepts `rate` new connections per second.
 fn rate_limited_plan(rate: u32) -> NodeOptions {
-    let plan = NodeOptions::default()
-        .with_port("{name: plain, port: 8080, target_port: 18080, mode: tcp, protocol: http}")
-        .edit_endpoint(
-            "service-a",
-            json!({"limits": {"connections_per_second": rate}, "drain_timeout_ms": LONG_DRAIN_MS}),
-        );
-    let rule = "  - id: outside-to-a-plain
-    tenant: t
-    from: {cidr: NET.96/28}
-    to: {workload: service-a, port: plain}
-    http: {methods: [GET], paths: ['/v1/orders/**']}
-";
-    NodeOptions { rules: format!("{RULES}{rule}"), log: "info", ..plan }
-}
-
-fn connect_plain(node: &Node) -> std::net::TcpStream {
-    nova_testkit::dial(&node.ip(99), &format!("{}:{PLAIN_PORT}", node.ip(21))).unwrap()
+    let patch = json!({"limits": {"connections_per_second": rate}, "drain_timeout_ms": LONG_DRAIN_MS});
+    NodeOptions { log: "info", ..NodeOptions::default().with_plain_port().edit_endpoint("service-a", patch) }
 }
 
 #[test]
 fn serves_queued_clients_during_drain() {
     let node = Node::start_with(rate_limited_plan(2));
-    let mut waiting: Vec<_> = (0..60).map(|_| connect_plain(&node)).collect();
+    let mut waiting: Vec<_> = (0..60).map(|_| node.connect_tcp(PLAIN_PORT).unwrap()).collect();
     // A third of the clients send an HTTP/1.1 request before the drain, a third an HTTP/2 request, and the others send
     // theirs after it starts.
     for client in &mut waiting[..20] {
@@ -122,44 +107,41 @@ fn serves_queued_clients_during_drain() {
 #[test]
 fn closes_idle_egress_connections() {
     let node = Node::start_with(long_drain_plan());
-    let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let _plain = node.plain_upstream();
     let mut idle = node.connect_proxy(POD_X);
-    idle.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert_eq!(read_response(&mut idle).unwrap().status, 200);
+    assert_eq!(idle.round_trip("GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n").status, 200);
     let mut silent = node.connect_proxy(POD_X);
-    let mut tunnel = node.connect_proxy(POD_X);
-    tunnel.send("CONNECT api.test:9443 HTTP/1.1\r\nHost: x\r\n\r\n");
-    read_head(&mut tunnel).unwrap();
-    let _presence = node.guest(POD_X).dial(5, nova_testkit::boot_token(POD_X), "");
+    let mut tunnel = node.open_tunnel(POD_X, "api.test:9443");
+    let _presence = node.guest(POD_X).dial(5, boot_token(POD_X), "");
     wait_until("all connections are open", || node.open_connections("x") == 4);
     node.drain("x");
     idle.wait_closed();
     silent.wait_closed();
     tunnel.wait_closed();
     wait_until("the endpoint is drained", || node.endpoint("x").is_none_or(|row| row["phase"] == "DRAINED"));
-    let tunnel = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("method", "CONNECT")]));
-    assert!(has_fields(&tunnel, &[("verdict", "allow"), ("close", "draining")]), "{tunnel}");
+    let tunnel = node.expect_record(&[("kind", "request"), ("method", "CONNECT")]);
+    assert_fields(&tunnel, &[("verdict", "allow"), ("close", "draining")]);
 }
 
 #[test]
 fn aborts_and_audits_at_drain_timeout() {
     let node = Node::start();
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
-    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+    let mut raw = node.connect_raw();
     raw.write_all(b"x").unwrap();
     // A client in the middle of its TLS handshake does not delay the drain either.
-    let mut handshake = nova_testkit::dial(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(21))).unwrap();
+    let mut handshake = node.connect_tcp(HTTPS_PORT).unwrap();
     handshake.write_all(&[0x16]).unwrap();
     wait_until("both connections are open", || node.open_connections("service-a") == 2);
     node.edit_endpoint("service-a", json!({"drain_timeout_ms": 500}));
     node.drain("service-a");
     assert!(!matches!(raw.read(&mut [0; 8]), Ok(1..)));
     assert!(!matches!(handshake.read(&mut [0; 8]), Ok(1..)));
-    let close = node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("direction", "ingress")]));
-    assert!(has_fields(&close, &[("close", "draining")]), "{close}");
+    let close = node.expect_record(&[("kind", "close"), ("direction", "ingress")]);
+    assert_fields(&close, &[("close", "draining")]);
     // The handshake was aborted by the drain, not by its own timeout.
     let aborted_handshake = [("kind", "connection"), ("verdict", "deny"), ("reason", "draining")];
-    node.wait_for_record(|record| has_fields(record, &aborted_handshake));
+    node.expect_record(&aborted_handshake);
     wait_until("the endpoint is drained", || node.endpoint("service-a").is_none_or(|row| row["phase"] == "DRAINED"));
     wait_until("the connection list is empty", || node.connections().is_empty());
 }
@@ -179,7 +161,7 @@ fn completes_slow_response_then_closes() {
         }
         let _ = link.read_remaining();
     });
-    let mut slow = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut slow = node.connect_https();
     slow.send("GET /v1/orders/slow HTTP/1.1\r\nHost: a\r\n\r\n");
     wait_until("the request is in flight", || node.open_connections("service-a") == 1);
     node.drain("service-a");
@@ -190,7 +172,7 @@ fn completes_slow_response_then_closes() {
     assert!(start.elapsed() >= Duration::from_secs(3));
     assert_eq!((response.status, response.body.len()), (200, 300_000));
     assert_eq!(response.header("connection").as_deref(), Some("close"), "{}", response.head);
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
+    let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
     assert!(has_fields(&record, &[("close", "done")]) && record["bytes_out"] == 300_000, "{record}");
 }
 
@@ -213,22 +195,18 @@ fn closes_pooled_guest_connections() {
         // Health checks send no request, so they are not counted.
         count.fetch_add(usize::from(has_request), std::sync::atomic::Ordering::SeqCst);
     });
-    let mut client = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut client = node.connect_https();
     assert_eq!(client.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
     // Another open connection keeps the drain from completing.
-    let mut stream = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+    let mut stream = node.connect_raw();
     stream.write_all(b"x").unwrap();
     wait_until("both connections are open", || node.open_connections("service-a") == 2);
     let start = Instant::now();
     node.drain("service-a");
     wait_until("the app's connection closes", || closed.load(std::sync::atomic::Ordering::SeqCst) == 1);
     // Without a drain, idle connections expire after four seconds.
-    nova_testkit::latency::report("closing idle connections", start.elapsed(), Duration::from_secs(3));
+    latency::report("closing idle connections", start.elapsed(), Duration::from_secs(3));
     assert_eq!(node.stage("service-a").as_deref(), Some("draining"));
-}
-
-fn reset_on_drop(tcp: &std::net::TcpStream) {
-    socket2::SockRef::from(tcp).set_linger(Some(Duration::ZERO)).unwrap();
 }
 
 #[test]
@@ -236,7 +214,6 @@ fn propagates_reset_and_eof_both_ways() {
     // Record framing distinguishes a reset from EOF. On an unframed link, a reset looks like EOF.
     let node = Node::start_with(NodeOptions { half_close: false, ..NodeOptions::default() });
     let (result_tx, result_rx) = channel();
-    let result_tx = std::sync::Mutex::new(result_tx);
     node.guest(POD_A).serve(move |mut link, _| {
         let mut command = [0; 5];
         if link.read_exact(&mut command).is_err() {
@@ -252,17 +229,17 @@ fn propagates_reset_and_eof_both_ways() {
         }
         let end = link.read(&mut command).map_err(|error| error.kind());
         link.finish();
-        let _ = result_tx.lock().unwrap().send(end);
+        let _ = result_tx.send(end);
     });
     let call = |command: &[u8]| {
-        let mut tcp = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+        let mut tcp = node.connect_raw();
         tcp.write_all(command).unwrap();
         tcp
     };
-    let next_app_result = || result_rx.recv_timeout(nova_testkit::TIMEOUT).unwrap();
+    let next_app_result = || result_rx.recv_timeout(TIMEOUT).unwrap();
     let client = call(b"hello");
     wait_until("the connection is open", || node.open_connections("service-a") == 1);
-    reset_on_drop(&client);
+    socket2::SockRef::from(&client).set_linger(Some(Duration::ZERO)).unwrap();
     drop(client);
     assert_eq!(next_app_result(), Err(ErrorKind::ConnectionReset), "client reset should reach the app");
     let client = call(b"hello");
@@ -280,7 +257,7 @@ fn propagates_reset_and_eof_both_ways() {
     assert_eq!(client.read(&mut [0; 8]).unwrap(), 0, "app EOF should reach the client");
     client.write_all(b"!").unwrap();
     assert_eq!(next_app_result(), Ok(1));
-    let closes = node.wait_for_records(3, |record| has_fields(record, &[("kind", "close"), ("direction", "ingress")]));
+    let closes = node.expect_records(3, &[("kind", "close"), ("direction", "ingress")]);
     let close_reasons: Vec<_> = closes.iter().map(|record| record["close"].as_str().unwrap()).collect();
     assert_eq!(close_reasons.iter().filter(|end| **end == "reset").count(), 2, "{close_reasons:?}");
 }
@@ -294,19 +271,15 @@ fn long_drain_plan() -> NodeOptions {
 fn removal_aborts_egress_connections() {
     let node = Node::start_with(long_drain_plan());
     let _api = start_streaming_upstream(&node);
-    let plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-    let _raw = Upstream::start(&format!("{}:5432", node.ip(80)), |mut tcp| {
-        drop(std::io::copy(&mut tcp.try_clone().unwrap(), &mut tcp))
-    });
+    let plain = node.plain_upstream();
+    let _raw =
+        Upstream::start(&node.addr(80, 5432), |mut tcp| drop(std::io::copy(&mut tcp.try_clone().unwrap(), &mut tcp)));
     let get = "GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n";
     // Open one connection of each kind: keep-alive HTTP, tunnel, dependency, HTTP/2, silent, presence and ping.
     let mut keep_alive = node.connect_proxy(POD_X);
-    keep_alive.send(get);
-    assert_eq!(read_response(&mut keep_alive).unwrap().status, 200);
-    let mut tunnel = node.connect_proxy(POD_X);
-    tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
-    assert!(read_head(&mut tunnel).unwrap().starts_with("HTTP/1.1 200"));
-    let mut dependency = node.guest(POD_X).dial(2, nova_testkit::boot_token(POD_X), "dep.test:5432");
+    assert_eq!(keep_alive.round_trip(get).status, 200);
+    let mut tunnel = node.open_tunnel(POD_X, "tcp.test:5432");
+    let mut dependency = node.guest(POD_X).dial(2, boot_token(POD_X), "dep.test:5432");
     for stream in [&mut tunnel, &mut dependency] {
         stream.send("ping");
         let mut echo = [0; 4];
@@ -315,8 +288,8 @@ fn removal_aborts_egress_connections() {
     let mut h2_clients = open_h2_streams(&node);
     let mut others = [
         node.connect_proxy(POD_X),
-        node.guest(POD_X).dial(5, nova_testkit::boot_token(POD_X), ""),
-        node.guest(POD_X).dial(3, nova_testkit::boot_token(POD_X), ""),
+        node.guest(POD_X).dial(5, boot_token(POD_X), ""),
+        node.guest(POD_X).dial(3, boot_token(POD_X), ""),
     ];
     wait_until("all connections are open", || node.open_connections("x") == 8);
     node.remove_endpoint("x");
@@ -356,7 +329,7 @@ fn removal_aborts_ingress_connections() {
         while matches!(link.read(&mut byte), Ok(1)) && link.write_all(&byte).is_ok() {}
     });
     let x = node.svid("x");
-    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+    let mut raw = node.connect_raw();
     raw.write_all(b"x").unwrap();
     raw.read_exact(&mut [0]).unwrap();
     let mut http = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
@@ -369,9 +342,7 @@ fn removal_aborts_ingress_connections() {
     assert!(http.read_response().is_err());
     while h2.next_event().is_ok() {}
     wait_until("the endpoint is removed", || node.endpoint("service-a").is_none());
-    wait_until("the listener closes", || {
-        nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).is_err()
-    });
+    wait_until("the listener closes", || node.connect_tcp(RAW_PORT).is_err());
 }
 
 #[test]
@@ -379,57 +350,50 @@ fn zero_drain_timeout_closes_connections() {
     let plan = NodeOptions::default().edit_endpoint("*", json!({"drain_timeout_ms": 0}));
     let node = Node::start_with(NodeOptions { log: "info", ..plan });
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
-    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+    let mut raw = node.connect_raw();
     raw.write_all(b"x").unwrap();
     wait_until("the connection is open", || node.open_connections("service-a") == 1);
     let start = Instant::now();
     node.drain("service-a");
     assert!(!matches!(raw.read(&mut [0; 8]), Ok(1..)));
     // The default timeout is ten seconds.
-    nova_testkit::latency::report("drain without a timeout", start.elapsed(), Duration::from_secs(8));
+    latency::report("drain without a timeout", start.elapsed(), Duration::from_secs(8));
     wait_until("the endpoint is drained", || node.endpoint("service-a").is_none_or(|row| row["phase"] == "DRAINED"));
 }
 
 /// Starts `api.test`, which echoes the second stream of each connection and keeps the first response open until the
 /// second stream ends.
 fn start_streaming_upstream(node: &Node) -> TlsUpstream {
-    let certificate = issue_cert(&node.web_ca, "spiffe://web/api", "api.test");
-    TlsUpstream::start(
-        &format!("{}:9443", node.ip(80)),
-        server_tls_config(&certificate, &["h2"]),
-        |connection, tls: TlsServer| {
-            let Ok(mut h2) = H2Conn::server(tls) else { return };
-            let mut held_stream = None;
-            while let Ok(event) = h2.next_event() {
-                match event {
-                    Event::Headers { stream, fields, end } => {
-                        connection.record_fields(&fields);
-                        h2.headers(stream, &[(":status", "200")], false);
-                        if end {
-                            h2.data(stream, b"first ", false);
-                            held_stream = Some(stream);
-                        }
+    TlsUpstream::start(&node.addr(80, 9443), node.web_tls_config("api.test", &["h2"]), |connection, tls| {
+        let Ok(mut h2) = H2Conn::server(tls) else { return };
+        let mut held_stream = None;
+        while let Ok(event) = h2.next_event() {
+            match event {
+                Event::Headers { stream, fields, end } => {
+                    connection.record_fields(&fields);
+                    h2.headers(stream, &[(":status", "200")], false);
+                    if end {
+                        h2.data(stream, b"first ", false);
+                        held_stream = Some(stream);
                     }
-                    Event::Data { stream, bytes, end } => {
-                        h2.data(stream, &bytes, end);
-                        if let Some(held_stream) = held_stream.filter(|_| end) {
-                            h2.data(held_stream, b"second", true);
-                        }
-                    }
-                    Event::Reset { .. } | Event::GoAway { .. } => {}
                 }
+                Event::Data { stream, bytes, end } => {
+                    h2.data(stream, &bytes, end);
+                    if let Some(held_stream) = held_stream.filter(|_| end) {
+                        h2.data(held_stream, b"second", true);
+                    }
+                }
+                Event::Reset { .. } | Event::GoAway { .. } => {}
             }
-        },
-    )
+        }
+    })
 }
 
 /// Opens HTTP/2 connections from x to `api.test`, one through a tunnel and one through the egress socket. Each has a
 /// response and an upload in progress.
 fn open_h2_streams(node: &Node) -> [H2Conn<GuestStream>; 2] {
-    let mut tunnel = node.connect_proxy(POD_X);
-    tunnel.send("CONNECT api.test:9443 HTTP/1.1\r\nHost: api.test:9443\r\n\r\n");
-    assert!(read_head(&mut tunnel).unwrap().starts_with("HTTP/1.1 200"));
-    let socket = node.guest(POD_X).dial(4, nova_testkit::boot_token(POD_X), "egress.sock");
+    let tunnel = node.open_tunnel(POD_X, "api.test:9443");
+    let socket = node.guest(POD_X).dial(4, boot_token(POD_X), "egress.sock");
     [tunnel, socket].map(|link| {
         let mut h2 = H2Conn::client(link);
         h2.headers(1, &api_request("GET", "/v1/slow"), true);
@@ -501,17 +465,11 @@ fn drains_egress_h2_streams_with_goaway() {
         assert_eq!((upload.as_slice(), response.as_slice(), finished_streams), (&b"pong"[..], &b"second"[..], 2));
     }
     wait_until("the endpoint is drained", || node.endpoint("x").is_none_or(|row| row["phase"] == "DRAINED"));
-    assert!(
-        !host.log.requests().iter().any(|request| request.has_line(":path: /v1/new")),
-        "{:#?}",
-        host.log.requests()
-    );
+    let requests = host.log.requests();
+    assert!(!requests.iter().any(|request| request.has_line(":path: /v1/new")), "{requests:#?}");
     for path in ["/v1/slow", "/v1/upload"] {
-        let records = node.wait_for_records(2, |record| has_fields(record, &[("kind", "request"), ("path", path)]));
-        assert!(
-            records.iter().all(|record| has_fields(record, &[("verdict", "allow"), ("close", "done")])),
-            "{records:#?}"
-        );
+        let records = node.expect_records(2, &[("kind", "request"), ("path", path)]);
+        assert_all_fields(&records, &[("verdict", "allow"), ("close", "done")]);
     }
     assert!(
         !node.audit_records().iter().any(|record| record["path"] == "/v1/new"),
@@ -540,10 +498,7 @@ fn aborts_egress_h2_streams_at_timeout() {
     wait_until("the endpoint is drained", || node.endpoint("x").is_none_or(|row| row["phase"] == "DRAINED"));
     let records =
         node.wait_for_records(4, |record| record["path"].as_str().is_some_and(|path| path.starts_with("/v1/")));
-    assert!(
-        records.iter().all(|record| has_fields(record, &[("verdict", "allow"), ("close", "draining")])),
-        "{records:#?}"
-    );
+    assert_all_fields(&records, &[("verdict", "allow"), ("close", "draining")]);
 }
 
 /// Stops a supervisor and sends one more request on each of two keep-alive connections.
@@ -551,16 +506,13 @@ fn aborts_egress_h2_streams_at_timeout() {
 /// Returns `false` if the test was too slow to send them within the grace period.
 fn check_final_requests() -> bool {
     let node = Node::start_with(long_drain_plan());
-    let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-    let (ingress_request, egress_request) = (
-        "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n",
-        "GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n",
-    );
-    let mut client = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let _plain = node.plain_upstream();
+    let ingress_request = "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n";
+    let egress_request = "GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n";
+    let mut client = node.connect_https();
     assert_eq!(client.round_trip(ingress_request).header("connection"), None);
     let mut app = node.connect_proxy(POD_X);
-    app.send(egress_request);
-    assert_eq!(read_response(&mut app).unwrap().header("connection"), None);
+    assert_eq!(app.round_trip(egress_request).header("connection"), None);
     let start = Instant::now();
     node.terminate();
     wait_until("both endpoints are draining", || {
@@ -574,12 +526,8 @@ fn check_final_requests() -> bool {
     }
     for response in [client.read_response(), read_response(&mut app)] {
         let response = response.unwrap();
-        assert_eq!(
-            (response.status, response.header("connection").as_deref()),
-            (200, Some("close")),
-            "{}",
-            response.head
-        );
+        assert_eq!(response.status, 200, "{}", response.head);
+        assert_eq!(response.header("connection").as_deref(), Some("close"), "{}", response.head);
     }
     assert_eq!(client.read(&mut [0; 8]).unwrap(), 0);
     app.wait_closed();
@@ -596,13 +544,12 @@ fn serves_final_request_on_shutdown() {
 #[test]
 fn keeps_guest_socket_until_relay_notified() {
     let node = Node::start_with(NodeOptions { workers: 1, ..NodeOptions::default() });
-    let socket = std::path::PathBuf::from(format!("{}_15001", nova_testkit::guest_socket(&node.dir, POD_X).display()));
-    let mut presence = node.guest(POD_X).dial(5, nova_testkit::boot_token(POD_X), "");
+    let socket = std::path::PathBuf::from(format!("{}_15001", guest_socket(&node.dir, POD_X).display()));
+    let mut presence = node.guest(POD_X).dial(5, boot_token(POD_X), "");
     // A connection is counted before its hello is read, and a presence link that starts during the drain does not delay
     // it. A round trip on a later connection ensures that the only worker has read the hello.
     let mut later = node.connect_proxy(POD_X);
-    later.send("GET http://denied.test/ HTTP/1.1\r\nHost: denied.test\r\n\r\n");
-    assert_eq!(nova_testkit::read_response(&mut later).unwrap().status, 403);
+    assert_eq!(later.round_trip("GET http://denied.test/ HTTP/1.1\r\nHost: denied.test\r\n\r\n").status, 403);
     drop(later);
     wait_until("only the presence link is open", || node.open_connections("x") == 1);
     assert!(socket.exists());
@@ -617,14 +564,10 @@ fn keeps_guest_socket_until_relay_notified() {
 #[test]
 fn ignores_sighup_and_drains_on_sigquit() {
     let node = Node::start_with(NodeOptions { log: "info", ..NodeOptions::default() });
-    let signal = |signal| {
-        let pid = nix::unistd::Pid::from_raw(i32::try_from(node.pid).unwrap());
-        nix::sys::signal::kill(pid, signal).unwrap();
-    };
-    signal(nix::sys::signal::SIGHUP);
+    node.signal(Signal::SIGHUP);
     wait_until("the signal is logged", || node.log().contains("ignoring SIGHUP"));
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
-    signal(nix::sys::signal::SIGQUIT);
+    node.signal(Signal::SIGQUIT);
     assert_eq!(node.wait_exit(), Some(0));
     let log = node.log();
     assert_eq!(log.matches("phase=\"DRAINED\"").count(), 3, "{log}");

@@ -5,22 +5,15 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 
 use nova_testkit::{
-    GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, Upstream, boot_token, has_fields, read_response,
-    wait_until,
+    GuestStream, HTTPS_PORT, Node, NodeOptions, POD_B, POD_X, Upstream, assert_fields, boot_token, client_config,
+    has_fields, issue_cert, read_head, read_request, read_response, wait_until,
 };
 use rustls::{ClientConnection, ServerConnection, StreamOwned};
-use serde_json::Value;
+
+use crate::credentials_support::is_egress_request;
 
 fn get(url: &str, host: &str) -> String {
     format!("GET {url} HTTP/1.1\r\nHost: {host}\r\n\r\n")
-}
-
-fn plain_upstream(node: &Node) -> Upstream {
-    Upstream::http(&format!("{}:8080", node.ip(80)))
-}
-
-fn is_egress_request(record: &Value) -> bool {
-    has_fields(record, &[("direction", "egress"), ("kind", "request")])
 }
 
 /// Sends a SOCKS5 CONNECT request and returns the reply code.
@@ -60,17 +53,14 @@ fn banner_echo_server(address: &str) -> Upstream {
 #[test]
 fn never_dials_denied_destination() {
     let node = Node::start();
-    let upstream = Upstream::http(&format!("{}:8081", node.ip(80)));
+    let upstream = Upstream::http(&node.addr(80, 8081));
     let denied = [("plain.test", 8081), ("other.test", 8081), ("b.t.nova", HTTPS_PORT)];
     let ip_literal = node.ip(80);
     let mut count = 0;
     for (host, port) in denied.into_iter().chain([(ip_literal.as_str(), 8081)]) {
-        let response = send_request(&mut node.connect_proxy(POD_X), &get(&format!("http://{host}:{port}/"), host));
+        let response = node.send_egress(get(&format!("http://{host}:{port}/"), host));
         assert_eq!(response.status, 403, "{host}: {response:?}");
-        let response = send_request(
-            &mut node.connect_proxy(POD_X),
-            &format!("CONNECT {host}:{port} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n"),
-        );
+        let response = node.send_egress(format!("CONNECT {host}:{port} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n"));
         assert_eq!(response.status, 403, "{host}: {response:?}");
         assert_eq!(socks_connect(&mut node.connect_proxy(POD_X), &[0], host, port).unwrap(), 2, "{host}");
         count += 3;
@@ -82,20 +72,15 @@ fn never_dials_denied_destination() {
         assert!(link.is_closed(), "{target}");
         count += 1;
     }
-    node.wait_for_records(count, |record| is_egress_request(record) && has_fields(record, &[("verdict", "deny")]));
+    node.expect_records(count, &[("direction", "egress"), ("kind", "request"), ("verdict", "deny")]);
     assert_eq!(upstream.accepted(), 0);
     wait_until("all connections are closed", || node.open_connections("x") == 0 && node.connections().is_empty());
-}
-
-fn send_request(link: &mut GuestStream, request: &str) -> nova_testkit::HttpResponse {
-    link.send(request);
-    read_response(link).unwrap()
 }
 
 #[test]
 fn rejects_invalid_proxy_requests() {
     let node = Node::start();
-    let upstream = plain_upstream(&node);
+    let upstream = node.plain_upstream();
     for (request, status) in [
         (get("/v1/things", "plain.test:8080"), 400),
         (get("https://plain.test:8080/", "plain.test:8080"), 403),
@@ -113,7 +98,7 @@ fn rejects_invalid_proxy_requests() {
         ("CONNECT ::1:8080 HTTP/1.1\r\nHost: plain.test\r\n\r\n".to_owned(), 400),
     ] {
         let mut link = node.connect_proxy(POD_X);
-        let response = send_request(&mut link, &request);
+        let response = link.round_trip(&request);
         assert_eq!(response.status, status, "{request:?}: {response:?}");
         assert!(!response.text().contains("secret"), "{response:?}");
         if request.starts_with("GET /v1") {
@@ -127,11 +112,11 @@ fn rejects_invalid_proxy_requests() {
 #[test]
 fn authorizes_by_uri_and_rewrites_host() {
     let node = Node::start();
-    let upstream = plain_upstream(&node);
+    let upstream = node.plain_upstream();
     let mut link = node.connect_proxy(POD_X);
     let request = "GET http://PLAIN.test:8080/a?q=1 HTTP/1.1\r\nHost: denied.test\r\nProxy-Connection: keep-alive\r\n\
         Proxy-Authorization: Basic ZXZpbA==\r\nX-Forwarded-For: 6.6.6.6\r\nX-Forwarded-Client-Cert: URI=spiffe://evil\r\n\r\n";
-    let response = send_request(&mut link, request);
+    let response = link.round_trip(request);
     assert_eq!((response.status, response.text().as_str()), (200, "GET /a?q=1 HTTP/1.1"), "{response:?}");
     let received = upstream.received().remove(0).to_ascii_lowercase();
     assert!(received.contains("host: plain.test:8080\r\n") && received.matches("host:").count() == 1, "{received}");
@@ -149,18 +134,17 @@ fn authorizes_by_uri_and_rewrites_host() {
     let statuses = [(); 3].map(|()| read_response(&mut link).unwrap().status);
     assert_eq!(statuses, [200, 403, 403]);
     assert_eq!(upstream.received().len(), 2);
-    let record = node
-        .wait_for_records(2, |record| is_egress_request(record) && has_fields(record, &[("verdict", "allow")]))
-        .remove(0);
-    assert!(has_fields(&record, &[("rule", "x-to-plain"), ("path", "/a"), ("dest_host", "plain.test")]), "{record}");
-    assert_eq!(record["dest_addr"], format!("{}:8080", node.ip(80)));
+    let record =
+        node.expect_records(2, &[("direction", "egress"), ("kind", "request"), ("verdict", "allow")]).remove(0);
+    assert_fields(&record, &[("rule", "x-to-plain"), ("path", "/a"), ("dest_host", "plain.test")]);
+    assert_eq!(record["dest_addr"], node.addr(80, 8080));
 }
 
 #[test]
 fn discards_payload_of_denied_connect() {
     for half_close in [true, false] {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
-        let upstream = plain_upstream(&node);
+        let upstream = node.plain_upstream();
         let mut link = node.connect_proxy(POD_X);
         // A large payload follows the CONNECT immediately.
         link.send(format!(
@@ -181,7 +165,7 @@ fn discards_payload_of_denied_connect() {
 fn relays_opaque_tunnel_with_half_close() {
     for half_close in [true, false] {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
-        let upstream = banner_echo_server(&format!("{}:5432", node.ip(80)));
+        let upstream = banner_echo_server(&node.addr(80, 5432));
         for mode in ["connect", "connect with payload", "socks", "dependency"] {
             let mut link = match mode {
                 "dependency" => node.guest(POD_X).dial(2, boot_token(POD_X), "dep.test:5432"),
@@ -193,7 +177,7 @@ fn relays_opaque_tunnel_with_half_close() {
                 "connect" | "connect with payload" => {
                     let early = if mode == "connect" { "" } else { "early " };
                     link.send(format!("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: 127.0.0.1:3128\r\n\r\n{early}"));
-                    let head = nova_testkit::read_head(&mut link).unwrap();
+                    let head = read_head(&mut link).unwrap();
                     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
                     assert!(!head.to_ascii_lowercase().contains("content-length"), "{head}");
                 }
@@ -208,11 +192,10 @@ fn relays_opaque_tunnel_with_half_close() {
             assert_eq!(String::from_utf8_lossy(&link.read_remaining().unwrap()), expected, "{mode}");
         }
         assert_eq!(upstream.accepted(), 4);
-        node.wait_for_records(4, |record| has_fields(record, &[("kind", "open"), ("direction", "egress")]));
-        let closes =
-            node.wait_for_records(4, |record| has_fields(record, &[("kind", "close"), ("direction", "egress")]));
+        node.expect_records(4, &[("kind", "open"), ("direction", "egress")]);
+        let closes = node.expect_records(4, &[("kind", "close"), ("direction", "egress")]);
         for close in closes {
-            assert!(has_fields(&close, &[("close", "done"), ("phase", "opaque")]), "{close}");
+            assert_fields(&close, &[("close", "done"), ("phase", "opaque")]);
             assert!(close["bytes_in"].as_u64() >= Some(4) && close["bytes_out"].as_u64() >= Some(15), "{close}");
         }
     }
@@ -221,9 +204,8 @@ fn relays_opaque_tunnel_with_half_close() {
 #[test]
 fn requires_sni_to_match_tunnel_host() {
     let node = Node::start();
-    let cert = nova_testkit::issue_cert(&node.web_ca, "spiffe://web/tcp", "tcp.test");
-    let config = nova_testkit::server_config(&cert);
-    let upstream = Upstream::start(&format!("{}:5432", node.ip(80)), move |stream| {
+    let config = node.web_tls_config("tcp.test", &[]);
+    let upstream = Upstream::start(&node.addr(80, 5432), move |stream| {
         let server = ServerConnection::new(config.clone()).unwrap();
         let mut tls = StreamOwned::new(server, stream);
         let mut byte = [0];
@@ -231,23 +213,17 @@ fn requires_sni_to_match_tunnel_host() {
             let _ = tls.write_all(&byte);
         }
     });
-    let tunnel = || {
-        let mut link = node.connect_proxy(POD_X);
-        link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
-        assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
-        link
-    };
+    let tunnel = || node.open_tunnel(POD_X, "tcp.test:5432");
     for name in ["evil.test", "service-a.t.nova", "127.0.0.1"] {
-        let client = ClientConnection::new(nova_testkit::client_config(None), name.to_owned().try_into().unwrap());
+        let client = ClientConnection::new(client_config(None), name.to_owned().try_into().unwrap());
         let mut tls = StreamOwned::new(client.unwrap(), tunnel());
         let result = tls.write_all(b"x").and_then(|()| tls.flush()).and_then(|()| tls.read(&mut [0]));
         let error = result.expect_err(name).to_string();
         assert!(error.contains("UnrecognisedName"), "{name}: {error}");
     }
-    let closes =
-        node.wait_for_records(3, |record| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]));
+    let closes = node.expect_records(3, &[("kind", "close"), ("reason", "sni_mismatch")]);
     assert!(closes.iter().all(|record| record["bytes_in"] == 0), "{closes:#?}");
-    let client = ClientConnection::new(nova_testkit::client_config(None), "tcp.test".try_into().unwrap()).unwrap();
+    let client = ClientConnection::new(client_config(None), "tcp.test".try_into().unwrap()).unwrap();
     let mut tls = StreamOwned::new(client, tunnel());
     tls.write_all(b"x").and_then(|()| tls.flush()).unwrap();
     let mut echoed = [0];
@@ -259,59 +235,51 @@ fn requires_sni_to_match_tunnel_host() {
 #[test]
 fn rejects_app_tls_to_workload() {
     let node = Node::start();
-    let mut link = node.connect_proxy(POD_X);
-    link.send("CONNECT service-a.t.nova:7443 HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
-    let client = ClientConnection::new(nova_testkit::client_config(None), "service-a.t.nova".try_into().unwrap());
+    let link = node.open_tunnel(POD_X, "service-a.t.nova:7443");
+    let client = ClientConnection::new(client_config(None), "service-a.t.nova".try_into().unwrap());
     let mut tls = StreamOwned::new(client.unwrap(), link);
     assert!(tls.write_all(b"x").and_then(|()| tls.flush()).is_err() || tls.read(&mut [0]).is_err());
-    node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("reason", "app_tls_to_workload")]));
-    assert!(node.guest(POD_A).app.requests().is_empty());
+    node.expect_record(&[("kind", "close"), ("reason", "app_tls_to_workload")]);
+    assert!(node.app_requests().is_empty());
     // TLS is also rejected in a tunnel with HTTP rules, which could not inspect it.
-    let mut link = node.connect_proxy(POD_X);
-    link.send("CONNECT service-a.t.nova:8443 HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
+    let mut link = node.open_tunnel(POD_X, "service-a.t.nova:8443");
     link.send([0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3]);
     link.wait_closed();
-    node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("reason", "app_tls_to_workload")]));
+    node.expect_record(&[("kind", "request"), ("reason", "app_tls_to_workload")]);
     // The same applies to an external host with HTTP rules.
-    let mut link = node.connect_proxy(POD_X);
-    link.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
+    let mut link = node.open_tunnel(POD_X, "plain.test:8080");
     link.send([0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3]);
     let mut alert = [0; 7];
     link.read_exact(&mut alert).unwrap();
     assert_eq!(alert, [0x15, 3, 3, 0, 2, 2, 49], "expected an access_denied alert");
     link.wait_closed();
-    node.wait_for_record(|record| has_fields(record, &[("direction", "egress"), ("reason", "needs_opaque_grant")]));
+    node.expect_record(&[("direction", "egress"), ("reason", "needs_opaque_grant")]);
 }
 
 #[test]
 fn authorizes_each_request_in_tunnel() {
     let node = Node::start();
-    let upstream = plain_upstream(&node);
+    let upstream = node.plain_upstream();
     for mode in ["connect", "socks"] {
         let mut link = node.connect_proxy(POD_X);
         if mode == "socks" {
             assert_eq!(socks_connect(&mut link, &[0], "plain.test", 8080).unwrap(), 0);
         } else {
             link.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: x\r\n\r\n");
-            assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
+            assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
         }
         let before = upstream.received().len();
-        assert_eq!(send_request(&mut link, &get("/a", "plain.test:8080")).status, 200);
-        assert_eq!(send_request(&mut link, "DELETE /a HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n").status, 403);
-        assert_eq!(send_request(&mut link, &get("/a/%2e%2e/b", "plain.test:8080")).status, 400);
-        assert_eq!(send_request(&mut link, &get("/a", "other.test")).status, 400);
+        assert_eq!(link.round_trip(get("/a", "plain.test:8080")).status, 200);
+        assert_eq!(link.round_trip("DELETE /a HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n").status, 403);
+        assert_eq!(link.round_trip(get("/a/%2e%2e/b", "plain.test:8080")).status, 400);
+        assert_eq!(link.round_trip(get("/a", "other.test")).status, 400);
         assert_eq!(upstream.received().len(), before + 1);
         link.finish();
         assert_eq!(link.read_remaining().unwrap(), b"");
     }
     // Unrecognized bytes do not fall back to an opaque tunnel.
     for bytes in [&b"\x00\x01\x02random\r\n\r\n"[..], b"SSH-2.0-x\r\n\r\n", b"PRI * HTTP/3.0\r\n\r\nSM\r\n\r\n"] {
-        let mut link = node.connect_proxy(POD_X);
-        link.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
+        let mut link = node.open_tunnel(POD_X, "plain.test:8080");
         let before = upstream.accepted();
         link.send(bytes);
         link.wait_closed();
@@ -323,12 +291,8 @@ fn authorizes_each_request_in_tunnel() {
 #[test]
 fn originates_tls_on_explicit_port() {
     let node = Node::start();
-    let api = Upstream::https(
-        &format!("{}:9443", node.ip(80)),
-        &nova_testkit::issue_cert(&node.web_ca, "spiffe://web/api", "api.test"),
-    );
-    let response =
-        send_request(&mut node.connect_proxy(POD_X), &get("http://api.test:9443/v1/things", "api.test:9443"));
+    let api = Upstream::https(&node.addr(80, 9443), &node.web_cert("api.test"));
+    let response = node.send_egress(get("http://api.test:9443/v1/things", "api.test:9443"));
     assert_eq!((response.status, response.text().as_str()), (200, "GET /v1/things HTTP/1.1"), "{response:?}");
     assert_eq!(api.received().len(), 1);
 }
@@ -337,20 +301,16 @@ fn originates_tls_on_explicit_port() {
 #[ignore = "root: needs port 443"]
 fn originates_tls_on_default_port_443() {
     let node = Node::start();
-    std::net::TcpListener::bind(format!("{}:443", node.ip(90)))
-        .expect("this test requires permission to bind port 443");
-    let upstream = Upstream::https(
-        &format!("{}:443", node.ip(80)),
-        &nova_testkit::issue_cert(&node.web_ca, "spiffe://web/up", "up.test"),
-    );
-    let response = send_request(&mut node.connect_proxy(POD_X), &get("http://up.test/a", "up.test"));
+    std::net::TcpListener::bind(node.addr(90, 443)).expect("this test requires permission to bind port 443");
+    let upstream = Upstream::https(&node.addr(80, 443), &node.web_cert("up.test"));
+    let response = node.send_egress(get("http://up.test/a", "up.test"));
     assert_eq!(response.status, 200, "{response:?}");
     let record = node.wait_for_record(|record| {
         is_egress_request(record) && has_fields(record, &[("dest_host", "up.test"), ("verdict", "allow")])
     });
     assert!(record["upgraded"] == true && record["dest_port"] == 443, "{record}");
     // An explicit port is never rewritten.
-    let response = send_request(&mut node.connect_proxy(POD_X), &get("http://up.test:80/a", "up.test:80"));
+    let response = node.send_egress(get("http://up.test:80/a", "up.test:80"));
     assert_eq!(response.status, 403, "{response:?}");
     assert_eq!(upstream.accepted(), 1);
 }
@@ -360,33 +320,23 @@ fn rejects_host_with_untrusted_certificate() {
     let node = Node::start();
     // The right name, but issued by the wrong CA.
     let unknown_ca = nova_supervisor::identity::DevCa::generate().unwrap();
-    let untrusted = Upstream::https(
-        &format!("{}:9443", node.ip(80)),
-        &nova_testkit::issue_cert(&unknown_ca, "spiffe://web/api", "api.test"),
-    );
-    let response = send_request(&mut node.connect_proxy(POD_X), &get("http://api.test:9443/v1/a", "api.test:9443"));
+    let untrusted = Upstream::https(&node.addr(80, 9443), &issue_cert(&unknown_ca, "spiffe://web/api", "api.test"));
+    let response = node.send_egress(get("http://api.test:9443/v1/a", "api.test:9443"));
     assert_eq!(response.status, 502, "{response:?}");
     let record = node.wait_for_record(is_egress_request);
-    assert!(
-        has_fields(&record, &[("verdict", "error"), ("reason", "upstream_identity"), ("rule", "x-to-api")]),
-        "{record}"
-    );
+    assert_fields(&record, &[("verdict", "error"), ("reason", "upstream_identity"), ("rule", "x-to-api")]);
     assert!(untrusted.received().is_empty());
 }
 
 #[test]
 fn rejects_impostor_workload() {
     // service-a's name resolves to an impostor with b's valid SVID from the same trust domain.
-    let hosts = vec![("service-a.t.nova".to_owned(), "NET.70".to_owned())];
-    let node = Node::start_with(NodeOptions { hosts, ..NodeOptions::default() });
-    let impostor = Upstream::https(&format!("{}:8443", node.ip(70)), &node.svid("b"));
-    let response = send_request(
-        &mut node.connect_proxy(POD_X),
-        &get("http://service-a.t.nova:8443/v1/orders/1", "service-a.t.nova"),
-    );
+    let node = Node::start_with(NodeOptions::default().with_host("service-a.t.nova", "NET.70"));
+    let impostor = Upstream::https(&node.addr(70, 8443), &node.svid("b"));
+    let response = node.send_egress(get("http://service-a.t.nova:8443/v1/orders/1", "service-a.t.nova"));
     assert_eq!(response.status, 502, "{response:?}");
     let record = node.wait_for_record(is_egress_request);
-    assert!(has_fields(&record, &[("reason", "upstream_identity"), ("rule", "x-to-a")]), "{record}");
+    assert_fields(&record, &[("reason", "upstream_identity"), ("rule", "x-to-a")]);
     assert!(impostor.accepted() == 1 && impostor.received().is_empty());
 }
 
@@ -394,15 +344,11 @@ fn rejects_impostor_workload() {
 fn resolves_local_workload_without_dns() {
     let hosts = ["service-a.t.nova", "plain.test"].map(|name| (name.to_owned(), String::new())).into();
     let node = Node::start_with(NodeOptions { hosts, ..NodeOptions::default() });
-    let response = send_request(
-        &mut node.connect_proxy(POD_X),
-        &get("http://service-a.t.nova:8443/v1/orders/1", "service-a.t.nova"),
-    );
+    let response = node.send_egress(get("http://service-a.t.nova:8443/v1/orders/1", "service-a.t.nova"));
     assert_eq!(response.status, 200, "{response:?}");
-    let response = send_request(&mut node.connect_proxy(POD_X), &get("http://plain.test:8080/v1/one", "plain.test"));
+    let response = node.send_egress(get("http://plain.test:8080/v1/one", "plain.test"));
     assert_eq!(response.status, 502, "{response:?}");
-    let record =
-        node.wait_for_record(|record| has_fields(record, &[("reason", "resolve_failed"), ("detail", "dns_no_server")]));
+    let record = node.expect_record(&[("reason", "resolve_failed"), ("detail", "dns_no_server")]);
     let replayed = node.admin(&serde_json::json!({"op": "replay", "decision_id": record["decision_id"]})).unwrap();
     assert!(replayed["notes"].to_string().contains("resolve_failed (dns_no_server)"), "{replayed}");
 }
@@ -411,23 +357,18 @@ fn resolves_local_workload_without_dns() {
 fn authorizes_both_egress_and_ingress() {
     for half_close in [true, false] {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
-        let response = send_request(
-            &mut node.connect_proxy(POD_X),
-            &get("http://service-a.t.nova:8443/v1/orders/1", "service-a.t.nova"),
-        );
+        let response = node.send_egress(get("http://service-a.t.nova:8443/v1/orders/1", "service-a.t.nova"));
         assert_eq!(response.status, 200, "{response:?}");
-        let received = node.guest(POD_A).app.requests().remove(0);
+        let received = node.app_requests().remove(0);
         assert!(received.contains("URI=spiffe://dev.invalid/t/t/w/x"), "{received}");
         assert!(received.to_ascii_lowercase().contains(&format!("x-forwarded-for: {}\r\n", node.ip(11))), "{received}");
-        let records = node.wait_for_records(2, |record| {
-            has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("rule", "x-to-a")])
-        });
+        let records = node.expect_records(2, &[("kind", "request"), ("verdict", "allow"), ("rule", "x-to-a")]);
         assert_ne!(records[0]["direction"], records[1]["direction"]);
         // The declared dependency reaches the same workload, and each request is authorized.
         let mut link = node.guest(POD_X).dial(2, boot_token(POD_X), "service-a.t.nova:8443");
-        assert_eq!(send_request(&mut link, &get("/v1/orders/2", "service-a.t.nova:8443")).status, 200);
-        assert_eq!(send_request(&mut link, &get("/admin", "service-a.t.nova:8443")).status, 403);
-        assert_eq!(node.guest(POD_A).app.requests().len(), 2);
+        assert_eq!(link.round_trip(get("/v1/orders/2", "service-a.t.nova:8443")).status, 200);
+        assert_eq!(link.round_trip(get("/admin", "service-a.t.nova:8443")).status, 403);
+        assert_eq!(node.app_requests().len(), 2);
         assert!(node.guest(POD_B).app.requests().is_empty());
     }
 }
@@ -456,10 +397,10 @@ rules:
     ];
     let hosts = names.map(|(name, address)| (format!("{name}.guard.test"), address.to_owned())).into();
     let node = Node::start_with(NodeOptions { rules: rules.to_owned(), hosts, lab: false, ..NodeOptions::default() });
-    let local = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let local = node.plain_upstream();
     for (name, _) in names {
         let url = format!("http://{name}.guard.test:8080/");
-        let response = send_request(&mut node.connect_proxy(POD_X), &get(&url, name));
+        let response = node.send_egress(get(&url, name));
         assert_eq!(response.status, 403, "{name}: {response:?}");
     }
     let records = node.wait_for_records(names.len(), is_egress_request);
@@ -482,8 +423,7 @@ rules:
     let hosts = vec![("alias.test".to_owned(), "NET.21".to_owned())];
     let node = Node::start_with(NodeOptions { rules: rules.to_owned(), hosts, ..NodeOptions::default() });
     for host in ["alias.test".to_owned(), node.ip(21)] {
-        let response =
-            send_request(&mut node.connect_proxy(POD_X), &format!("CONNECT {host}:8443 HTTP/1.1\r\nHost: x\r\n\r\n"));
+        let response = node.send_egress(format!("CONNECT {host}:8443 HTTP/1.1\r\nHost: x\r\n\r\n"));
         assert_eq!(response.status, 403, "{host}: {response:?}");
     }
     let records = node.wait_for_records(2, is_egress_request);
@@ -493,10 +433,10 @@ rules:
 #[test]
 fn returns_502_on_upstream_failure() {
     let node = Node::start();
-    let response = send_request(&mut node.connect_proxy(POD_X), &get("http://plain.test:8080/", "plain.test:8080"));
+    let response = node.send_egress(get("http://plain.test:8080/", "plain.test:8080"));
     assert_eq!(response.status, 502, "{response:?}");
-    node.wait_for_record(|record| has_fields(record, &[("reason", "upstream_refused"), ("close", "upstream_refused")]));
-    let _upstream = Upstream::start(&format!("{}:8080", node.ip(80)), |mut stream| {
+    node.expect_record(&[("reason", "upstream_refused"), ("close", "upstream_refused")]);
+    let _upstream = Upstream::start(&node.addr(80, 8080), |mut stream| {
         let _ = stream.read(&mut [0; 4096]);
         let _ =
             stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n");
@@ -504,7 +444,7 @@ fn returns_502_on_upstream_failure() {
     });
     // The circuit breaker stays open for a second after the refused connection.
     wait_until("the malformed response is audited", || {
-        let response = send_request(&mut node.connect_proxy(POD_X), &get("http://plain.test:8080/", "plain.test:8080"));
+        let response = node.send_egress(get("http://plain.test:8080/", "plain.test:8080"));
         assert_eq!(response.status, 502, "{response:?}");
         node.audit_records().iter().any(|record| has_fields(record, &[("reason", "upstream_malformed")]))
     });
@@ -514,14 +454,14 @@ fn returns_502_on_upstream_failure() {
 #[test]
 fn audits_malformed_body_as_client_error() {
     let node = Node::start();
-    let upstream = plain_upstream(&node);
+    let upstream = node.plain_upstream();
     let mut link = node.connect_proxy(POD_X);
     link.send("POST http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n");
     wait_until("the request is in flight", || upstream.accepted() == 1);
     link.send("zz\r\nGET http://plain.test:8080/smuggled HTTP/1.1\r\n\r\n");
     assert_eq!(read_response(&mut link).unwrap().status, 400);
     link.wait_closed();
-    wait_until("all connections are closed", || node.open_connections("x") == 0);
+    node.wait_idle(&["x"]);
     let record = node.wait_for_record(is_egress_request);
     // The verdict depends on whether the request head had already been forwarded.
     assert!(record["reason"] == "malformed" && record["verdict"] != "allow", "{record}");
@@ -542,7 +482,7 @@ fn authorizes_socks_ipv6_destination() {
     link.read_exact(&mut reply).unwrap();
     assert_eq!(reply[1], 2, "expected the reply \"connection not allowed by ruleset\"");
     let record = node.wait_for_record(is_egress_request);
-    assert!(has_fields(&record, &[("reason", "no_grant"), ("dest_host", "2606:4700::1111")]), "{record}");
+    assert_fields(&record, &[("reason", "no_grant"), ("dest_host", "2606:4700::1111")]);
     // BIND and UDP ASSOCIATE are not supported.
     for command in [2, 3] {
         let mut link = node.connect_proxy(POD_X);
@@ -552,14 +492,14 @@ fn authorizes_socks_ipv6_destination() {
         link.read_exact(&mut reply).unwrap();
         assert_eq!(reply[1], 7);
     }
-    node.wait_for_records(2, |record| has_fields(record, &[("reason", "unsupported")]));
+    node.expect_records(2, &[("reason", "unsupported")]);
 }
 
 #[test]
 fn dechunks_response_for_http10_client() {
     let node = Node::start();
-    let _upstream = Upstream::start(&format!("{}:8080", node.ip(80)), |mut stream| {
-        while nova_testkit::read_request(&mut stream).is_ok() {
+    let _upstream = Upstream::start(&node.addr(80, 8080), |mut stream| {
+        while read_request(&mut stream).is_ok() {
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nold\r\n0\r\n\r\n");
         }
     });
@@ -575,13 +515,12 @@ fn dechunks_response_for_http10_client() {
 fn streams_large_bodies_intact() {
     for half_close in [true, false] {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
-        let _upstream = Upstream::start(&format!("{}:8080", node.ip(80)), |mut stream| {
-            while let Ok(request) = nova_testkit::read_request(&mut stream) {
+        let _upstream = Upstream::start(&node.addr(80, 8080), |mut stream| {
+            while let Ok(request) = read_request(&mut stream) {
                 let body = request.split_once("\r\n\r\n").unwrap().1;
-                let response = format!(
-                    "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{body}\r\n0\r\n\r\n",
-                    body.len()
-                );
+                let length = body.len();
+                let response =
+                    format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{length:x}\r\n{body}\r\n0\r\n\r\n");
                 let _ = stream.write_all(response.as_bytes());
             }
         });

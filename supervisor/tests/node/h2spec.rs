@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use nova_testkit::programs::installed;
-use nova_testkit::{Node, NodeOptions, RULES};
+use nova_testkit::{Node, NodeOptions};
 
 const PLAIN_PORT: u16 = 8080;
 
@@ -11,17 +11,10 @@ const PLAIN_PORT: u16 = 8080;
 #[ignore = "interop: needs h2spec"]
 fn passes_h2spec() {
     let h2spec = installed("h2spec");
-    let node = Node::start_with(NodeOptions {
-        rules: format!(
-            "{RULES}  - id: h2spec-to-a-plain
-    tenant: t
-    from: {{cidr: 127.0.0.1/32}}
-    to: {{workload: service-a, port: plain}}
-    http: {{methods: [GET, HEAD, POST], paths: ['/**']}}
-"
-        ),
-        ..NodeOptions::default().with_port("{name: plain, port: 8080, target_port: 18080, mode: tcp, protocol: http}")
-    });
+    let rule = "  - {id: h2spec-to-a-plain, tenant: t, from: {cidr: 127.0.0.1/32}, \
+        to: {workload: service-a, port: plain}, http: {methods: [GET, HEAD, POST], paths: ['/**']}}\n";
+    let port = "{name: plain, port: 8080, target_port: 18080, mode: tcp, protocol: http}";
+    let node = Node::start_with(NodeOptions::default().with_port(port).with_rules(rule));
     let output = Command::new(h2spec)
         .args(["--timeout", "30", "--strict", "--port", &PLAIN_PORT.to_string(), "--host", &node.ip(21)])
         .output()

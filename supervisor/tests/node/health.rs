@@ -14,7 +14,7 @@ use nova_supervisor::net::guest::AppConnector;
 use nova_supervisor::reason::Reason;
 use nova_testkit::endpoint::spec;
 use nova_testkit::h2::{END_HEADERS, Event, H2Conn, HEADERS};
-use nova_testkit::{FakeGuest, GuestStream};
+use nova_testkit::{FakeGuest, GuestStream, TIMEOUT, hpack_encode, read_request, read_until, serve_ok, wait_until};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -66,7 +66,7 @@ impl Fixture {
     }
 
     fn check(&self) -> Result<(), Reason> {
-        self.check_within(nova_testkit::TIMEOUT)
+        self.check_within(TIMEOUT)
     }
 
     fn check_within(&self, timeout: Duration) -> Result<(), Reason> {
@@ -196,7 +196,7 @@ fn grpc_check_rejects_invalid_responses() {
         assert_eq!(fixture.check(), Err(Reason::GuestRefused), "{context}");
     }
     // Apps that speak another protocol, send garbage or close immediately.
-    fixture.guest.serve(nova_testkit::serve_ok);
+    fixture.guest.serve(serve_ok);
     assert_eq!(fixture.check(), Err(Reason::GuestRefused));
     fixture.guest.serve(|mut link, _| link.send([0xff; 4096]));
     assert_eq!(fixture.check(), Err(Reason::GuestRefused));
@@ -211,7 +211,7 @@ fn times_out_on_stalled_app() {
     let times_out = || {
         let start = Instant::now();
         let outcome = fixture.check_within(deadline);
-        assert!(start.elapsed() < nova_testkit::TIMEOUT, "{:?}", start.elapsed());
+        assert!(start.elapsed() < TIMEOUT, "{:?}", start.elapsed());
         outcome == Err(Reason::UpstreamTimeout)
     };
     // The app stalls before its first byte, after its SETTINGS frame, and in the middle of a response.
@@ -226,7 +226,7 @@ fn times_out_on_stalled_app() {
         let Ok(mut h2) = H2Conn::server(link) else { return };
         while let Ok(event) = h2.next_event() {
             if let Event::Data { stream, end: true, .. } = event {
-                h2.send(HEADERS, END_HEADERS, stream, &nova_testkit::hpack_encode(OK_HEAD));
+                h2.send(HEADERS, END_HEADERS, stream, &hpack_encode(OK_HEAD));
             }
         }
     });
@@ -243,7 +243,7 @@ fn times_out_on_stalled_app() {
 fn serve_response(fixture: &Fixture, response: impl Into<Vec<u8>>, then: fn(GuestStream)) {
     let response = response.into();
     fixture.guest.serve(move |mut link, app| {
-        let Ok(request) = nova_testkit::read_request(&mut link) else { return };
+        let Ok(request) = read_request(&mut link) else { return };
         app.record(&request);
         // The checker may close the connection once it has read the status line.
         let _ = link.write_all(&response);
@@ -259,6 +259,9 @@ fn hold_open(mut link: GuestStream) {
 #[test]
 fn http_check_reads_only_status_line() {
     let interim = "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\n";
+    let long_reason =
+        b"HTTP/1.1 200 Tout va bien, merci, et ceci est une tr\xe8s longue raison pour une r\xe9ponse\r\n\r\n";
+    let large = [b"HTTP/1.1 200 OK\r\nContent-Length: 8000000\r\n\r\n".to_vec(), vec![b'x'; 8_000_000]].concat();
     for half_close in [true, false] {
         let fixture = Fixture::with_http_check(half_close);
         for (response, then, is_healthy) in [
@@ -266,19 +269,10 @@ fn http_check_reads_only_status_line() {
             (b"HTTP/1.1 204 No Content\r\n\r\n".to_vec(), hold_open, true),
             (b"HTTP/1.1 200 \r\n".to_vec(), hold_open, true),
             (b"HTTP/1.1 200\r\n\r\n".to_vec(), hold_open, true),
-            (
-                b"HTTP/1.1 200 Tout va bien, merci, et ceci est une tr\xe8s longue raison pour une r\xe9ponse\r\n\r\n"
-                    .to_vec(),
-                hold_open,
-                true,
-            ),
+            (long_reason.to_vec(), hold_open, true),
             (b"HTTP/1.0 200 OK\r\n\r\nok".to_vec(), drop, true),
             (b"HTTP/1.0 200 OK\r\n".to_vec(), drop, true),
-            (
-                [b"HTTP/1.1 200 OK\r\nContent-Length: 8000000\r\n\r\n".to_vec(), vec![b'x'; 8_000_000]].concat(),
-                hold_open,
-                true,
-            ),
+            (large.clone(), hold_open, true),
             (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n".to_vec(), hold_open, true),
             (format!("{interim}HTTP/1.1 200 OK\r\n\r\n").into_bytes(), hold_open, true),
             (format!("{interim}HTTP/1.1 503 Busy\r\n\r\n").into_bytes(), hold_open, false),
@@ -299,7 +293,7 @@ fn http_check_reads_only_status_line() {
 fn reads_fragmented_status_line() {
     let fixture = Fixture::with_http_check(true);
     fixture.guest.serve(|mut link, _| {
-        let Ok(_) = nova_testkit::read_request(&mut link) else { return };
+        let Ok(_) = read_request(&mut link) else { return };
         for byte in b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\n" {
             if link.write_all(&[*byte]).is_err() {
                 return;
@@ -324,7 +318,7 @@ fn sends_proxy_header_with_every_check() {
         fixture.spec.workload.ports[0].proxy_v2 = true;
         fixture.guest.serve(|mut link, app| {
             if read_local_header(&mut link) {
-                nova_testkit::serve_ok(link, app);
+                serve_ok(link, app);
             }
         });
         assert_eq!(fixture.check(), Ok(()), "HTTP");
@@ -335,23 +329,18 @@ fn sends_proxy_header_with_every_check() {
         // A connect-only check sends the header too.
         fixture.spec.workload.ports[0].health = HealthCheck::Connect;
         let (result_tx, result_rx) = std::sync::mpsc::channel();
-        let result_tx = std::sync::Mutex::new(result_tx);
         fixture.guest.serve(move |mut link, _| {
-            let _ = result_tx.lock().unwrap().send(read_local_header(&mut link));
+            let _ = result_tx.send(read_local_header(&mut link));
         });
         assert_eq!(fixture.check(), Ok(()), "connect");
-        assert_eq!(result_rx.recv_timeout(nova_testkit::TIMEOUT), Ok(true), "half_close {half_close}");
+        assert_eq!(result_rx.recv_timeout(TIMEOUT), Ok(true), "half_close {half_close}");
     }
 }
 
-/// Reads the muxer handshake line, including its newline. Returns an empty string if the client has already closed.
+/// Reads the muxer handshake line, including its newline.
 fn read_handshake(stream: &mut UnixStream) -> String {
-    stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).unwrap();
-    let (mut line, mut byte) = (String::new(), [0]);
-    while !line.ends_with('\n') && matches!(stream.read(&mut byte), Ok(1)) {
-        line.push(char::from(byte[0]));
-    }
-    line
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    read_until(stream, "\n").unwrap()
 }
 
 #[test]
@@ -392,5 +381,5 @@ fn limits_pending_handshakes() {
         let _ = fixture.check_within(Duration::from_millis(5));
         muxer.accept().is_ok()
     };
-    nova_testkit::wait_until("the checker connects again", connects_again);
+    wait_until("the checker connects again", connects_again);
 }

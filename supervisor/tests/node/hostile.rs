@@ -6,10 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nova_testkit::{
-    HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, Upstream, boot_token, encode_hello, has_fields, raise_fd_limit,
-    read_response, wait_for_cleanup, wait_until,
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, TlsClient, Upstream, boot_token, dial, encode_hello,
+    has_fields, latency, raise_fd_limit, read_request, read_response, wait_for_cleanup, wait_until,
 };
 use serde_json::json;
+
+use crate::pressure::resident_kib;
 
 const ALLOWED_REQUEST: &str = "GET http://plain.test:8080/b HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n";
 
@@ -28,8 +30,7 @@ impl Bystander {
             while !stopped.load(Ordering::SeqCst) || latencies.len() < 20 {
                 let start = Instant::now();
                 let mut link = node.connect_proxy(POD_B);
-                link.send(ALLOWED_REQUEST);
-                let response = read_response(&mut link).unwrap();
+                let response = link.round_trip(ALLOWED_REQUEST);
                 assert_eq!(response.status, 200, "{response:?}");
                 latencies.push(start.elapsed());
             }
@@ -45,27 +46,21 @@ impl Bystander {
         latencies.sort_unstable();
         let p99 = latencies[latencies.len() * 99 / 100];
         // Waiting for one of the hostile guest's slots would take ten seconds.
-        nova_testkit::latency::report(&format!("p99 during {scenario}"), p99, Duration::from_secs(9));
+        latency::report(&format!("p99 during {scenario}"), p99, Duration::from_secs(9));
     }
 }
 
 fn start_node_and_upstream(plan: NodeOptions) -> (Arc<Node>, Upstream) {
     let node = Arc::new(Node::start_with(plan));
-    let plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let plain = node.plain_upstream();
     (node, plain)
-}
-
-fn resident_kib(node: &Node) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", node.pid)).unwrap();
-    let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
-    line.split_whitespace().nth(1).and_then(|kib| kib.parse().ok()).unwrap()
 }
 
 #[test]
 #[ignore = "stress: needs root and a free CPU core"]
 fn isolates_connection_flood() {
     raise_fd_limit();
-    let plan = NodeOptions::default().edit_endpoint("x", json!({"limits": {"max_connections": 900}}));
+    let plan = NodeOptions::default().with_limits("x", json!({"max_connections": 900}));
     let (node, _plain) = start_node_and_upstream(NodeOptions { audit: "denials_per_second = 1000000", ..plan });
     let before = node.fd_count();
     let bystander = Bystander::start(&node);
@@ -88,12 +83,11 @@ fn isolates_connection_flood() {
     }
     bystander.finish("10,000 connections");
     // Connections over the limit were queued, so all of them are audited.
-    node.wait_for_records(10_000, |record| has_fields(record, &[("kind", "connection"), ("workload", "x")]));
+    node.expect_records(10_000, &[("kind", "connection"), ("workload", "x")]);
     wait_for_cleanup(&node, before);
     // The hostile guest is served again afterwards.
     let mut link = node.connect_proxy(POD_X);
-    link.send(ALLOWED_REQUEST);
-    assert_eq!(read_response(&mut link).unwrap().status, 200);
+    assert_eq!(link.round_trip(ALLOWED_REQUEST).status, 200);
 }
 
 #[test]
@@ -127,11 +121,9 @@ fn audits_and_isolates_denial_flood() {
     bystander.finish("10,000 denied requests");
     // Four concurrent connections can exceed the audit rate limit, so count summary records as well as individual ones.
     let audited_denials = || {
-        let records = node.audit_records();
-        let denied = records
-            .iter()
-            .filter(|record| has_fields(record, &[("workload", "x"), ("verdict", "deny"), ("reason", "no_grant")]));
-        denied.map(|record| record["count"].as_u64().unwrap_or(1)).sum::<u64>()
+        let fields = [("workload", "x"), ("verdict", "deny"), ("reason", "no_grant")];
+        let denied = node.audit_matching(|record| has_fields(record, &fields));
+        denied.iter().map(|record| record["count"].as_u64().unwrap_or(1)).sum::<u64>()
     };
     wait_until("every denial is recorded", || audited_denials() >= 10_000);
     assert_eq!(audited_denials(), 10_000);
@@ -162,13 +154,11 @@ fn closes_on_invalid_or_slow_hello() {
     let is_closed =
         valid_hello.iter().any(|byte| slow.write_all(&[*byte]).is_err() || matches!(slow.read(&mut [0; 8]), Ok(0)));
     assert!(is_closed, "a slow hello should time out");
-    node.wait_for_records(invalid_hellos.len() + 1, |record| {
-        has_fields(record, &[("workload", "x"), ("reason", "bad_hello")])
-    });
+    node.expect_records(invalid_hellos.len() + 1, &[("workload", "x"), ("reason", "bad_hello")]);
     // This connection kind is served on a different port.
     assert!(node.guest(POD_X).dial(7, boot_token(POD_X), "").is_closed());
-    node.wait_for_record(|record| has_fields(record, &[("workload", "x"), ("reason", "unsupported")]));
-    wait_until("all connections are closed", || node.open_connections("x") == 0);
+    node.expect_record(&[("workload", "x"), ("reason", "unsupported")]);
+    node.wait_idle(&["x"]);
 }
 
 #[test]
@@ -195,12 +185,11 @@ fn rejects_endless_or_stalled_header() {
         assert!(matches!(response, Ok(431 | 400) | Err(_)), "{response:?}");
     }
     let mut link = node.connect_proxy(POD_X);
-    link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: ");
-    assert_eq!(read_response(&mut link).unwrap().status, 408);
+    assert_eq!(link.round_trip("GET http://plain.test:8080/ HTTP/1.1\r\nHost: ").status, 408);
     bystander.finish("endless headers");
     let after = resident_kib(&node);
     assert!(after < before + 32 * 1024, "{before} KiB before, {after} KiB after");
-    wait_until("all connections are closed", || node.open_connections("x") == 0);
+    node.wait_idle(&["x"]);
 }
 
 #[test]
@@ -208,8 +197,8 @@ fn rejects_endless_or_stalled_header() {
 fn bounds_buffering_for_stalled_reader() {
     for half_close in [true, false] {
         let node = Arc::new(Node::start_with(NodeOptions { half_close, ..NodeOptions::default() }));
-        let _plain = Upstream::start(&format!("{}:8080", node.ip(80)), |mut stream| {
-            while let Ok(request) = nova_testkit::read_request(&mut stream) {
+        let _plain = Upstream::start(&node.addr(80, 8080), |mut stream| {
+            while let Ok(request) = read_request(&mut stream) {
                 let length = if request.starts_with("GET /big") { 50 * 1024 * 1024 } else { 2 };
                 let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n");
                 let chunk = vec![b'.'; 64 * 1024];
@@ -239,9 +228,7 @@ fn bounds_buffering_for_stalled_reader() {
         let after = resident_kib(&node);
         assert!(after < before + 64 * 1024, "{before} KiB before, {after} KiB after");
         drop(stalled);
-        node.wait_for_records(20, |record| {
-            has_fields(record, &[("kind", "request"), ("workload", "x"), ("verdict", "allow")])
-        });
+        node.expect_records(20, &[("kind", "request"), ("workload", "x"), ("verdict", "allow")]);
         wait_for_cleanup(&node, descriptors);
     }
 }
@@ -263,21 +250,18 @@ fn stalled_app_does_not_block_neighbor() {
             tls
         })
         .collect();
-    let mut tls =
-        nova_testkit::TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&x)).unwrap();
+    let mut tls = TlsClient::connect(&node.ip(99), &node.addr(31, HTTPS_PORT), Some(&x)).unwrap();
     assert_eq!(tls.round_trip("GET /anything HTTP/1.1\r\nHost: b\r\n\r\n").status, 200);
     drop(tls);
     assert!(
-        stuck.iter().all(|tls| nova_testkit::latency::is_pending(tls.tcp())),
+        stuck.iter().all(|tls| latency::is_pending(tls.tcp())),
         "the neighbour was served only after the stuck requests timed out"
     );
     for mut tls in stuck {
         let response = tls.read_response().unwrap();
         assert_eq!(response.status, 503, "{response:?}");
     }
-    node.wait_for_records(10, |record| {
-        has_fields(record, &[("kind", "request"), ("workload", "service-a"), ("reason", "guest_unreachable")])
-    });
+    node.expect_records(10, &[("kind", "request"), ("workload", "service-a"), ("reason", "guest_unreachable")]);
     node.guest(POD_A).stalled.store(false, Ordering::SeqCst);
     wait_until("the app is reachable again", || {
         let Ok(mut tls) = node.connect_mtls(Some(&x), HTTPS_PORT) else { return false };
@@ -303,54 +287,43 @@ fn invalid_record_closes_only_its_link() {
         }
     }
     bystander.finish("invalid records");
-    wait_until("all connections are closed", || node.open_connections("x") == 0);
+    node.wait_idle(&["x"]);
     assert!(plain.received().iter().all(|request| request.starts_with("GET /b ")));
-    node.wait_for_records(12, |record| has_fields(record, &[("kind", "connection"), ("workload", "x")]));
+    node.expect_records(12, &[("kind", "connection"), ("workload", "x")]);
 }
 
 #[test]
 fn rejects_endless_interim_responses() {
     let node = Node::start();
-    let _plain = Upstream::start(&format!("{}:8080", node.ip(80)), |mut stream| {
-        let _ = nova_testkit::read_request(&mut stream);
+    let _plain = Upstream::start(&node.addr(80, 8080), |mut stream| {
+        let _ = read_request(&mut stream);
         while stream.write_all(b"HTTP/1.1 103 Early Hints\r\nLink: </x>\r\n\r\n").is_ok() {}
     });
     let mut link = node.connect_proxy(POD_X);
-    link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
-    assert_eq!(read_response(&mut link).unwrap().status, 502);
-    node.wait_for_record(|record| has_fields(record, &[("reason", "upstream_malformed")]));
+    assert_eq!(link.round_trip("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n").status, 502);
+    node.expect_record(&[("reason", "upstream_malformed")]);
 }
 
 #[test]
 fn rejects_and_audits_clients_over_limit() {
-    let node =
-        Node::start_with(NodeOptions::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 8}})));
+    let node = Node::start_with(NodeOptions::default().with_limits("service-a", json!({"max_connections": 8})));
     let x = node.svid("x");
     // Use opaque TCP streams, which can never be considered idle and evicted.
-    let connect_raw =
-        || nova_testkit::dial(&node.ip(99), &format!("{}:{}", node.ip(21), nova_testkit::RAW_PORT)).unwrap();
-    let held: Vec<_> = (0..8).map(|_| connect_raw()).collect();
+    let held: Vec<_> = (0..8).map(|_| node.connect_raw()).collect();
     wait_until("the cap is reached", || node.open_connections("service-a") == 8);
-    let waiting: Vec<_> = (0..3).map(|_| connect_raw()).collect();
+    let waiting: Vec<_> = (0..3).map(|_| node.connect_raw()).collect();
     assert!(
         waiting.into_iter().all(|mut tcp| !matches!(tcp.read(&mut [0]), Ok(1..))),
         "queued clients should time out"
     );
-    let records = node
-        .wait_for_records(3, |record| has_fields(record, &[("reason", "limit_connections"), ("direction", "ingress")]));
+    let records = node.expect_records(3, &[("reason", "limit_connections"), ("direction", "ingress")]);
     assert!(
         records.iter().all(|record| record["src"].as_str().is_some_and(|src| src.starts_with(&node.ip(99)))),
         "{records:#?}"
     );
     drop(held);
-    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
-    assert_eq!(
-        node.connect_mtls(Some(&x), HTTPS_PORT)
-            .unwrap()
-            .round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n")
-            .status,
-        200
-    );
+    node.wait_idle(&["service-a"]);
+    assert_eq!(node.try_ingress(&x, "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").unwrap().status, 200);
 }
 
 #[test]
@@ -358,19 +331,16 @@ fn times_out_stalled_handshakes() {
     let node = Node::start();
     let mut silent = Vec::new();
     for n in 0..40 {
-        let mut tcp = nova_testkit::dial(&node.ip(96 + n % 4), &format!("{}:{HTTPS_PORT}", node.ip(21))).unwrap();
+        let mut tcp = dial(&node.ip(96 + n % 4), &node.addr(21, HTTPS_PORT)).unwrap();
         tcp.write_all(&[0x16]).unwrap();
         silent.push(tcp);
     }
     // A well-behaved client is served in the meantime.
-    let response = node
-        .connect_mtls(Some(&node.svid("x")), HTTPS_PORT)
-        .unwrap()
-        .round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
+    let response = node.connect_https().round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
     assert_eq!(response.status, 200);
     for tcp in &mut silent {
         assert!(!matches!(tcp.read(&mut [0; 8]), Ok(1..)));
     }
-    node.wait_for_records(40, |record| has_fields(record, &[("kind", "connection"), ("reason", "handshake_timeout")]));
-    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
+    node.expect_records(40, &[("kind", "connection"), ("reason", "handshake_timeout")]);
+    node.wait_idle(&["service-a"]);
 }

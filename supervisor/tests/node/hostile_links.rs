@@ -9,18 +9,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nova_testkit::{
-    HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, RULES, Shared, TlsClient, Upstream, boot_token, encode_hello,
-    guest_socket, has_fields, muxer, raise_fd_limit, read_response, wait_for_cleanup, wait_until,
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, RULES, Shared, TlsClient, Upstream, assert_all_fields,
+    boot_token, client_config, client_hello, encode_hello, guest_socket, latency, muxer, raise_fd_limit,
+    wait_for_cleanup, wait_until,
 };
 use serde_json::json;
 
 const ALLOWED_REQUEST: &str = "GET http://plain.test:8080/b HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n";
-
-fn start_node_and_upstream(plan: NodeOptions) -> (Node, Upstream) {
-    let node = Node::start_with(plan);
-    let plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-    (node, plain)
-}
 
 /// Sends `calls` requests from workload b and returns the p99 latency.
 fn p99(node: &Node, calls: usize) -> Duration {
@@ -28,8 +23,7 @@ fn p99(node: &Node, calls: usize) -> Duration {
         .map(|_| {
             let start = Instant::now();
             let mut link = node.connect_proxy(POD_B);
-            link.send(ALLOWED_REQUEST);
-            assert_eq!(read_response(&mut link).unwrap().status, 200);
+            assert_eq!(link.round_trip(ALLOWED_REQUEST).status, 200);
             start.elapsed()
         })
         .collect();
@@ -58,11 +52,8 @@ fn call_during_flood(node: &Node, before: usize) {
         let (peak_fds, connections) = flood.join().unwrap();
         (under_load, peak_fds, connections)
     });
-    nova_testkit::latency::report(
-        &format!("p99 during a flood of {connections} connections"),
-        under_load,
-        (baseline * 2).max(baseline + Duration::from_millis(50)),
-    );
+    let budget = (baseline * 2).max(baseline + Duration::from_millis(50));
+    latency::report(&format!("p99 during a flood of {connections} connections"), under_load, budget);
     // The allowance covers x's connection limit, one connection being accepted, and b's requests.
     assert!(peak_fds <= before + 60, "{peak_fds} descriptors, {before} before");
 }
@@ -71,8 +62,9 @@ fn call_during_flood(node: &Node, before: usize) {
 #[ignore = "root: needs root to read the supervisor's /proc/PID/fd"]
 fn serves_neighbour_during_connection_flood() {
     raise_fd_limit();
-    let plan = NodeOptions::default().edit_endpoint("x", json!({"limits": {"max_connections": 50}}));
-    let (node, _plain) = start_node_and_upstream(NodeOptions { audit: "denials_per_second = 1000000", ..plan });
+    let plan = NodeOptions::default().with_limits("x", json!({"max_connections": 50}));
+    let node = Node::start_with(NodeOptions { audit: "denials_per_second = 1000000", ..plan });
+    let _plain = node.plain_upstream();
     p99(&node, 20);
     let before = node.fd_count();
     call_during_flood(&node, before);
@@ -83,7 +75,8 @@ fn serves_neighbour_during_connection_flood() {
 #[ignore = "root: needs root to read the supervisor's /proc/PID/fd"]
 fn accounts_for_fds_of_unread_links() {
     // On a framed link, EOF is a record, which may not fit into a full socket buffer.
-    let (node, _plain) = start_node_and_upstream(NodeOptions { half_close: false, ..NodeOptions::default() });
+    let node = Node::start_with(NodeOptions { half_close: false, ..NodeOptions::default() });
+    let _plain = node.plain_upstream();
     let before = node.fd_count();
     // These response counts bracket the point at which the kernel's socket buffer fills up.
     let unread: Vec<_> = (274..=280)
@@ -106,20 +99,11 @@ fn accounts_for_fds_of_unread_links() {
 
 const CHANGE_CIPHER_SPEC: [u8; 6] = [0x14, 3, 3, 0, 1, 1];
 
-/// Returns a ClientHello with `name` as its SNI.
-fn client_hello(name: &str) -> Vec<u8> {
-    let name = name.to_owned().try_into().unwrap();
-    let mut client = rustls::ClientConnection::new(nova_testkit::client_config(None), name).unwrap();
-    let mut bytes = Vec::new();
-    client.write_tls(&mut bytes).unwrap();
-    bytes
-}
-
 /// Starts a TLS echo server that forces a HelloRetryRequest and appends its raw input to `received`.
 fn start_retry_server(node: &Node, received: &Shared<Vec<u8>>) -> Upstream {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
     provider.kx_groups = vec![rustls::crypto::aws_lc_rs::kx_group::SECP384R1];
-    let identity = nova_testkit::issue_cert(&node.web_ca, "spiffe://web/tcp", "tcp.test");
+    let identity = node.web_cert("tcp.test");
     let key = rustls::pki_types::PrivatePkcs8KeyDer::from(identity.key_der().to_vec());
     let config = rustls::ServerConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
@@ -128,7 +112,7 @@ fn start_retry_server(node: &Node, received: &Shared<Vec<u8>>) -> Upstream {
         .with_single_cert(identity.chain.clone(), key.into())
         .unwrap();
     let (config, received) = (Arc::new(config), Arc::clone(received));
-    Upstream::start(&format!("{}:5432", node.ip(80)), move |mut stream| {
+    Upstream::start(&node.addr(80, 5432), move |mut stream| {
         let mut server = rustls::ServerConnection::new(Arc::clone(&config)).unwrap();
         let mut buf = [0; 4096];
         while let Ok(read @ 1..) = stream.read(&mut buf) {
@@ -151,12 +135,7 @@ fn checks_sni_of_second_client_hello() {
     let node = Node::start();
     let received = Shared::<Vec<u8>>::default();
     let _upstream = start_retry_server(&node, &received);
-    let tunnel = || {
-        let mut link = node.connect_proxy(POD_X);
-        link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
-        assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
-        link
-    };
+    let tunnel = || node.open_tunnel(POD_X, "tcp.test:5432");
     let evil = [&CHANGE_CIPHER_SPEC[..], &client_hello("evil.test")].concat();
     let mut after_retry = tunnel();
     after_retry.send(client_hello("tcp.test"));
@@ -169,19 +148,15 @@ fn checks_sni_of_second_client_hello() {
     let mut pipelined = tunnel();
     pipelined.send([client_hello("tcp.test"), evil].concat());
     pipelined.wait_closed();
-    let closes =
-        node.wait_for_records(2, |record| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]));
-    assert!(
-        closes.iter().all(|record| has_fields(record, &[("detail", "different_sni"), ("sni", "evil.test")])),
-        "{closes:#?}"
-    );
+    let closes = node.expect_records(2, &[("kind", "close"), ("reason", "sni_mismatch")]);
+    assert_all_fields(&closes, &[("detail", "different_sni"), ("sni", "evil.test")]);
     let mut verdicts: Vec<_> = closes.iter().map(|record| record["verdict"].as_str().unwrap()).collect();
     verdicts.sort_unstable();
     assert_eq!(verdicts, ["deny", "error"], "only one tunnel should have forwarded its first ClientHello");
     let received = || String::from_utf8_lossy(&received.lock().unwrap()).into_owned();
     assert!(received().contains("tcp.test") && !received().contains("evil.test"));
     // An honest client completes the retried handshake.
-    let client = rustls::ClientConnection::new(nova_testkit::client_config(None), "tcp.test".try_into().unwrap());
+    let client = rustls::ClientConnection::new(client_config(None), "tcp.test".try_into().unwrap());
     let mut tls = rustls::StreamOwned::new(client.unwrap(), tunnel());
     tls.write_all(b"x").and_then(|()| tls.flush()).unwrap();
     let mut echo = [0];
@@ -203,7 +178,7 @@ fn symlinked_socket_cannot_reach_other_guest() {
         Node::start_with(NodeOptions { rules, half_close: false, prepare: |dir, _| muxer::replace_guest(dir), ..plan });
     let x = node.svid("x");
     let request_status = |host: u8| {
-        let tls = TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(host)), Some(&x));
+        let tls = TlsClient::connect(&node.ip(99), &node.addr(host, HTTPS_PORT), Some(&x));
         tls.unwrap().round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: app\r\n\r\n").status
     };
     assert_eq!(request_status(21), 200, "service-a's relay should reach its app");
@@ -212,8 +187,6 @@ fn symlinked_socket_cannot_reach_other_guest() {
     std::fs::rename(link, guest_socket(&node.dir, POD_B)).unwrap();
     assert_eq!(request_status(31), 503);
     // service-a's relay rejected the connection because it carried b's token.
-    node.wait_for_record(|record| {
-        has_fields(record, &[("kind", "request"), ("workload", "b"), ("reason", "guest_refused")])
-    });
+    node.expect_record(&[("kind", "request"), ("workload", "b"), ("reason", "guest_refused")]);
     assert_eq!(app.received().len(), 1);
 }

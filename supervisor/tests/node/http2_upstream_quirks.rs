@@ -4,34 +4,26 @@ use std::collections::BTreeMap;
 use std::io::Read;
 
 use nova_testkit::h2::{
-    DATA, END_STREAM, Event, Frame, GOAWAY, H2Conn, HEADERS, NO_ERROR, WINDOW_UPDATE, encode_frame,
+    DATA, END_STREAM, Event, Frame, GOAWAY, H2Conn, HEADERS, NO_ERROR, WINDOW_UPDATE, encode_frame, find_field,
 };
-use nova_testkit::tls_upstream::{TlsServer, TlsUpstream, server_tls_config};
-use nova_testkit::{GuestStream, Node, POD_X, has_fields, issue_cert, read_head, read_response};
+use nova_testkit::tls_upstream::{TlsServer, TlsUpstream};
+use nova_testkit::{GuestStream, Node, POD_X, read_head, wait_for_cleanup};
 
 /// Starts an HTTP/2 server for `api.test` that calls `handler` with the stream ID and path of each request.
 fn start_upstream(
     node: &Node,
     handler: impl Fn(&mut H2Conn<TlsServer>, u32, &str) + Send + Sync + 'static,
 ) -> TlsUpstream {
-    let tls_config = server_tls_config(&issue_cert(&node.web_ca, "spiffe://web/api", "api.test"), &["h2"]);
-    TlsUpstream::start(&format!("{}:9443", node.ip(80)), tls_config, move |_, tls| {
-        let Ok(mut h2) = H2Conn::server(tls) else { return };
-        while let Ok(event) = h2.next_event() {
-            if let Event::Headers { stream, fields, .. } = event {
-                let path = nova_testkit::h2::find_field(&fields, ":path").unwrap().to_owned();
-                handler(&mut h2, stream, &path);
-            }
-        }
+    let config = node.web_tls_config("api.test", &["h2"]);
+    TlsUpstream::start_h2(&node.addr(80, 9443), config, move |_, h2, stream, fields| {
+        handler(h2, stream, find_field(fields, ":path").unwrap());
     })
 }
 
 fn request(method: &str, path: &str, body_len: usize) -> String {
     let length = if body_len > 0 { format!("Content-Length: {body_len}\r\n") } else { String::new() };
-    format!(
-        "{method} http://api.test:9443/v1/{path} HTTP/1.1\r\nHost: api.test:9443\r\n{length}\r\n{}",
-        "b".repeat(body_len)
-    )
+    let body = "b".repeat(body_len);
+    format!("{method} http://api.test:9443/v1/{path} HTTP/1.1\r\nHost: api.test:9443\r\n{length}\r\n{body}")
 }
 
 /// Reads until the last chunk, EOF or an error.
@@ -84,11 +76,8 @@ fn rejects_unsolicited_101() {
         h2.headers(stream, &[(":status", "200")], true);
     });
     let mut link = node.connect_proxy(POD_X);
-    link.send(request("GET", "a", 0));
-    assert_eq!(read_response(&mut link).unwrap().status, 502);
-    node.wait_for_record(|record| {
-        has_fields(record, &[("reason", "upstream_malformed"), ("detail", "unsolicited_upgrade")])
-    });
+    assert_eq!(link.round_trip(request("GET", "a", 0)).status, 502);
+    node.expect_record(&[("reason", "upstream_malformed"), ("detail", "unsolicited_upgrade")]);
 }
 
 /// Sends as much as flow control allows: an endless download with an initial 256 KiB window, or four bytes for a
@@ -131,8 +120,8 @@ fn serve_downloads(mut h2: H2Conn<TlsServer>) {
 #[test]
 fn unread_downloads_do_not_block_streams() {
     let node = Node::start();
-    let tls_config = server_tls_config(&issue_cert(&node.web_ca, "spiffe://web/api", "api.test"), &["h2"]);
-    let _host = TlsUpstream::start(&format!("{}:9443", node.ip(80)), tls_config, |_, tls| {
+    let tls_config = node.web_tls_config("api.test", &["h2"]);
+    let _host = TlsUpstream::start(&node.addr(80, 9443), tls_config, |_, tls| {
         if let Ok(h2) = H2Conn::server(tls) {
             serve_downloads(h2);
         }
@@ -147,8 +136,7 @@ fn unread_downloads_do_not_block_streams() {
         .collect();
     for _ in 0..4 {
         let mut link = node.connect_proxy(POD_X);
-        link.send(request("POST", "small", 1));
-        assert_eq!(read_response(&mut link).unwrap().text(), "fine");
+        assert_eq!(link.round_trip(request("POST", "small", 1)).text(), "fine");
     }
     drop(unread);
 }
@@ -166,24 +154,22 @@ fn abandoned_upload_leaks_no_connection() {
     let before = node.fd_count();
     let mut link = node.connect_proxy(POD_X);
     // The app disconnects in the middle of the upload.
-    link.send(request("POST", "upload", 200_000).replace(": 200000", ": 5000000"));
-    assert_eq!(read_response(&mut link).unwrap().status, 200);
+    assert_eq!(link.round_trip(request("POST", "upload", 200_000).replace(": 200000", ": 5000000")).status, 200);
     drop(link);
-    nova_testkit::wait_for_cleanup(&node, before);
+    wait_for_cleanup(&node, before);
 }
 
 #[test]
 fn audits_bytes_sent_before_disconnect() {
     let node = Node::start();
     let (tx, rx) = std::sync::mpsc::channel();
-    let tx = std::sync::Mutex::new(tx);
     let _host = start_upstream(&node, move |h2, _, _| {
         let mut received = 0;
         while let Ok(event) = h2.next_event() {
             let Event::Data { bytes, end, .. } = event else { return };
             received += bytes.len();
             if end {
-                tx.lock().unwrap().send(received).unwrap();
+                tx.send(received).unwrap();
                 return;
             }
         }

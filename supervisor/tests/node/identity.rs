@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use nova_testkit::{
-    Node, NodeOptions, POD_A, POD_X, RULES, TlsClient, Upstream, boot_token, encode_hello, has_fields, read_response,
-    svids, wait_until, yaml_patch,
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RULES, TIMEOUT, TlsClient, assert_fields, boot_token, encode_hello,
+    guest_socket, has_fields, read_response, svids, wait_until, yaml_patch,
 };
 use serde_json::json;
 
@@ -18,7 +18,7 @@ fn ignores_identity_claimed_by_guest() {
     let node = Node::start();
     // Only b may call port 8080 now, but x tries to.
     node.publish(&yaml_patch::edit_rule(RULES, "x-to-plain", json!({"to": {"port": 8081}})));
-    let upstream = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let upstream = node.plain_upstream();
     let claims = "X-Forwarded-Client-Cert: URI=spiffe://dev.invalid/t/t/w/b\r\nX-Forwarded-For: NET.31\r\nForwarded: for=b\r\n\
         X-Nova-Workload: b\r\nX-Spiffe-Id: spiffe://dev.invalid/t/t/w/b\r\nProxy-Authorization: Basic Yjpi\r\nFrom: b\r\n";
     let mut link = node.connect_proxy(POD_X);
@@ -53,8 +53,8 @@ fn ignores_identity_claimed_by_guest() {
     }
     drop(link);
     assert_eq!(upstream.accepted(), 0);
-    wait_until("all connections are closed", || node.open_connections("x") == 0);
-    node.wait_for_records(3, |record| has_fields(record, &[("reason", "bad_hello")]));
+    node.wait_idle(&["x"]);
+    node.expect_records(3, &[("reason", "bad_hello")]);
     let egress: Vec<_> = node.audit_records().into_iter().filter(|record| record["direction"] == "egress").collect();
     assert!(egress.iter().all(|record| record["workload"] == "x" && record["pod_uid"] == "pod-x"), "{egress:#?}");
 }
@@ -62,7 +62,7 @@ fn ignores_identity_claimed_by_guest() {
 #[test]
 fn rejects_wrong_boot_token() {
     let node = Node::start();
-    let upstream = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let upstream = node.plain_upstream();
     // Connect as A so that the supervisor has seen the first token in use by its owner.
     let _owner = node.connect_proxy(POD_A);
     for wrong_token in [boot_token(POD_A), [0; 16], [0xff; 16]] {
@@ -73,9 +73,7 @@ fn rejects_wrong_boot_token() {
     // A presence connection with a wrong token does not affect the endpoint's state.
     let mut link = node.guest(POD_A).dial(5, boot_token(POD_X), "");
     assert!(link.is_closed());
-    node.wait_for_records(4, |record| {
-        has_fields(record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "wrong_token")])
-    });
+    node.expect_records(4, &[("kind", "connection"), ("verdict", "deny"), ("reason", "wrong_token")]);
     assert_eq!(upstream.accepted(), 0);
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
 }
@@ -85,7 +83,7 @@ fn rejects_wrong_boot_token() {
 fn rejects_wrong_uid_on_guest_socket() {
     assert!(rustix::process::getuid().is_root(), "this test needs root");
     let node = Node::start();
-    let socket = nova_testkit::guest_socket(&node.dir, POD_X);
+    let socket = guest_socket(&node.dir, POD_X);
     let bound = socket.with_file_name("v.sock_15001");
     for path in [node.dir.path(), &node.dir.path().join("guests"), &node.dir.path().join("guests").join(POD_X), &bound]
     {
@@ -95,15 +93,18 @@ fn rejects_wrong_uid_on_guest_socket() {
         let unprivileged_uid = rustix::process::Uid::from_raw(65_534);
         rustix::thread::set_thread_res_uid(unprivileged_uid, unprivileged_uid, unprivileged_uid).unwrap();
         let mut stream = std::os::unix::net::UnixStream::connect(bound).unwrap();
-        stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let _ = stream.write_all(&encode_hello(1, false, boot_token(POD_X), ""));
         let _ = stream.write_all(b"GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test\r\n\r\n");
         stream.read(&mut [0; 16]).ok().filter(|read| *read > 0)
     });
     assert_eq!(client.join().unwrap(), None);
-    node.wait_for_record(|record| {
-        has_fields(record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "wrong_peer")])
-    });
+    node.expect_record(&[("kind", "connection"), ("verdict", "deny"), ("reason", "wrong_peer")]);
+}
+
+/// Returns whether a connection to service-a with x's development SVID fails or is closed.
+fn is_rejected(node: &Node) -> bool {
+    node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).and_then(|mut tls| tls.read_response()).is_err()
 }
 
 #[test]
@@ -114,22 +115,13 @@ fn rebinds_socket_for_next_generation() {
     presence.finish();
     drop(presence);
     wait_until("the endpoint is suspended", || node.stage("service-a").as_deref() == Some("waiting"));
-    assert!(
-        node.connect_mtls(Some(&node.svid("x")), nova_testkit::HTTPS_PORT)
-            .and_then(|mut tls| tls.read_response())
-            .is_err()
-    );
+    assert!(is_rejected(&node));
     node.edit_endpoint("service-a", json!({"generation": 2}));
     node.wait_serving(&["service-a"]);
     // Dropping the old generation's acceptor must not unlink the new generation's socket.
     let mut link = node.connect_proxy(POD_A);
-    link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
-    assert_eq!(read_response(&mut link).unwrap().status, 403);
-    let response = node
-        .connect_mtls(Some(&node.svid("x")), nova_testkit::HTTPS_PORT)
-        .unwrap()
-        .round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
-    assert_eq!(response.status, 200);
+    assert_eq!(link.round_trip("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n").status, 403);
+    assert_eq!(node.connect_https().round_trip(ORDER).status, 200);
 }
 
 #[test]
@@ -152,26 +144,20 @@ fn resumes_only_when_relay_reconnects() {
     let _new_presence = node.guest(POD_A).dial(5, boot_token(POD_A), "");
     node.wait_serving(&["service-a"]);
     let x = node.svid("x");
-    assert_eq!(node.connect_mtls(Some(&x), nova_testkit::HTTPS_PORT).unwrap().round_trip(ORDER).status, 200);
+    assert_eq!(node.connect_mtls(Some(&x), HTTPS_PORT).unwrap().round_trip(ORDER).status, 200);
 }
 
 #[test]
 fn suspends_when_muxer_dies_before_presence() {
     let node = Node::start();
     for (pod, workload) in [(POD_A, "service-a"), (POD_X, "x")] {
-        let socket = nova_testkit::guest_socket(&node.dir, pod);
+        let socket = guest_socket(&node.dir, pod);
         std::fs::remove_file(&socket).unwrap();
         // Leave a stale socket file behind, as a killed muxer does.
         drop(std::os::unix::net::UnixListener::bind(&socket).unwrap());
-        wait_until("the endpoint is suspended", || {
-            node.endpoint(workload).is_some_and(|row| row["stage"] == "waiting" && row["reason"] == "presence_lost")
-        });
+        node.wait_for_endpoint(workload, |row| row["stage"] == "waiting" && row["reason"] == "presence_lost");
     }
-    assert!(
-        node.connect_mtls(Some(&node.svid("x")), nova_testkit::HTTPS_PORT)
-            .and_then(|mut tls| tls.read_response())
-            .is_err()
-    );
+    assert!(is_rejected(&node));
 }
 
 const ORDER: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n";
@@ -183,14 +169,10 @@ fn defaults_to_node_trust_domain() {
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n");
     assert_eq!(read_response(&mut link).unwrap().status, 200);
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
-    assert!(has_fields(&record, &[("peer", "spiffe://prod.test/t/t/w/x"), ("rule", "x-to-a")]), "{record}");
+    let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
+    assert_fields(&record, &[("peer", "spiffe://prod.test/t/t/w/x"), ("rule", "x-to-a")]);
     // An SVID in the placeholder trust domain is not accepted.
-    assert!(
-        node.connect_mtls(Some(&node.svid("x")), nova_testkit::HTTPS_PORT)
-            .and_then(|mut tls| tls.read_response())
-            .is_err()
-    );
+    assert!(is_rejected(&node));
 }
 
 /// Starts a node with file-based SVIDs and a short health check interval.
@@ -203,13 +185,8 @@ fn node_with_svid_files() -> Node {
 
 /// Returns the certificate that the workload at `NET.<octet>` presents to the client.
 fn server_certificate(node: &Node, octet: u8, client_cert: &IssuedCertificate) -> Option<Vec<u8>> {
-    let address = format!("{}:{}", node.ip(octet), nova_testkit::HTTPS_PORT);
+    let address = node.addr(octet, HTTPS_PORT);
     TlsClient::connect(&node.ip(99), &address, Some(client_cert)).ok().map(|tls| tls.server_certificate().to_vec())
-}
-
-/// Issues an SVID for b that is valid for one hour from `start`.
-fn issue_valid_from(ca: &DevCa, start: SystemTime) -> IssuedCertificate {
-    issue_for_one_hour(ca, "b", start)
 }
 
 fn issue_for_one_hour(ca: &DevCa, workload: &str, start: SystemTime) -> IssuedCertificate {
@@ -234,10 +211,10 @@ const INVALID_PAIRS: [(&str, CorruptFn); 11] = [
     }),
     ("is for spiffe://prod.test/t/t/w/x, not", |dir, ca| svids::write_pair(dir, "b", &svids::issue_for(ca, "x"))),
     ("a certificate in the chain has expired", |dir, ca| {
-        svids::write_pair(dir, "b", &issue_valid_from(ca, SystemTime::now() - 2 * svids::HOUR));
+        svids::write_pair(dir, "b", &issue_for_one_hour(ca, "b", SystemTime::now() - 2 * svids::HOUR));
     }),
     ("a certificate in the chain is not valid yet", |dir, ca| {
-        svids::write_pair(dir, "b", &issue_valid_from(ca, SystemTime::now() + svids::HOUR));
+        svids::write_pair(dir, "b", &issue_for_one_hour(ca, "b", SystemTime::now() + svids::HOUR));
     }),
     ("not signed by a CA", |dir, _| svids::write_pair(dir, "b", &svids::issue_for(&DevCa::generate().unwrap(), "b"))),
     ("key and certificate do not match", |dir, ca| {
@@ -269,8 +246,7 @@ fn invalid_svid_does_not_block_other_reloads() {
         let renewed = svids::issue_for(&node.ca, "service-a");
         svids::write_pair(dir, "service-a", &renewed);
         wait_until(expected, || server_certificate(&node, 21, &x).as_deref() == Some(renewed.chain[0].as_ref()));
-        wait_until(expected, || {
-            let row = node.endpoint("b").unwrap();
+        node.wait_for_endpoint("b", |row| {
             row["reason"] == "svid_not_renewed" && row["message"].to_string().contains(expected)
         });
         assert_eq!(node.stage("b").as_deref(), Some("serving"), "{expected}");
@@ -283,16 +259,10 @@ fn invalid_svid_does_not_block_other_reloads() {
     }
     let other_ca = DevCa::generate().unwrap();
     let caller = svids::issue_for(&other_ca, "x");
-    let send_request = || {
-        node.connect_mtls(Some(&caller), nova_testkit::HTTPS_PORT)
-            .and_then(|mut tls| tls.write_all(ORDER.as_bytes()).and_then(|()| tls.read_response()))
-    };
+    let send_request = || node.try_ingress(&caller, ORDER);
     assert!(send_request().is_err(), "the new CA is not trusted yet");
-    svids::write_file(
-        dir,
-        "bundle.pem",
-        format!("{}{}", node.ca.certificate_pem(), other_ca.certificate_pem()).as_bytes(),
-    );
+    let both_cas = node.ca.certificate_pem() + &other_ca.certificate_pem();
+    svids::write_file(dir, "bundle.pem", both_cas.as_bytes());
     wait_until("clients of the new CA are accepted", || send_request().is_ok_and(|response| response.status == 200));
     // b's SVID is reloaded as soon as it is valid again.
     let renewed = svids::issue_for(&node.ca, "b");
@@ -300,7 +270,7 @@ fn invalid_svid_does_not_block_other_reloads() {
     wait_until("the SVID is renewed", || {
         server_certificate(&node, 31, &x).as_deref() == Some(renewed.chain[0].as_ref())
     });
-    wait_until("the reason is cleared", || node.endpoint("b").is_some_and(|row| row["reason"] == ""));
+    node.wait_for_endpoint("b", |row| row["reason"] == "");
     assert!(!node.warnings().contains("b.t."), "{}", node.warnings());
 }
 
@@ -309,7 +279,7 @@ fn loads_future_svid_once_valid() {
     let node = node_with_svid_files();
     let x = svids::issue_for(&node.ca, "x");
     let start = SystemTime::now() + Duration::from_secs(4);
-    let future_svid = issue_valid_from(&node.ca, start);
+    let future_svid = issue_for_one_hour(&node.ca, "b", start);
     svids::write_pair(node.dir.path(), "b", &future_svid);
     wait_until("the new SVID is in use", || {
         server_certificate(&node, 31, &x).as_deref() == Some(future_svid.chain[0].as_ref())
@@ -337,13 +307,10 @@ fn missing_svid_does_not_block_startup() {
     let plan = svids::node_config().edit_rule("b-to-plain", json!({"from": {"workload": "late"}}));
     let late = json!({"trust_domain": "prod.test", "endpoints": {"b": {"workload_id": "late"}}});
     let node = Node::start_with(NodeOptions { endpoints: yaml_patch::edit(&plan.endpoints, late), ..plan });
-    wait_until("the missing file is reported", || node.warnings().contains("late.t.crt"));
+    node.wait_for_warning("late.t.crt");
     let row = node.endpoint("late").unwrap();
-    assert!(
-        has_fields(&row, &[("phase", "WAITING"), ("stage", "waiting")])
-            && row["message"].to_string().contains("late.t.crt"),
-        "{row}"
-    );
+    assert_fields(&row, &[("phase", "WAITING"), ("stage", "waiting")]);
+    assert!(row["message"].to_string().contains("late.t.crt"), "{row}");
     svids::write_pair(node.dir.path(), "late", &svids::issue_for(&node.ca, "late"));
     node.wait_serving(&["late"]);
 }

@@ -8,8 +8,8 @@ use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::IssuedCertificate;
 use nova_supervisor::protocol::framing::{ExchangeTracker, MessageLimits};
 use nova_testkit::{
-    HTTPS_PORT, Node, NodeOptions, POD_A, RAW_PORT, TlsClient, has_fields, issue_cert, read_head, read_request,
-    read_response, wait_until, with_timeout,
+    HTTPS_PORT, Node, NodeOptions, POD_A, RAW_PORT, assert_fields, dial, issue_cert, read_head, read_request,
+    read_response, read_response_with, serve_ok, wait_until,
 };
 
 const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
@@ -17,8 +17,7 @@ const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\
 /// Asserts that the client gets no response, regardless of how its connection ends.
 fn assert_no_response(node: &Node, client_cert: Option<&IssuedCertificate>) {
     if let Ok(mut tls) = node.connect_mtls(client_cert, HTTPS_PORT) {
-        let _ = tls.write_all(ORDER.as_bytes());
-        let response = tls.read_response();
+        let response = tls.try_round_trip(ORDER);
         assert!(response.is_err(), "{response:?}");
     }
 }
@@ -41,14 +40,13 @@ fn rejects_untrusted_client_certs() {
     for (_, client_cert) in &clients {
         assert_no_response(&node, client_cert.as_ref());
     }
-    let denials = node
-        .wait_for_records(clients.len(), |record| has_fields(record, &[("direction", "ingress"), ("verdict", "deny")]));
+    let denials = node.expect_records(clients.len(), &[("direction", "ingress"), ("verdict", "deny")]);
     let mut reasons: Vec<_> = denials.iter().map(|record| record["reason"].as_str().unwrap()).collect();
     reasons.sort_unstable();
     let mut expected: Vec<_> = clients.iter().map(|(reason, _)| *reason).collect();
     expected.sort_unstable();
     assert_eq!(reasons, expected);
-    assert!(node.guest(POD_A).app.requests().is_empty());
+    assert!(node.app_requests().is_empty());
     wait_until("all connections are closed", || {
         node.open_connections("service-a") == 0 && node.connections().is_empty()
     });
@@ -61,17 +59,15 @@ fn closes_ungranted_peer_before_parsing() {
     let mut tls = node.connect_mtls(Some(&b), HTTPS_PORT).unwrap();
     let _ = tls.write_all(b"this is not even HTTP\r\n\r\n");
     assert!(tls.read_response().is_err());
-    let record = node.wait_for_record(|record| {
-        has_fields(record, &[("direction", "ingress"), ("peer", "spiffe://dev.invalid/t/t/w/b")])
-    });
-    assert!(has_fields(&record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "no_grant")]), "{record}");
-    assert!(node.guest(POD_A).app.requests().is_empty());
+    let record = node.expect_record(&[("direction", "ingress"), ("peer", "spiffe://dev.invalid/t/t/w/b")]);
+    assert_fields(&record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "no_grant")]);
+    assert!(node.app_requests().is_empty());
 }
 
 #[test]
 fn denies_method_with_decision_id() {
     let node = Node::start();
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     let response = tls.round_trip("DELETE /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
     assert_eq!(response.status, 403, "{response:?}");
     assert!(response.text().contains(&response.decision_id()), "{response:?}");
@@ -80,13 +76,13 @@ fn denies_method_with_decision_id() {
     assert_eq!(tls.round_trip(ORDER).status, 200);
     drop(tls);
     let denied = node.wait_for_record(|record| record["decision_id"] == response.decision_id().as_str());
-    assert!(has_fields(
+    assert_fields(
         &denied,
-        &[("kind", "request"), ("verdict", "deny"), ("reason", "l7_mismatch"), ("method", "DELETE")]
-    ));
-    node.wait_for_records(1, |record| has_fields(record, &[("kind", "request"), ("verdict", "allow")]));
-    node.wait_for_records(1, |record| has_fields(record, &[("kind", "connection"), ("direction", "ingress")]));
-    assert_eq!(node.guest(POD_A).app.requests().len(), 1);
+        &[("kind", "request"), ("verdict", "deny"), ("reason", "l7_mismatch"), ("method", "DELETE")],
+    );
+    node.expect_record(&[("kind", "request"), ("verdict", "allow")]);
+    node.expect_record(&[("kind", "connection"), ("direction", "ingress")]);
+    assert_eq!(node.app_requests().len(), 1);
 }
 
 #[test]
@@ -101,7 +97,7 @@ fn replaces_spoofed_identity_headers() {
         Client-Cert: :evil:\r\nX-Forwarded-Proto: http\r\nProxy-Authorization: Basic ZXZpbA==\r\n\
         Connection: x-forwarded-client-cert, x-forwarded-for, x-kept\r\nX-Kept: evil\r\nX-Fine: fine\r\n\r\n";
     assert_eq!(tls.round_trip(spoofed).status, 200);
-    let request = node.guest(POD_A).app.requests().remove(0);
+    let request = node.app_requests().remove(0);
     let lines: Vec<_> = request.lines().map(str::to_ascii_lowercase).collect();
     let xfcc: Vec<_> = lines.iter().filter(|line| line.starts_with("x-forwarded-client-cert")).collect();
     let hash = hex::encode(aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &x.chain[0]));
@@ -126,13 +122,10 @@ fn strips_reserved_response_headers() {
              X-Forwarded-Client-Cert: forged\r\nProxy-Authenticate: Basic\r\nX-Fine: fine\r\n\r\n",
         );
     });
-    let response = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap().round_trip(ORDER);
+    let response = node.connect_https().round_trip(ORDER);
     assert_eq!(response.header("x-fine").as_deref(), Some("fine"));
-    assert!(
-        !response.head.contains("forged") && !response.head.to_ascii_lowercase().contains("alt-svc"),
-        "{}",
-        response.head
-    );
+    assert!(!response.head.contains("forged"), "{}", response.head);
+    assert!(!response.head.to_ascii_lowercase().contains("alt-svc"), "{}", response.head);
 }
 
 #[test]
@@ -157,7 +150,7 @@ fn rejects_ambiguous_paths() {
         let response = tls.round_trip(format!("GET {target} HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n"));
         assert_eq!(response.status, 400, "{target}: {response:?}");
     }
-    assert!(node.guest(POD_A).app.requests().is_empty(), "{:?}", node.guest(POD_A).app.requests());
+    assert!(node.app_requests().is_empty(), "{:?}", node.app_requests());
 }
 
 #[test]
@@ -193,17 +186,17 @@ fn rejects_malformed_requests() {
         let response = tls.round_trip(bytes);
         assert_eq!(response.status, 400, "{bytes:?}: {response:?}");
     }
-    assert!(node.guest(POD_A).app.requests().is_empty(), "{:?}", node.guest(POD_A).app.requests());
-    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
+    assert!(node.app_requests().is_empty(), "{:?}", node.app_requests());
+    node.wait_idle(&["service-a"]);
 }
 
 #[test]
 fn authorizes_each_pipelined_request() {
     let node = Node::start();
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     tls.send(format!("{ORDER}DELETE /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n{ORDER}"));
     assert_eq!([(); 3].map(|()| tls.read_response().unwrap().status), [200, 403, 200]);
-    let requests = node.guest(POD_A).app.requests();
+    let requests = node.app_requests();
     assert!(requests.len() == 2 && requests.iter().all(|request| request.starts_with("GET ")), "{requests:?}");
 }
 
@@ -214,18 +207,18 @@ fn rejects_malformed_chunk_with_400() {
         app.record(&read_head(&mut link).unwrap());
         let _ = link.read_remaining();
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     tls.send(
         "POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n",
     );
     // Send the malformed chunk only after the head has been forwarded.
-    wait_until("the app receives the head", || !node.guest(POD_A).app.requests().is_empty());
+    wait_until("the app receives the head", || !node.app_requests().is_empty());
     tls.send("5;evil=\"\n\"\r\nhello\r\n0\r\n\r\n");
     assert_eq!(tls.read_response().unwrap().status, 400);
     drop(tls);
-    let record = node.wait_for_record(|record| has_fields(record, &[("direction", "ingress"), ("kind", "request")]));
-    assert!(has_fields(&record, &[("verdict", "error"), ("reason", "malformed")]), "{record}");
-    node.wait_for_record(|record| has_fields(record, &[("direction", "ingress"), ("kind", "connection")]));
+    let record = node.expect_record(&[("direction", "ingress"), ("kind", "request")]);
+    assert_fields(&record, &[("verdict", "error"), ("reason", "malformed")]);
+    node.expect_record(&[("direction", "ingress"), ("kind", "connection")]);
 }
 
 #[test]
@@ -241,26 +234,24 @@ fn tcp_port_enforces_cidr_and_half_closes() {
                 link.finish();
             }
         });
-        let address = format!("{}:{RAW_PORT}", node.ip(21));
-        let result = nova_testkit::dial(&node.ip(50), &address).and_then(|mut tcp| {
+        let address = node.addr(21, RAW_PORT);
+        let result = dial(&node.ip(50), &address).and_then(|mut tcp| {
             tcp.write_all(b"hello")?;
             tcp.read(&mut [0; 8])
         });
         assert!(!matches!(result, Ok(1..)), "{result:?}");
-        let mut tcp = nova_testkit::dial(&node.ip(99), &address).unwrap();
+        let mut tcp = dial(&node.ip(99), &address).unwrap();
         tcp.write_all(&vec![b'x'; 300_000]).unwrap();
         tcp.shutdown(Shutdown::Write).unwrap();
         let mut response = String::new();
         tcp.read_to_string(&mut response).unwrap();
         assert_eq!(response, "reply after EOF!");
-        assert_eq!(node.guest(POD_A).app.requests()[0].len(), 300_000);
-        node.wait_for_record(|record| has_fields(record, &[("direction", "ingress"), ("reason", "no_grant")]));
-        node.wait_for_record(|record| has_fields(record, &[("kind", "open"), ("direction", "ingress")]));
-        let close = node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("direction", "ingress")]));
-        assert!(
-            has_fields(&close, &[("close", "done")]) && close["bytes_in"] == 300_000 && close["bytes_out"] == 16,
-            "{close}"
-        );
+        assert_eq!(node.app_requests()[0].len(), 300_000);
+        node.expect_record(&[("direction", "ingress"), ("reason", "no_grant")]);
+        node.expect_record(&[("kind", "open"), ("direction", "ingress")]);
+        let close = node.expect_record(&[("kind", "close"), ("direction", "ingress")]);
+        assert_fields(&close, &[("close", "done")]);
+        assert!(close["bytes_in"] == 300_000 && close["bytes_out"] == 16, "{close}");
     }
 }
 
@@ -286,10 +277,10 @@ fn discards_connection_after_bad_response() {
             }
         });
         // Use a fresh certificate so that connections pooled in earlier rounds do not match this client.
-        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+        let mut tls = node.connect_https();
         let response = tls.round_trip(ORDER);
         assert_eq!(response.status, 502, "{malformed:?}: {response:?}");
-        node.guest(POD_A).serve(nova_testkit::serve_ok);
+        node.guest(POD_A).serve(serve_ok);
         let response = tls.round_trip(ORDER);
         assert!(response.status == 200 && response.text().starts_with("GET "), "after {malformed:?}: {response:?}");
     }
@@ -327,16 +318,14 @@ fn early_error_response_closes_connection() {
     let x = node.svid("x");
     node.guest(POD_A).serve(|mut link, app| {
         // Respond right after the head, then parse the unread body as further requests.
-        let Ok(head) = nova_testkit::read_head(&mut link) else { return };
+        let Ok(head) = read_head(&mut link) else { return };
         app.record(&head);
         link.send("HTTP/1.1 413 Content Too Large\r\nContent-Length: 5\r\n\r\nearly");
-        while let Ok(next) = nova_testkit::read_head(&mut link) {
+        while let Ok(next) = read_head(&mut link) {
             let is_request = next.starts_with("GET ") || next.starts_with("POST ");
             app.record(&if is_request { next } else { format!("SMUGGLED {next}") });
-            link.send(format!(
-                "HTTP/1.1 413 Content Too Large\r\nContent-Length: 5\r\n\r\n{}",
-                if is_request { "early" } else { "evil!" }
-            ));
+            let body = if is_request { "early" } else { "evil!" };
+            link.send(format!("HTTP/1.1 413 Content Too Large\r\nContent-Length: 5\r\n\r\n{body}"));
         }
     });
     for _ in 0..5 {
@@ -347,7 +336,7 @@ fn early_error_response_closes_connection() {
         let mut other = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
         assert_eq!(other.round_trip(ORDER).text(), "early");
     }
-    let requests = node.guest(POD_A).app.requests();
+    let requests = node.app_requests();
     assert!(!requests.iter().any(|head| head.starts_with("SMUGGLED")), "{requests:?}");
     assert_eq!(requests.len(), 10);
     // A denial also closes the connection if the request body is incomplete.
@@ -362,29 +351,26 @@ fn continues_upload_after_early_success() {
     const LENGTH: usize = 2_000_000;
     let node = Node::start();
     node.guest(POD_A).serve(|mut link, app| {
-        let Ok(_) = nova_testkit::read_head(&mut link) else { return };
+        let Ok(_) = read_head(&mut link) else { return };
         link.send("HTTP/1.1 202 Accepted\r\nContent-Length: 5\r\n\r\nearly");
         let mut body = vec![0; LENGTH];
         let outcome = link.read_exact(&mut body);
         app.record(&format!("{outcome:?}"));
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     tls.send(format!("POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nContent-Length: {LENGTH}\r\n\r\nstart"));
     let response = tls.read_response().unwrap();
-    assert_eq!(
-        (response.status, response.header("connection")),
-        (202, None),
-        "`Connection: close` would make the client stop sending"
-    );
+    assert_eq!(response.status, 202);
+    assert_eq!(response.header("connection"), None, "`Connection: close` would make the client stop sending");
     tls.send(vec![b'x'; LENGTH - "start".len()]);
-    wait_until("the app reads the body", || !node.guest(POD_A).app.requests().is_empty());
-    assert_eq!(node.guest(POD_A).app.requests(), ["Ok(())"]);
+    wait_until("the app reads the body", || !node.app_requests().is_empty());
+    assert_eq!(node.app_requests(), ["Ok(())"]);
 }
 
 #[test]
 fn forwards_valid_response_framings() {
     let node = Node::start();
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     node.guest(POD_A).serve(|mut link, app| {
         while let Ok(request) = read_request(&mut link) {
             app.record(&request);
@@ -407,7 +393,7 @@ fn forwards_valid_response_framings() {
     });
     let get = |target: &str| format!("GET /v1/orders/{target} HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
     tls.send("HEAD /v1/orders/head HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
-    let head = nova_testkit::read_response_with(&mut tls, true).unwrap();
+    let head = read_response_with(&mut tls, true).unwrap();
     assert_eq!((head.status, head.header("content-length").as_deref()), (200, Some("1234")));
     assert_eq!(tls.round_trip(get("204")).status, 204);
     let not_modified = tls.round_trip(get("304"));
@@ -416,9 +402,7 @@ fn forwards_valid_response_framings() {
     assert_eq!(tls.round_trip(get("chunked?q=1")).text(), "abcde");
     assert_eq!(tls.round_trip(get("empty")).text(), "");
     drop(tls);
-    let records = node.wait_for_records(6, |record| {
-        has_fields(record, &[("kind", "request"), ("direction", "ingress"), ("verdict", "allow")])
-    });
+    let records = node.expect_records(6, &[("kind", "request"), ("direction", "ingress"), ("verdict", "allow")]);
     assert!(records.iter().all(|record| record["close"] == "done"), "{records:#?}");
     assert!(records.iter().all(|record| !record["path"].as_str().unwrap().contains('?')));
 }
@@ -427,7 +411,7 @@ fn forwards_valid_response_framings() {
 fn forwards_large_bodies_with_100_continue() {
     for half_close in [true, false] {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
-        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+        let mut tls = node.connect_https();
         node.guest(POD_A).serve(|mut link, app| {
             while let Ok(request) = read_request(&mut link) {
                 let body = request.split_once("\r\n\r\n").unwrap().1.to_owned();
@@ -436,22 +420,15 @@ fn forwards_large_bodies_with_100_continue() {
             }
         });
         let body = "0123456789abcdef".repeat(512 * 1024);
-        tls.send(format!(
-            "POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nContent-Length: {}\r\nExpect: 100-continue\r\n\r\n",
-            body.len()
-        ));
-        let interim = with_timeout("100-continue", move || {
-            let head = nova_testkit::read_head(&mut tls).unwrap();
-            (head, tls)
-        });
-        assert!(interim.0.starts_with("HTTP/1.1 100"), "{}", interim.0);
-        let mut tls: TlsClient = interim.1;
+        let headers = format!("Content-Length: {}\r\nExpect: 100-continue\r\n", body.len());
+        tls.send(format!("POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n{headers}\r\n"));
+        let interim = read_head(&mut tls).unwrap();
+        assert!(interim.starts_with("HTTP/1.1 100"), "{interim}");
         tls.send(&body);
         let response = tls.read_response().unwrap();
         assert_eq!((response.status, response.body.len()), (200, body.len()));
         assert!(response.body == body.as_bytes());
-        let record =
-            node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
+        let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
         assert!(record["bytes_in"] == body.len() && record["bytes_out"] == body.len(), "{record}");
     }
 }
@@ -459,7 +436,7 @@ fn forwards_large_bodies_with_100_continue() {
 #[test]
 fn ignores_or_denies_ungranted_upgrades() {
     let node = Node::start();
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     for (protocol, status) in [("h2c", 200), ("websocket", 403), ("TLS/1.0", 200)] {
         let response = tls.round_trip(format!(
             "GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nConnection: Upgrade\r\nUpgrade: {protocol}\r\n\r\n"
@@ -467,7 +444,7 @@ fn ignores_or_denies_ungranted_upgrades() {
         assert_eq!(response.status, status, "{protocol}: {response:?}");
     }
     assert_eq!(tls.round_trip(ORDER).status, 200);
-    let requests = node.guest(POD_A).app.requests().join("").to_ascii_lowercase();
+    let requests = node.app_requests().join("").to_ascii_lowercase();
     assert!(!requests.contains("upgrade"), "{requests}");
     // The server sends close_notify after a `Connection: close` request.
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nConnection: close\r\n\r\n");
@@ -481,8 +458,8 @@ fn accepts_partner_and_relays_close_notify() {
     let partner = issue_cert(&node.partner_ca, "spiffe://partner/billing", "billing.partner.test");
     let response = node.connect_mtls(Some(&partner), HTTPS_PORT).unwrap().round_trip(ORDER);
     assert_eq!(response.status, 200, "{response:?}");
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("peer_ca", "partner-ca")]));
-    assert!(has_fields(&record, &[("rule", "partner-to-a"), ("peer", "spiffe://partner/billing")]), "{record}");
+    let record = node.expect_record(&[("kind", "request"), ("peer_ca", "partner-ca")]);
+    assert_fields(&record, &[("rule", "partner-to-a"), ("peer", "spiffe://partner/billing")]);
     node.guest(POD_A).serve(|mut link, _| {
         if let Ok(received) = link.read_remaining()
             && !received.is_empty()

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use nova_testkit::h2::{DATA, END_HEADERS, HEADERS, encode_frame};
 use nova_testkit::{
-    HTTPS_PORT, Node, NodeOptions, POD_A, RAW_PORT, TlsClient, has_fields, hpack_encode, read_request, wait_until,
-    yaml_patch,
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RAW_PORT, RULES, TIMEOUT, TlsClient, assert_fields, boot_token,
+    client_hello, dial, has_fields, hpack_encode, latency, read_request, serve_echo, serve_ok, wait_until, yaml_patch,
 };
 use serde_json::json;
 
@@ -20,17 +20,15 @@ fn plan_with_limits(limits: &str) -> NodeOptions {
 
 /// Opens a TLS connection that stalls after the first byte.
 fn connect_silent(node: &Node, octet: u8) -> TcpStream {
-    let mut tcp = nova_testkit::dial(&node.ip(octet), &format!("{}:{HTTPS_PORT}", node.ip(21))).unwrap();
+    let mut tcp = dial(&node.ip(octet), &node.addr(21, HTTPS_PORT)).unwrap();
     tcp.write_all(&[0x16]).unwrap();
     tcp
 }
 
 /// Opens a TLS connection that stalls after the ClientHello.
 fn connect_stalled(node: &Node, octet: u8) -> TcpStream {
-    let name = "service-a.t.nova".try_into().unwrap();
-    let mut client = rustls::ClientConnection::new(nova_testkit::client_config(None), name).unwrap();
-    let mut tcp = nova_testkit::dial(&node.ip(octet), &format!("{}:{HTTPS_PORT}", node.ip(21))).unwrap();
-    client.write_tls(&mut tcp).unwrap();
+    let mut tcp = dial(&node.ip(octet), &node.addr(21, HTTPS_PORT)).unwrap();
+    tcp.write_all(&client_hello("service-a.t.nova")).unwrap();
     tcp
 }
 
@@ -42,11 +40,11 @@ fn stalled_handshakes_do_not_block_others() {
     // Each of these holds a handshake permit in turn, until it is found to be stalled.
     let stalled: Vec<_> = (0..50).map(|_| connect_stalled(&node, 99)).collect();
     wait_until("all connections are open", || node.open_connections("service-a") == 100);
-    let mut tls = TlsClient::connect(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(21)), Some(&svid)).unwrap();
+    let mut tls = TlsClient::connect(&node.ip(98), &node.addr(21, HTTPS_PORT), Some(&svid)).unwrap();
     assert_eq!(tls.round_trip(ORDER).status, 200);
-    assert!(silent.iter().all(nova_testkit::latency::is_pending), "the client was served only after others timed out");
+    assert!(silent.iter().all(latency::is_pending), "the client was served only after others timed out");
     drop((silent, stalled, tls));
-    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
+    node.wait_idle(&["service-a"]);
     assert_eq!(node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap().round_trip(ORDER).status, 200);
 }
 
@@ -64,21 +62,6 @@ fn queues_handshakes_above_limit() {
     assert!(node.audit_records().iter().all(|record| record["verdict"] != "deny"));
 }
 
-/// Echoes bytes until EOF.
-fn echo(mut link: nova_testkit::GuestStream) {
-    let mut buffer = [0; 16 * 1024];
-    while let Ok(read @ 1..) = link.read(&mut buffer) {
-        if link.write_all(&buffer[..read]).is_err() {
-            return;
-        }
-    }
-    link.finish();
-}
-
-fn connect_raw(node: &Node) -> TcpStream {
-    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap()
-}
-
 fn assert_echo(tcp: &mut TcpStream, payload: &[u8]) {
     tcp.write_all(payload).unwrap();
     let mut echoed = vec![0; payload.len()];
@@ -89,14 +72,14 @@ fn assert_echo(tcp: &mut TcpStream, payload: &[u8]) {
 #[test]
 fn delays_connections_above_rate() {
     let node = Node::start_with(plan_with_limits("{connections_per_second: 5}"));
-    node.guest(POD_A).serve(|link, _| echo(link));
+    node.guest(POD_A).serve(serve_echo);
     let start = Instant::now();
-    let mut clients: Vec<_> = (0..7).map(|_| connect_raw(&node)).collect();
+    let mut clients: Vec<_> = (0..7).map(|_| node.connect_raw()).collect();
     for client in &mut clients[..5] {
         assert_echo(client, b"hello");
     }
     // The rate limit is per endpoint.
-    drop(TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&node.svid("x"))).unwrap());
+    drop(TlsClient::connect(&node.ip(99), &node.addr(31, HTTPS_PORT), Some(&node.svid("x"))).unwrap());
     for client in &mut clients[5..] {
         assert_echo(client, b"hello");
     }
@@ -107,23 +90,22 @@ fn delays_connections_above_rate() {
 
 #[test]
 fn rejects_egress_far_above_rate() {
-    let node =
-        Node::start_with(NodeOptions::default().edit_endpoint("x", json!({"limits": {"connections_per_second": 1}})));
+    let node = Node::start_with(NodeOptions::default().with_limits("x", json!({"connections_per_second": 1})));
     // Presence connections refund their rate limit token.
     let presence: Vec<_> = (1..=5)
         .map(|n| {
-            let link = node.guest(nova_testkit::POD_X).dial(5, nova_testkit::boot_token(nova_testkit::POD_X), "");
+            let link = node.guest(POD_X).dial(5, boot_token(POD_X), "");
             wait_until("the presence connection is open", || node.open_connections("x") == n);
             link
         })
         .collect();
     wait_until("the last hello is processed", || node.admin(&json!({"op": "ready"})).is_some());
     // One connection is admitted per second, so the later ones would exceed the maximum wait.
-    let links: Vec<_> = (0..30).map(|_| node.connect_proxy(nova_testkit::POD_X)).collect();
+    let links: Vec<_> = (0..30).map(|_| node.connect_proxy(POD_X)).collect();
     let is_rate_limited = |record: &serde_json::Value| has_fields(record, &[("reason", "limit_rate")]);
     wait_until("some connections are rejected", || node.audit_records().iter().any(is_rate_limited));
     let denial = node.audit_records().into_iter().find(is_rate_limited).unwrap();
-    assert!(has_fields(&denial, &[("kind", "connection"), ("direction", "egress"), ("verdict", "deny")]), "{denial}");
+    assert_fields(&denial, &[("kind", "connection"), ("direction", "egress"), ("verdict", "deny")]);
     assert!(node.open_connections("x") > 5 + 1, "the other connections should be queued");
     drop((presence, links));
 }
@@ -132,7 +114,7 @@ fn rejects_egress_far_above_rate() {
 fn rate_limits_guest_before_hello() {
     let limits = json!({"limits": {"max_connections": 40, "connections_per_second": 1}});
     let node = Node::start_with(NodeOptions::default().edit_endpoint("x", limits));
-    let silent: Vec<_> = (0..30).map(|_| node.guest(nova_testkit::POD_X).connect()).collect();
+    let silent: Vec<_> = (0..30).map(|_| node.guest(POD_X).connect()).collect();
     let is_rate_limited = |record: &serde_json::Value| {
         has_fields(record, &[("kind", "connection"), ("workload", "x"), ("reason", "limit_rate")])
     };
@@ -142,7 +124,7 @@ fn rate_limits_guest_before_hello() {
 
 /// Echoes `bytes` bytes through the TCP port and returns the elapsed time.
 fn time_echo(node: &Node, bytes: usize) -> Duration {
-    let mut client = connect_raw(node);
+    let mut client = node.connect_raw();
     let start = Instant::now();
     let mut writer = client.try_clone().unwrap();
     let sender = std::thread::spawn(move || {
@@ -159,7 +141,7 @@ fn time_echo(node: &Node, bytes: usize) -> Duration {
 #[test]
 fn shares_bandwidth_across_connections() {
     let node = Node::start_with(plan_with_limits("{bytes_per_second: 200000}"));
-    node.guest(POD_A).serve(|link, _| echo(link));
+    node.guest(POD_A).serve(serve_echo);
     let elapsed = std::thread::scope(|scope| {
         let transfers: Vec<_> = (0..2).map(|_| scope.spawn(|| time_echo(&node, 250_000))).collect();
         transfers.into_iter().map(|transfer| transfer.join().unwrap()).max().unwrap()
@@ -188,15 +170,15 @@ fn throttles_http_bodies() {
     let start = Instant::now();
     let post = format!("POST /v1/orders/42 HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     upload.send(post);
-    wait_until("the app receives the upload", || node.guest(POD_A).app.requests().len() == 2);
+    wait_until("the app receives the upload", || node.app_requests().len() == 2);
     assert!(start.elapsed() >= Duration::from_millis(990), "{:?}", start.elapsed());
-    assert!(node.guest(POD_A).app.requests()[1].ends_with(&body), "the body was truncated");
+    assert!(node.app_requests()[1].ends_with(&body), "the body was truncated");
 }
 
 /// Returns the 99th percentile latency of requests to service b.
 fn measure_p99(node: &Node) -> Duration {
     let svid = node.svid("x");
-    let mut tls = TlsClient::connect(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&svid)).unwrap();
+    let mut tls = TlsClient::connect(&node.ip(98), &node.addr(31, HTTPS_PORT), Some(&svid)).unwrap();
     let mut latencies: Vec<_> = (0..300)
         .map(|_| {
             let start = Instant::now();
@@ -217,7 +199,7 @@ fn call_beside_saturated_neighbour(node: &Node) {
     let loaded = std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
-                let mut client = connect_raw(node);
+                let mut client = node.connect_raw();
                 let mut sink = client.try_clone().unwrap();
                 scope.spawn(move || while let Ok(1..) = sink.read(&mut [0; 16 * 1024]) {});
                 while is_running() && client.write_all(&[7; 16 * 1024]).is_ok() {}
@@ -227,7 +209,7 @@ fn call_beside_saturated_neighbour(node: &Node) {
         scope.spawn(|| {
             let mut held = Vec::new();
             while is_running() {
-                held.push(nova_testkit::dial(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(21))));
+                held.push(node.connect_tcp(HTTPS_PORT));
                 held.truncate(60);
                 std::thread::sleep(Duration::from_millis(5));
             }
@@ -239,20 +221,17 @@ fn call_beside_saturated_neighbour(node: &Node) {
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
         loaded
     });
-    nova_testkit::latency::report(
-        "p99 beside a saturated endpoint",
-        loaded,
-        (baseline * 2).max(baseline + Duration::from_millis(20)),
-    );
+    let budget = (baseline * 2).max(baseline + Duration::from_millis(20));
+    latency::report("p99 beside a saturated endpoint", loaded, budget);
 }
 
 #[test]
 fn serves_neighbour_of_saturated_endpoint() {
-    let rules = nova_testkit::RULES.to_owned()
+    let rules = RULES.to_owned()
         + "  - id: x-to-b\n    tenant: t\n    from: {workload: x}\n    to: {workload: b, port: https}\n    http: {methods: [GET], paths: ['/**']}\n";
     let limits = "{max_connections: 40, max_handshakes: 8, bytes_per_second: 1000000, connections_per_second: 50}";
     let node = Node::start_with(NodeOptions { rules, ..plan_with_limits(limits) });
-    node.guest(POD_A).serve(|link, _| echo(link));
+    node.guest(POD_A).serve(serve_echo);
     measure_p99(&node);
     call_beside_saturated_neighbour(&node);
 }
@@ -270,8 +249,8 @@ fn enforces_max_header_bytes() {
     let mut tls = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     assert_eq!(tls.round_trip(head_of_size(2048)).status, 200);
     assert_eq!(tls.round_trip(head_of_size(2049)).status, 431);
-    assert_eq!(node.guest(POD_A).app.requests().len(), 1);
-    let mut other = TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&svid)).unwrap();
+    assert_eq!(node.app_requests().len(), 1);
+    let mut other = TlsClient::connect(&node.ip(99), &node.addr(31, HTTPS_PORT), Some(&svid)).unwrap();
     // No rule allows x to call b, so the connection is denied before its head is read. It must not be audited as
     // malformed.
     let _ = other.write_all(head_of_size(2049).as_bytes());
@@ -284,34 +263,31 @@ fn enforces_header_and_idle_timeouts() {
     let node = Node::start_with(plan_with_limits(
         "{header_timeout_ms: 400, idle_timeout_ms: 4000, stream_idle_timeout_ms: 4000}",
     ));
-    node.guest(POD_A).serve(|link, _| echo(link));
+    node.guest(POD_A).serve(serve_echo);
     let svid = node.svid("x");
     let mut partial = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
-    partial.send("GET /v1/orders/42 HTTP/1.1\r\nHo");
-    assert_eq!(partial.read_response().unwrap().status, 408);
+    assert_eq!(partial.round_trip("GET /v1/orders/42 HTTP/1.1\r\nHo").status, 408);
     let mut idle = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
-    let mut stream = connect_raw(&node);
+    let mut stream = node.connect_raw();
     assert_echo(&mut stream, b"hello");
     node.guest(POD_A).serve(|mut link, _| {
         let _ = link.read_remaining();
         std::mem::forget(link);
     });
-    let mut half_closed = connect_raw(&node);
+    let mut half_closed = node.connect_raw();
     half_closed.shutdown(std::net::Shutdown::Write).unwrap();
     assert!(idle.is_closed(), "an idle connection should close without a response");
     assert!(!matches!(stream.read(&mut [0; 8]), Ok(1..)), "an idle stream should time out");
     assert!(!matches!(half_closed.read(&mut [0; 8]), Ok(1..)), "a half-closed stream should time out");
-    node.wait_for_records(2, |record| {
-        has_fields(record, &[("kind", "close"), ("direction", "ingress"), ("close", "idle_timeout")])
-    });
-    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
+    node.expect_records(2, &[("kind", "close"), ("direction", "ingress"), ("close", "idle_timeout")]);
+    node.wait_idle(&["service-a"]);
 }
 
 #[test]
 fn traffic_resets_stream_idle_timeout() {
     let node = Node::start_with(plan_with_limits("{stream_idle_timeout_ms: 4000}"));
-    node.guest(POD_A).serve(|link, _| echo(link));
-    let mut stream = connect_raw(&node);
+    node.guest(POD_A).serve(serve_echo);
+    let mut stream = node.connect_raw();
     let start = Instant::now();
     while start.elapsed() < Duration::from_secs(6) {
         assert_echo(&mut stream, b"x");
@@ -324,15 +300,12 @@ fn traffic_resets_stream_idle_timeout() {
 fn stalled_request_body_gets_408() {
     let node = Node::start_with(plan_with_limits("{body_timeout_ms: 500}"));
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
-    tls.send("POST /v1/orders/42 HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nhel");
-    assert_eq!(tls.read_response().unwrap().status, 408);
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
-    assert!(
-        has_fields(&record, &[("verdict", "error"), ("reason", "body_timeout")]) && record["bytes_in"] == 3,
-        "{record}"
-    );
-    wait_until("the connection is closed", || node.open_connections("service-a") == 0);
+    let mut tls = node.connect_https();
+    assert_eq!(tls.round_trip("POST /v1/orders/42 HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nhel").status, 408);
+    let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
+    assert_fields(&record, &[("verdict", "error"), ("reason", "body_timeout")]);
+    assert_eq!(record["bytes_in"], 3, "{record}");
+    node.wait_idle(&["service-a"]);
 }
 
 #[test]
@@ -353,11 +326,9 @@ fn stalled_http2_body_fails_only_its_stream() {
         &[encode_frame(HEADERS, END_HEADERS, 1, &hpack_encode(&fields)), encode_frame(DATA, 0, 1, b"hel")].concat(),
     );
     assert_eq!(h2.read_response(1).status(), 408);
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
-    assert!(
-        has_fields(&record, &[("verdict", "error"), ("reason", "body_timeout")]) && record["bytes_in"] == 3,
-        "{record}"
-    );
+    let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
+    assert_fields(&record, &[("verdict", "error"), ("reason", "body_timeout")]);
+    assert_eq!(record["bytes_in"], 3, "{record}");
     assert_eq!(h2.round_trip(3, "GET", "/v1/orders/1").status(), 200);
 }
 
@@ -365,21 +336,16 @@ fn stalled_http2_body_fails_only_its_stream() {
 fn times_out_trickled_body() {
     let node = Node::start_with(plan_with_limits("{body_timeout_ms: 3000}"));
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     tls.send("POST /v1/orders/42 HTTP/1.1\r\nHost: a\r\nContent-Length: 1000\r\n\r\n");
     // One byte every two seconds is half the minimum rate.
     let start = Instant::now();
-    let time_to_close = loop {
-        if tls.write_all(b"x").is_err() || start.elapsed() > nova_testkit::TIMEOUT {
-            break start.elapsed();
-        }
-        if node.audit_records().iter().any(|record| has_fields(record, &[("reason", "body_timeout")])) {
-            break start.elapsed();
-        }
+    let has_timed_out = || node.audit_records().iter().any(|record| record["reason"] == "body_timeout");
+    while tls.write_all(b"x").is_ok() && !has_timed_out() {
+        assert!(start.elapsed() < TIMEOUT);
         std::thread::sleep(Duration::from_secs(2));
-    };
-    assert!(time_to_close < nova_testkit::TIMEOUT);
-    node.wait_for_record(|record| has_fields(record, &[("reason", "body_timeout")]));
+    }
+    node.expect_record(&[("reason", "body_timeout")]);
 }
 
 #[test]
@@ -390,26 +356,23 @@ fn aborts_stalled_response_body() {
         link.send("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");
         let _ = link.read_remaining();
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     tls.send(ORDER);
     let mut received = Vec::new();
     let _ = tls.read_to_end(&mut received);
     assert!(received.ends_with(b"half"), "{}", String::from_utf8_lossy(&received));
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
-    assert!(
-        has_fields(&record, &[("verdict", "error"), ("reason", "upstream_timeout"), ("close", "upstream_timeout")]),
-        "{record}"
-    );
+    let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
+    assert_fields(&record, &[("verdict", "error"), ("reason", "upstream_timeout"), ("close", "upstream_timeout")]);
 }
 
 #[test]
 fn reauthorizes_at_max_lifetime() {
     let node = Node::start_with(plan_with_limits("{max_lifetime_ms: 200}"));
     node.guest(POD_A)
-        .serve(|link, app| if link.target == "15432" { echo(link) } else { nova_testkit::serve_ok(link, app) });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+        .serve(|link, app| if link.target == "15432" { serve_echo(link, app) } else { serve_ok(link, app) });
+    let mut tls = node.connect_https();
     assert_eq!(tls.round_trip(ORDER).status, 200);
-    let mut stream = connect_raw(&node);
+    let mut stream = node.connect_raw();
     assert_echo(&mut stream, b"hello");
     std::thread::sleep(Duration::from_millis(700));
     assert_echo(&mut stream, b"still here");
@@ -420,9 +383,9 @@ fn reauthorizes_at_max_lifetime() {
 fn closes_gracefully_at_max_lifetime() {
     let node = Node::start_with(plan_with_limits("{max_lifetime_ms: 5000, close_at_max_lifetime: true}"));
     let svid = node.svid("x");
-    node.guest(POD_A).serve(|mut link, _| {
+    node.guest(POD_A).serve(|mut link, app| {
         if link.target == "15432" {
-            return echo(link);
+            return serve_echo(link, app);
         }
         let _ = read_request(&mut link);
         link.send("HTTP/1.1 200 OK\r\nContent-Length: 8\r\n\r\nhalf");
@@ -432,35 +395,31 @@ fn closes_gracefully_at_max_lifetime() {
     });
     let mut idle = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     let mut slow = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
-    let mut stream = connect_raw(&node);
+    let mut stream = node.connect_raw();
     assert_echo(&mut stream, b"hello");
     assert_eq!(slow.round_trip(ORDER).text(), "halfhalf", "the in-flight response should complete");
     assert!(slow.is_closed() && idle.is_closed());
     assert!(!matches!(stream.read(&mut [0; 8]), Ok(1..)));
-    let close = node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("direction", "ingress")]));
-    assert!(has_fields(&close, &[("close", "max_lifetime")]), "{close}");
-    node.wait_for_records(2, |record| {
-        has_fields(record, &[("kind", "connection"), ("direction", "ingress"), ("close", "max_lifetime")])
-    });
+    let close = node.expect_record(&[("kind", "close"), ("direction", "ingress")]);
+    assert_fields(&close, &[("close", "max_lifetime")]);
+    node.expect_records(2, &[("kind", "connection"), ("direction", "ingress"), ("close", "max_lifetime")]);
 }
 
 #[test]
 fn reserves_connection_share_per_endpoint() {
     // 256 descriptors allow 96 connections: 16 guaranteed to each of the three endpoints, and 48 shared.
     let node = Node::start_with(NodeOptions { max_fds: Some(256), ..NodeOptions::default() });
-    let counts = || node.admin(&json!({"op": "ready"})).unwrap()["connections"].clone();
+    let counts = || node.ready()["connections"].clone();
     assert_eq!(counts()["budget"], 96);
     assert_eq!((counts()["guaranteed"].as_u64(), counts()["shared"].as_u64()), (Some(16), Some(48)));
-    let greedy: Vec<_> = (0..64).map(|_| connect_raw(&node)).collect();
+    let greedy: Vec<_> = (0..64).map(|_| node.connect_raw()).collect();
     wait_until("all connections are open", || node.open_connections("service-a") == 64);
     assert_eq!(counts()["shared_open"], 48);
-    let one_more = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21)));
-    let denial =
-        node.wait_for_record(|record| has_fields(record, &[("reason", "limit_process"), ("workload", "service-a")]));
+    let one_more = node.connect_tcp(RAW_PORT);
+    let denial = node.expect_record(&[("reason", "limit_process"), ("workload", "service-a")]);
     assert!(denial["duration_us"].as_u64() > Some(9_000_000), "the connection should have been queued first: {denial}");
     // Another endpoint still gets its guaranteed share.
-    let other_endpoint: Vec<_> =
-        (0..16).map(|_| nova_testkit::dial(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(31))).unwrap()).collect();
+    let other_endpoint: Vec<_> = (0..16).map(|_| dial(&node.ip(98), &node.addr(31, HTTPS_PORT)).unwrap()).collect();
     wait_until("all connections are open", || node.open_connections("b") == 16);
     drop((greedy, one_more));
     wait_until("the shared slots are released", || {

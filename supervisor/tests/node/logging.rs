@@ -2,17 +2,16 @@
 
 use std::io::Write;
 use std::process::Command;
-use std::sync::Arc;
 
-use nova_testkit::h2::{Event, GOAWAY, H2Conn, find_field, request_headers};
+use nova_testkit::h2::{GOAWAY, find_field, request_headers};
+use nova_testkit::tls_upstream::TlsUpstream;
 use nova_testkit::{
-    HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, Upstream, boot_token, has_fields, issue_cert, read_head,
-    read_request, server_config, supervisor_binary, wait_until,
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, Upstream, assert_fields, boot_token, issue_cert, read_request,
+    supervisor_binary, wait_for, wait_until,
 };
-use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::Value;
 
-use crate::credentials_support::{BEARER, address, get, plan, round_trip, send_request};
+use crate::credentials_support::{BEARER, address, get, plan};
 use crate::secrecy::contains_secret;
 
 const PLAIN_REQUEST: &str = "GET http://plain.test:8080/a HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n";
@@ -25,17 +24,14 @@ fn start_with_json(log: &'static str, options: NodeOptions) -> Node {
 /// Waits for an event with `message` in the span of the request or connection `id`. Panics if any line is not JSON.
 fn wait_for_event(node: &Node, id: &str, message: &str) -> Value {
     let has_id = |span: &Value| span["decision_id"] == id || span["connection_id"] == id;
-    let mut found = None;
-    wait_until(&format!("{id} logs {message:?}"), || {
+    wait_for(&format!("{id} logs {message:?}"), || {
         let log = node.log();
         let lines = log.split_inclusive('\n').filter(|line| line.ends_with('\n'));
         let events: Vec<Value> = lines.map(|line| serde_json::from_str(line).unwrap()).collect();
-        found = events.into_iter().find(|event| {
+        events.into_iter().find(|event| {
             event["message"] == message && event["spans"].as_array().and_then(|spans| spans.last()).is_some_and(has_id)
-        });
-        found.is_some()
-    });
-    found.unwrap()
+        })
+    })
 }
 
 #[track_caller]
@@ -48,30 +44,30 @@ fn assert_cause(node: &Node, id: &str, message: &str, cause: &str) -> Value {
 /// Sends an egress request, asserts that it fails with 502, and returns its decision ID.
 #[track_caller]
 fn expect_bad_gateway(node: &Node, request: &str) -> String {
-    let response = send_request(node, request);
+    let response = node.send_egress(request);
     assert_eq!(response.status, 502, "{response:?}");
     response.decision_id()
 }
 
 fn wait_for_id(node: &Node, fields: &[(&str, &str)]) -> String {
-    node.wait_for_record(|record| has_fields(record, fields))["decision_id"].as_str().unwrap().to_owned()
+    node.expect_record(fields)["decision_id"].as_str().unwrap().to_owned()
 }
 
 #[test]
 fn egress_502_shows_cause() {
     let node = start_with_json("debug", NodeOptions::default());
-    let _closing = Upstream::start(&format!("{}:8080", node.ip(80)), |mut stream| drop(read_request(&mut stream)));
+    let _closing = Upstream::start(&node.addr(80, 8080), |mut stream| drop(read_request(&mut stream)));
     let id = expect_bad_gateway(&node, PLAIN_REQUEST);
     let event = assert_cause(&node, &id, "upstream HTTP/1 request failed", "closed before message completed");
     let connection = &event["spans"][0];
     let fields = [("direction", "egress"), ("workload", "x"), ("pod_uid", POD_X), ("peer", "guest")];
-    assert!(has_fields(connection, &fields), "{event}");
+    assert_fields(connection, &fields);
     wait_for_id(&node, &[("kind", "connection"), ("decision_id", connection["connection_id"].as_str().unwrap())]);
     let outcome = wait_for_event(&node, &id, "finished");
     assert!(outcome["status"] == 502 && outcome["reason"] == "upstream_closed", "{outcome}");
 
     let untrusted = issue_cert(&node.ca, "spiffe://web/api", "api.test");
-    let _untrusted = Upstream::https(&format!("{}:9443", node.ip(80)), &untrusted);
+    let _untrusted = Upstream::https(&node.addr(80, 9443), &untrusted);
     let id = expect_bad_gateway(&node, &get("api.test", "/v1/x", ""));
     assert_cause(&node, &id, "upstream TLS handshake failed", "UnknownIssuer");
 
@@ -91,7 +87,7 @@ fn ingress_502_shows_cause() {
         let event = assert_cause(&node, id, "upstream HTTP/1 request failed", "closed before message completed");
         let connection = &event["spans"][0];
         let fields = [("direction", "ingress"), ("pod_uid", POD_A), ("peer", "spiffe://dev.invalid/t/t/w/x")];
-        assert!(has_fields(connection, &fields), "{event}");
+        assert_fields(connection, &fields);
         assert!(connection["src"].as_str().unwrap().starts_with(&node.ip(99)), "{event}");
     }
 }
@@ -108,13 +104,11 @@ fn failed_handshake_shows_cause() {
 #[test]
 fn tunnel_task_keeps_connection_span() {
     let node = start_with_json("debug", NodeOptions::default());
-    let _truncating = Upstream::start(&format!("{}:8080", node.ip(80)), |mut stream| {
+    let _truncating = Upstream::start(&node.addr(80, 8080), |mut stream| {
         read_request(&mut stream).unwrap();
         stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\npart").unwrap();
     });
-    let mut link = node.connect_proxy(POD_X);
-    link.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
-    assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
+    let mut link = node.open_tunnel(POD_X, "plain.test:8080");
     link.send("GET /a HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
     let id = wait_for_id(&node, &[("path", "/a")]);
     let event = assert_cause(&node, &id, "response body failed", "end of file before message length reached");
@@ -124,7 +118,7 @@ fn tunnel_task_keeps_connection_span() {
 #[test]
 fn filters_text_log_by_workload() {
     let node = Node::start_with(NodeOptions { log: "info,[connection{workload=x}]=debug", ..NodeOptions::default() });
-    let other = round_trip(&mut node.connect_proxy(POD_B), PLAIN_REQUEST).decision_id();
+    let other = node.connect_proxy(POD_B).round_trip(PLAIN_REQUEST).decision_id();
     let span = format!("request{{decision_id=\"{}\"}}", expect_bad_gateway(&node, PLAIN_REQUEST));
     let log = node.log();
     assert!(log.lines().any(|line| line.contains(&span) && line.contains("Connection refused")), "{log}");
@@ -149,18 +143,9 @@ fn goaway_payload(last_stream: u32, debug_data: &str) -> Vec<u8> {
 #[test]
 fn omits_credential_echoed_in_goaway() {
     let node = start_with_json("trace", plan());
-    let certificate = issue_cert(&node.web_ca, "spiffe://web/bearer", "bearer.test");
-    let mut config = ServerConfig::clone(&server_config(&certificate));
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    let config = Arc::new(config);
-    let _echoing = Upstream::start(&address(&node, "bearer"), move |stream| {
-        let tls = StreamOwned::new(ServerConnection::new(Arc::clone(&config)).unwrap(), stream);
-        let Ok(mut h2) = H2Conn::server(tls) else { return };
-        while let Ok(event) = h2.next_event() {
-            if let Event::Headers { fields, .. } = event {
-                h2.send(GOAWAY, 0, 0, &goaway_payload(0, find_field(&fields, "authorization").unwrap()));
-            }
-        }
+    let config = node.web_tls_config("bearer.test", &["h2"]);
+    let _echoing = TlsUpstream::start_h2(&address(&node, "bearer"), config, |_, h2, _, fields| {
+        h2.send(GOAWAY, 0, 0, &goaway_payload(0, find_field(fields, "authorization").unwrap()));
     });
     let id = expect_bad_gateway(&node, &get("bearer.test", "/v1/x", ""));
     assert_cause(&node, &id, "upstream HTTP/2 request failed", "received GOAWAY with INTERNAL_ERROR");
@@ -183,7 +168,7 @@ fn trace_omits_request_data() {
     ] {
         let host = target.split('/').next().unwrap();
         let request = format!("GET http://{target}?key={SECRET} HTTP/1.1\r\nHost: {host}\r\n{fields}{extra_field}\r\n");
-        assert_eq!(send_request(&node, &request).status, status, "{target}");
+        assert_eq!(node.send_egress(&request).status, status, "{target}");
     }
     let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
     // h2 itself rejects the path with a space, and quotes it at debug level.

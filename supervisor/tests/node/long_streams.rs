@@ -5,8 +5,7 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use nova_testkit::{GuestStream, Node, NodeOptions, POD_X, RULES, TIMEOUT, Upstream, has_fields, yaml_patch};
-use rustls::ClientConnection;
+use nova_testkit::{GuestStream, Node, NodeOptions, POD_X, RULES, TIMEOUT, Upstream, client_hello, yaml_patch};
 use serde_json::Value;
 
 /// Stream length in bytes: larger than all socket and pipe buffers combined, and not aligned to any buffer size.
@@ -48,17 +47,14 @@ fn read_pattern(link: &mut GuestStream) -> usize {
 }
 
 fn open_tunnel(node: &Node) -> GuestStream {
-    let mut link = node.connect_proxy(POD_X);
-    link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
-    assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
-    link
+    node.open_tunnel(POD_X, "tcp.test:5432")
 }
 
 #[test]
 fn delivers_long_download_intact() {
     for half_close in [true, false] {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
-        let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream: TcpStream| {
+        let _upstream = Upstream::start(&node.addr(80, 5432), |mut stream: TcpStream| {
             let mut request = [0; 4];
             if stream.read_exact(&mut request).is_ok() && send_pattern(&mut stream).is_ok() {
                 // The other direction still works.
@@ -73,7 +69,7 @@ fn delivers_long_download_intact() {
         assert_eq!(read_pattern(&mut link), STREAM_LEN);
         link.send("thanks");
         link.finish();
-        let close = node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("close", "done")]));
+        let close = node.expect_record(&[("kind", "close"), ("close", "done")]);
         assert_eq!(close["bytes_out"].as_u64(), Some(STREAM_LEN as u64), "{close}");
         assert_eq!(close["bytes_in"].as_u64(), Some(10), "{close}");
     }
@@ -83,7 +79,7 @@ fn delivers_long_download_intact() {
 fn propagates_upstream_reset() {
     for half_close in [true, false] {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
-        let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream: TcpStream| {
+        let _upstream = Upstream::start(&node.addr(80, 5432), |mut stream: TcpStream| {
             let mut request = [0; 4];
             if stream.read_exact(&mut request).is_ok() && send_pattern(&mut stream).is_ok() {
                 socket2::SockRef::from(&stream).set_linger(Some(Duration::ZERO)).unwrap();
@@ -96,14 +92,14 @@ fn propagates_upstream_reset() {
         let result = link.read_to_end(&mut received);
         assert!(received.iter().eq(&pattern_at(0, received.len())), "{} bytes", received.len());
         assert!(result.is_err() || half_close, "a framed link should report the reset");
-        node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("close", "reset")]));
+        node.expect_record(&[("kind", "close"), ("close", "reset")]);
     }
 }
 
 #[test]
 fn unread_downloads_do_not_block_tunnels() {
     let node = Node::start();
-    let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream: TcpStream| {
+    let _upstream = Upstream::start(&node.addr(80, 5432), |mut stream: TcpStream| {
         let mut request = [0; 4];
         if stream.read_exact(&mut request).is_ok() {
             let _ = if &request == b"long" { send_pattern(&mut stream) } else { stream.write_all(b"short") };
@@ -125,7 +121,7 @@ fn unread_downloads_do_not_block_tunnels() {
 #[test]
 fn revocation_does_not_corrupt_stream() {
     let node = Node::start_with(NodeOptions { half_close: false, ..NodeOptions::default() });
-    let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream: TcpStream| {
+    let _upstream = Upstream::start(&node.addr(80, 5432), |mut stream: TcpStream| {
         for offset in (0..).step_by(100_000) {
             if stream.write_all(&pattern_at(offset, 100_000)).is_err() {
                 return;
@@ -151,7 +147,7 @@ fn revocation_does_not_corrupt_stream() {
     });
     node.publish(&yaml_patch::edit_rule(RULES, "x-to-tcp", Value::Null));
     assert_eq!(reader.join().unwrap(), Err(ErrorKind::ConnectionReset));
-    node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("close", "policy_revoked")]));
+    node.expect_record(&[("kind", "close"), ("close", "policy_revoked")]);
 }
 
 /// Enough attempts to hit the race between the upload and the early response.
@@ -160,14 +156,12 @@ const ATTEMPTS: usize = 20;
 #[test]
 fn delivers_early_response_before_reset() {
     const RESPONSE: &[u8] = b"HTTP/1.1 413 Content Too Large\r\nContent-Length: 0\r\n\r\n";
-    let client = ClientConnection::new(nova_testkit::client_config(None), "tcp.test".try_into().unwrap());
-    let mut hello = Vec::new();
-    client.unwrap().write_tls(&mut hello).unwrap();
+    let hello = client_hello("tcp.test");
     // A TLS application data record, which may follow a ClientHello before the server responds.
     let tls_record = [&[0x17_u8, 3, 3, 0x40, 0][..], &[7; 16 * 1024]].concat();
     for half_close in [true, false] {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
-        let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream: TcpStream| {
+        let _upstream = Upstream::start(&node.addr(80, 5432), |mut stream: TcpStream| {
             // Closing with unread data sends a reset.
             let _ = stream.read(&mut [0; 4]);
             let _ = stream.write_all(RESPONSE);
@@ -193,7 +187,7 @@ fn flushes_app_data_after_app_closes() {
     for half_close in [true, false] {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
         let ((blocked_tx, blocked_rx), (received_tx, received_rx)) = (channel(), channel());
-        let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), move |mut stream: TcpStream| {
+        let _upstream = Upstream::start(&node.addr(80, 5432), move |mut stream: TcpStream| {
             stream.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
             while send_pattern(&mut stream).is_ok() {}
             blocked_tx.send(()).unwrap();

@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
-use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 use nova_testkit::metrics::{assert_documented, get, get_from, value, wait_for};
@@ -13,7 +12,7 @@ use nova_testkit::{
 };
 use serde_json::json;
 
-use crate::intercept_support as intercept;
+use crate::intercept::support as intercept;
 
 const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 const GRACE_END: &str = "nova_bundle_grace_end_timestamp_seconds";
@@ -33,7 +32,7 @@ fn start(options: NodeOptions) -> (Node, String) {
 fn exports_documented_metrics() {
     let options = NodeOptions { audit: "denials_per_second = 2", ..NodeOptions::default() };
     let (node, address) = start(options.edit_rule("partner-to-a", json!({"audit": true})));
-    let raw = format!("{}:{RAW_PORT}", node.ip(21));
+    let raw = node.addr(21, RAW_PORT);
     // Most of these denials get no audit record of their own.
     for _ in 0..50 {
         // The connection is reset, possibly before `connect` returns, or closed without data.
@@ -43,7 +42,7 @@ fn exports_documented_metrics() {
     stream.write_all(ORDER.as_bytes()).unwrap();
     assert_eq!(read_response(&mut stream).unwrap().status, 200);
     drop(stream);
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     for _ in 0..3 {
         assert_eq!(tls.round_trip(ORDER).status, 200);
     }
@@ -52,7 +51,7 @@ fn exports_documented_metrics() {
     let mut audited = node.connect_mtls(Some(&partner), HTTPS_PORT).unwrap();
     assert_eq!(audited.round_trip(ORDER.replace("GET", "DELETE")).status, 200);
     let _anonymous = node.connect_mtls(None, HTTPS_PORT);
-    let _silent = dial(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31))).unwrap();
+    let _silent = dial(&node.ip(99), &node.addr(31, HTTPS_PORT)).unwrap();
     node.write_bundle(b"not a bundle");
     wait_for(
         &address,
@@ -80,8 +79,7 @@ fn exports_documented_metrics() {
     assert!(!response.text().contains("client-chosen"));
     assert_documented("nova-supervisor", &response.text());
 
-    let mut command = Command::new(nova_testkit::supervisor_binary());
-    let output = command.arg("metrics").arg("--socket").arg(node.dir.path().join("admin.sock")).output().unwrap();
+    let output = node.cli(&["metrics"]);
     let printed = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success() && printed.contains("admin.sock\"} 1\n"), "{printed}");
     let shared: Vec<_> = printed.lines().filter(|line| !line.contains("nova_instance_up")).collect();
@@ -93,11 +91,10 @@ fn exports_documented_metrics() {
 
 #[test]
 fn counts_outbound_handshake_failures() {
-    let (node, address) = start(intercept::plan());
-    let _upstream = Upstream::https(&format!("{}:9443", node.ip(80)), &node.svid("b"));
+    let (node, address) = start(intercept::options());
+    let _upstream = Upstream::https(&node.addr(80, 9443), &node.svid("b"));
     let mut link = node.connect_proxy(POD_X);
-    link.send("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test:9443\r\n\r\n");
-    assert_eq!(read_response(&mut link).unwrap().status, 502);
+    assert_eq!(link.round_trip("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test:9443\r\n\r\n").status, 502);
     let mut trust = intercept::subscribe_trust(&node, POD_X);
     intercept::install_trust_update(&mut trust);
     let tunnel = intercept::open_tunnel(&node, intercept::INTERCEPTED_HOST, intercept::PORT);
@@ -122,7 +119,7 @@ fn reports_bundle_expiry() {
 
     node.publish_with_ttl(RULES, 6);
     wait_for(&address, &[&format!("{GRACE_END} 0")]);
-    let (response, ready) = (get(&address, "/readyz"), node.admin(&json!({"op": "ready"})).unwrap());
+    let (response, ready) = (get(&address, "/readyz"), node.ready());
     assert_eq!((response.status, &ready["ready"]), (503, &json!(false)));
     assert_eq!(response.text(), format!("policy: {}\n", ready["checks"][0]["message"].as_str().unwrap()));
     assert_eq!(get(&address, "/healthz").status, 200);
@@ -142,9 +139,9 @@ fn unreachable_through_egress() {
 fn unreachable_on_workload_address() {
     let (node, address) = start(NodeOptions::default());
     assert_eq!(get(&address, "/metrics").status, 200);
-    get_from("127.0.0.1", &format!("{}:9464", node.ip(21)), "/metrics").unwrap_err();
+    get_from("127.0.0.1", &node.addr(21, 9464), "/metrics").unwrap_err();
     node.edit_endpoint("b", json!({"generation": 2, "workload_ip": node.ip(70), "boot_token": "32".repeat(16)}));
-    wait_until("the node warns", || node.warnings().contains("belongs to a workload"));
+    node.wait_for_warning("belongs to a workload");
     get_from("127.0.0.1", &address, "/metrics").unwrap_err();
     node.remove_endpoint("b");
     assert_eq!(get(&address, "/metrics").status, 200);
@@ -165,7 +162,7 @@ fn adds_slot_to_port() {
     let _second = SecondSupervisor::start_serving(&node);
     assert_eq!(get(&first, "/readyz").status, 200);
     node.kill();
-    assert_eq!(get(&format!("{}:9465", node.ip(70)), "/readyz").status, 200);
+    assert_eq!(get(&node.addr(70, 9465), "/readyz").status, 200);
     get_from("127.0.0.1", &first, "/readyz").unwrap_err();
 }
 
@@ -174,7 +171,7 @@ fn retries_port_in_use() {
     let listen = format!("127.0.0.1:{}", free_port());
     let squatter = TcpListener::bind(&listen).unwrap();
     let (node, address) = start_on(&listen, NodeOptions::default());
-    wait_until("the node warns", || node.warnings().contains("failed to serve metrics"));
+    node.wait_for_warning("failed to serve metrics");
     drop(squatter);
     assert_eq!(get(&address, "/readyz").status, 200);
     assert!(!node.warnings().contains("failed to serve metrics"));

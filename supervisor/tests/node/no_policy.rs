@@ -5,22 +5,15 @@ use std::sync::Mutex;
 
 use nova_testkit::{
     HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RAW_PORT, RULES, Upstream, has_fields, read_head, read_request,
-    read_response, wait_until,
+    serve_echo, wait_until,
 };
-use serde_json::{Value, json};
 
 /// One chunk of a chunked response.
 const CHUNK: &str = "5\r\npiece\r\n";
 
-fn readiness(node: &Node) -> Value {
-    node.admin(&json!({"op": "ready"})).unwrap()
-}
-
 /// Sends an egress request on a new connection and returns the response status.
 fn egress_status(node: &Node) -> u16 {
-    let mut link = node.connect_proxy(POD_X);
-    link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test\r\n\r\n");
-    read_response(&mut link).unwrap().status
+    node.send_egress("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test\r\n\r\n").status
 }
 
 #[test]
@@ -31,10 +24,7 @@ fn expired_policy_denies_only_new_traffic() {
     // The app pauses in the middle of its response until it is signalled.
     node.guest(POD_A).serve(move |mut link, app| {
         if link.target == "15432" {
-            let mut byte = [0];
-            while link.read(&mut byte).is_ok_and(|read| read == 1) {
-                link.send(byte);
-            }
+            serve_echo(link, app);
         } else if let Ok(request) = read_request(&mut link) {
             app.record(&request);
             link.send(format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{CHUNK}"));
@@ -44,7 +34,7 @@ fn expired_policy_denies_only_new_traffic() {
     });
     let (resume_upstream, upstream_rx) = std::sync::mpsc::channel::<()>();
     let upstream_rx = Mutex::new(upstream_rx);
-    let plain = Upstream::start(&format!("{}:8080", node.ip(80)), move |mut stream| {
+    let plain = Upstream::start(&node.addr(80, 8080), move |mut stream| {
         while let Ok(request) = read_request(&mut stream) {
             let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
             let _ = stream.write_all(format!("{head}{CHUNK}").as_bytes());
@@ -54,7 +44,7 @@ fn expired_policy_denies_only_new_traffic() {
             let _ = stream.write_all(format!("{CHUNK}0\r\n\r\n").as_bytes());
         }
     });
-    let _tcp = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| {
+    let _tcp = Upstream::start(&node.addr(80, 5432), |mut stream| {
         let mut byte = [0];
         while stream.read(&mut byte).is_ok_and(|read| read == 1) && stream.write_all(&byte).is_ok() {}
     });
@@ -63,41 +53,31 @@ fn expired_policy_denies_only_new_traffic() {
     let mut ingress = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     ingress.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
     assert!(read_head(&mut ingress).unwrap().starts_with("HTTP/1.1 200"));
-    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+    let mut raw = node.connect_raw();
     let mut download = node.connect_proxy(POD_X);
     download.send("GET http://plain.test:8080/long HTTP/1.1\r\nHost: plain.test\r\n\r\n");
     assert!(read_head(&mut download).unwrap().starts_with("HTTP/1.1 200"));
-    let tunnel = || {
-        let mut link = node.connect_proxy(POD_X);
-        link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
-        link
-    };
-    let (mut active_tunnel, mut idle_tunnel) = (tunnel(), tunnel());
+    let [mut active_tunnel, mut idle_tunnel] = [(); 2].map(|()| node.open_tunnel(POD_X, "tcp.test:5432"));
     assert_echo(&mut raw);
     assert_echo(&mut active_tunnel);
-    node.wait_for_records(3, |record| has_fields(record, &[("kind", "open")]));
+    node.expect_records(3, &[("kind", "open")]);
 
     // Publish the same rules in a short-lived bundle. After it expires, it stays active for the grace period, with a
     // warning.
     node.publish_with_ttl(RULES, 8);
-    wait_until("the node warns", || readiness(&node)["warnings"].to_string().contains("has expired"));
-    assert!(
-        readiness(&node)["ready"] == true && egress_status(&node) == 200,
-        "the policy should stay active during the grace period: {}",
-        readiness(&node)
-    );
-    wait_until("the grace period ends", || readiness(&node)["ready"] == false);
-    assert!(readiness(&node)["checks"].to_string().contains("no policy is active"), "{}", readiness(&node));
+    wait_until("the node warns", || node.ready()["warnings"].to_string().contains("has expired"));
+    assert!(node.ready()["ready"] == true, "the policy should stay active during the grace period: {}", node.ready());
+    assert_eq!(egress_status(&node), 200);
+    wait_until("the grace period ends", || node.ready()["ready"] == false);
+    assert!(node.ready()["checks"].to_string().contains("no policy is active"), "{}", node.ready());
 
     // New requests are denied, even on open connections.
     assert_eq!(egress_status(&node), 503);
-    let denial = node.wait_for_record(|record| has_fields(record, &[("reason", "no_policy"), ("kind", "request")]));
-    assert!(
-        denial["revision"].is_null() && denial["rule"].is_null(),
-        "the denial should name no revision or rule: {denial}"
-    );
-    assert!(!raw_is_served(&node), "a new TCP connection should be reset");
+    let denial = node.expect_record(&[("reason", "no_policy"), ("kind", "request")]);
+    assert!(denial["revision"].is_null() && denial["rule"].is_null(), "{denial}");
+    let echoed =
+        node.connect_tcp(RAW_PORT).and_then(|mut tcp| tcp.write_all(b"x").and_then(|()| tcp.read_exact(&mut [0])));
+    assert!(echoed.is_err(), "a new TCP connection should be reset");
     let tls = node.connect_mtls(Some(&svid), HTTPS_PORT);
     assert!(tls.is_err() || tls.is_ok_and(|mut tls| tls.is_closed()), "a new TLS connection should be closed");
 
@@ -113,9 +93,7 @@ fn expired_policy_denies_only_new_traffic() {
     assert_eq!(read_string(&mut download, chunks.len()), chunks);
     ingress.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
     assert_eq!(ingress.read_response().unwrap().status, 503, "a new request on an open connection should be denied");
-    let done = node.wait_for_records(3, |record| {
-        has_fields(record, &[("kind", "request"), ("close", "done"), ("verdict", "allow")])
-    });
+    let done = node.expect_records(3, &[("kind", "request"), ("close", "done"), ("verdict", "allow")]);
     assert!(done.iter().any(|record| has_fields(record, &[("direction", "ingress")])), "{done:#?}");
     assert_eq!(node.audit_records().iter().filter(|record| record["close"] == "policy_revoked").count(), 0);
     assert!(plain.accepted() > 0);
@@ -125,16 +103,7 @@ fn expired_policy_denies_only_new_traffic() {
     assert!(!matches!(raw.read(&mut [0; 1]), Ok(1..)));
     active_tunnel.wait_closed();
     idle_tunnel.wait_closed();
-    assert!(readiness(&node)["ready"] == true && egress_status(&node) == 403);
-}
-
-fn raw_is_served(node: &Node) -> bool {
-    let raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21)));
-    raw.and_then(|mut raw| {
-        raw.write_all(b"x")?;
-        raw.read_exact(&mut [0])
-    })
-    .is_ok()
+    assert!(node.ready()["ready"] == true && egress_status(&node) == 403);
 }
 
 fn assert_echo(stream: &mut (impl Read + Write)) {

@@ -6,11 +6,10 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::time::Duration;
 
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
-use nix::unistd::Pid;
 use nova_daemon::sys::Socket;
-use nova_testkit::{Node, POD_B, POD_X, Upstream, kernel, read_response, wait_until, with_timeout};
+use nova_testkit::{Node, POD_B, POD_X, TIMEOUT, kernel, read_response, with_timeout};
 use socket2::SockRef;
 
 /// Sends `data` with a TCP socket that lingers for an hour, or until the returned peer is dropped.
@@ -28,50 +27,34 @@ fn pass_lingering(carrier: &UnixStream, data: &[u8], flags: MsgFlags) -> TcpStre
     peer
 }
 
-/// Runs `send` while the supervisor is stopped, so that the supervisor holds the last reference to what is passed.
-fn while_stopped<T>(node: &Node, send: impl FnOnce() -> T) -> T {
-    let pid = Pid::from_raw(node.pid.cast_signed());
-    kill(pid, Signal::SIGSTOP).unwrap();
-    wait_until("every thread has stopped", || read_thread_files(node, "stat").iter().all(|stat| stat.contains(") T ")));
-    let sent = send();
-    kill(pid, Signal::SIGCONT).unwrap();
-    sent
-}
-
-fn read_thread_files(node: &Node, file: &str) -> Vec<String> {
-    let threads = std::fs::read_dir(format!("/proc/{}/task", node.pid)).unwrap().flatten();
-    threads.filter_map(|thread| std::fs::read_to_string(thread.path().join(file)).ok()).collect()
-}
-
 #[test]
 fn lingering_descriptors_block_no_thread() {
     kernel::without_passrights(|| {
         let node = Node::start();
-        let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+        let _plain = node.plain_upstream();
         let admin = || UnixStream::connect(node.dir.path().join("admin.sock")).unwrap();
+        // Stop the supervisor meanwhile, so that it holds the last reference to what is passed.
+        node.freeze();
         // Send more of each kind than the supervisor has threads to block.
-        let attacks = || {
-            let mut attacks = Vec::new();
-            for _ in 0..5 {
-                // The descriptor is received by a read, left unread behind a bad hello, or attached to an out-of-band
-                // byte.
-                for (padding, flags) in [(0, MsgFlags::empty()), (512, MsgFlags::empty()), (0, MsgFlags::MSG_OOB)] {
-                    let mut guest = node.guest(POD_X).connect();
-                    guest.write_all(&vec![b'x'; padding]).unwrap();
-                    let peer = pass_lingering(&guest, b"x", flags);
-                    guest.write_all(b"x").unwrap();
-                    attacks.push((guest, peer));
-                }
-                let client = admin();
-                let peer = pass_lingering(&client, b"x", MsgFlags::empty());
-                attacks.push((client, peer));
+        let mut attacks = Vec::new();
+        for _ in 0..5 {
+            // The descriptor is received by a read, left unread behind a bad hello, or attached to an out-of-band
+            // byte.
+            for (padding, flags) in [(0, MsgFlags::empty()), (512, MsgFlags::empty()), (0, MsgFlags::MSG_OOB)] {
+                let mut guest = node.guest(POD_X).connect();
+                guest.write_all(&vec![b'x'; padding]).unwrap();
+                let peer = pass_lingering(&guest, b"x", flags);
+                guest.write_all(b"x").unwrap();
+                attacks.push((guest, peer));
             }
-            attacks
-        };
-        let attacks = while_stopped(&node, attacks);
+            let client = admin();
+            let peer = pass_lingering(&client, b"x", MsgFlags::empty());
+            attacks.push((client, peer));
+        }
+        node.signal(Signal::SIGCONT);
         // A write fails after the shutdown, but a hang-up needs the close, which the closer threads must reach.
         for (stream, _peer) in &attacks {
-            stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).unwrap();
+            stream.set_read_timeout(Some(TIMEOUT)).unwrap();
             let result = std::io::copy(&mut &*stream, &mut std::io::sink());
             assert!(
                 result.as_ref().err().is_none_or(|error| error.kind() == std::io::ErrorKind::ConnectionReset),

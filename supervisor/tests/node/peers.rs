@@ -10,8 +10,8 @@ use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use nova_testkit::h2::{Event, NO_ERROR};
 use nova_testkit::pki::{dev_ca_params, dev_issuer, sign_crl};
 use nova_testkit::{
-    HTTPS_PORT, Node, NodeOptions, POD_A, RULES, TlsClient, dial, has_fields, issue_cert, read_request, wait_until,
-    yaml_patch,
+    HTTPS_PORT, HttpResponse, Node, NodeOptions, POD_A, RULES, TlsClient, assert_fields, client_config_with_cert,
+    decision_input, header, issue_cert, read_request, wait_until, yaml_patch,
 };
 use rcgen::{CertificateParams, DnType, KeyPair, SanType, date_time_ymd};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -42,19 +42,12 @@ fn closes_tcp_stream_after_expiry_grace() {
     assert_eq!(short_lived.round_trip(ORDER).status, 200);
     assert_eq!(long_lived.round_trip(ORDER).status, 200);
     assert!(short_lived.read_response().is_err(), "expected a close without data");
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("close", "peer_expired")]));
-    assert!(has_fields(&record, &[("verdict", "allow"), ("workload", "service-a")]), "{record}");
+    let record = node.expect_record(&[("kind", "close"), ("close", "peer_expired")]);
+    assert_fields(&record, &[("verdict", "allow"), ("workload", "service-a")]);
     assert_eq!(long_lived.round_trip(ORDER).status, 200, "another client's stream should stay open");
     // An expired certificate cannot open a new connection.
     let expired = svid_expiring_in(&node, 1);
-    wait_until("the certificate expires", || {
-        node.connect_mtls(Some(&expired), HTTPS_PORT)
-            .and_then(|mut tls| {
-                tls.send(ORDER);
-                tls.read_response()
-            })
-            .is_err()
-    });
+    wait_until("the certificate expires", || node.try_ingress(&expired, ORDER).is_err());
 }
 
 #[test]
@@ -75,8 +68,8 @@ fn finishes_response_within_expiry_grace() {
     resume_app.send(()).unwrap();
     assert_eq!(tls.read_response().unwrap().text(), "first-last");
     assert!(tls.read_response().is_err(), "the connection should close after the response");
-    node.wait_for_records(2, |record| has_fields(record, &[("kind", "connection"), ("close", "peer_expired")]));
-    node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("close", "done")]));
+    node.expect_records(2, &[("kind", "connection"), ("close", "peer_expired")]);
+    node.expect_record(&[("kind", "request"), ("verdict", "allow"), ("close", "done")]);
 }
 
 #[test]
@@ -91,7 +84,7 @@ fn aborts_response_after_expiry_grace() {
     let mut tls = node.connect_mtls(Some(&svid_expiring_in(&node, SHORT_TTL_SECS)), HTTPS_PORT).unwrap();
     tls.send(ORDER);
     assert!(tls.read_response().is_err(), "the response should be aborted");
-    node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("close", "peer_expired")]));
+    node.expect_record(&[("kind", "request"), ("close", "peer_expired")]);
 }
 
 #[test]
@@ -120,7 +113,7 @@ fn sends_goaway_on_peer_expiry() {
         }
     }
     assert!(got_goaway && body == b"first-last", "{}", String::from_utf8_lossy(&body));
-    node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("close", "peer_expired")]));
+    node.expect_record(&[("kind", "connection"), ("close", "peer_expired")]);
 }
 
 /// Returns a PEM CRL signed by `ca`.
@@ -130,11 +123,8 @@ fn crl(ca: &DevCa, revoked: &[&IssuedCertificate], next_update: SystemTime) -> S
 }
 
 fn node_with_crls(prepare: fn(&Path, &DevCa), extra_config: &str) -> Node {
-    Node::start_with(NodeOptions {
-        identity: format!("crls = [\"crls\"]\n{extra_config}"),
-        prepare,
-        ..NodeOptions::default()
-    })
+    let identity = format!("crls = [\"crls\"]\n{extra_config}");
+    Node::start_with(NodeOptions { identity, prepare, ..NodeOptions::default() })
 }
 
 fn write_empty_crl(dir: &Path, ca: &DevCa) {
@@ -154,18 +144,12 @@ fn disconnects_and_rejects_revoked_peer() {
     }
     node.write_file("crls/own.crl", crl(&node.ca, &[&revoked], SystemTime::now() + HOUR).as_bytes());
     assert!(stream.read_response().is_err() && http.read_response().is_err(), "expected a close without data");
-    node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("close", "peer_revoked")]));
-    node.wait_for_record(|record| {
-        has_fields(record, &[("kind", "connection"), ("verdict", "allow"), ("close", "peer_revoked")])
-    });
+    node.expect_record(&[("kind", "close"), ("close", "peer_revoked")]);
+    node.expect_record(&[("kind", "connection"), ("verdict", "allow"), ("close", "peer_revoked")]);
     assert_eq!(other.round_trip(ORDER).status, 200, "another certificate of the same workload should stay valid");
-    let reconnect = node.connect_mtls(Some(&revoked), HTTPS_PORT).and_then(|mut tls| {
-        let _ = tls.write_all(ORDER.as_bytes());
-        tls.read_response()
-    });
-    assert!(reconnect.is_err());
-    let record = node.wait_for_record(|record| has_fields(record, &[("verdict", "deny"), ("reason", "peer_revoked")]));
-    assert!(has_fields(&record, &[("kind", "connection"), ("detail", "peer_revoked")]), "{record}");
+    assert!(node.try_ingress(&revoked, ORDER).is_err());
+    let record = node.expect_record(&[("verdict", "deny"), ("reason", "peer_revoked")]);
+    assert_fields(&record, &[("kind", "connection"), ("detail", "peer_revoked")]);
 }
 
 #[test]
@@ -183,15 +167,9 @@ fn lookalike_ca_does_not_bypass_revocation() {
     // The previous CRL stays in the directory and is still valid.
     node.write_file("crls/new.crl", crl(&node.ca, &[&revoked], SystemTime::now() + HOUR).as_bytes());
     assert!(open.read_response().is_err(), "the connection should be aborted");
-    node.wait_for_record(|record| {
-        has_fields(record, &[("kind", "connection"), ("verdict", "allow"), ("close", "peer_revoked")])
-    });
-    let reconnect = node.connect_mtls(Some(&revoked), HTTPS_PORT).and_then(|mut tls| {
-        let _ = tls.write_all(ORDER.as_bytes());
-        tls.read_response()
-    });
-    assert!(reconnect.is_err());
-    node.wait_for_record(|record| has_fields(record, &[("verdict", "deny"), ("reason", "peer_revoked")]));
+    node.expect_record(&[("kind", "connection"), ("verdict", "allow"), ("close", "peer_revoked")]);
+    assert!(node.try_ingress(&revoked, ORDER).is_err());
+    node.expect_record(&[("verdict", "deny"), ("reason", "peer_revoked")]);
 }
 
 #[test]
@@ -199,18 +177,12 @@ fn keeps_previous_crl_on_parse_error() {
     let node = node_with_crls(write_empty_crl, "");
     let revoked = node.svid("x");
     node.write_file("crls/own.crl", crl(&node.ca, &[&revoked], SystemTime::now() + HOUR).as_bytes());
-    let is_rejected = |client_cert: &IssuedCertificate| {
-        let result = node.connect_mtls(Some(client_cert), HTTPS_PORT).and_then(|mut tls| {
-            let _ = tls.write_all(ORDER.as_bytes());
-            tls.read_response()
-        });
-        result.is_err()
-    };
+    let is_rejected = |client_cert: &IssuedCertificate| node.try_ingress(client_cert, ORDER).is_err();
     wait_until("the certificate is revoked", || is_rejected(&revoked));
     node.write_file("crls/own.crl", b"-----BEGIN X509 CRL-----\nAAAA\n");
-    wait_until("the invalid CRL is reported", || node.warnings().contains("own.crl"));
+    node.wait_for_warning("own.crl");
     assert!(is_rejected(&revoked), "the previous CRL should stay in effect");
-    assert_eq!(node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap().round_trip(ORDER).status, 200);
+    assert_eq!(node.connect_https().round_trip(ORDER).status, 200);
 }
 
 #[test]
@@ -218,13 +190,7 @@ fn keeps_crl_until_superseded() {
     for is_removed in [true, false] {
         let node = node_with_crls(write_empty_crl, "");
         let revoked = node.svid("x");
-        let is_rejected = || {
-            let result = node.connect_mtls(Some(&revoked), HTTPS_PORT).and_then(|mut tls| {
-                let _ = tls.write_all(ORDER.as_bytes());
-                tls.read_response()
-            });
-            result.is_err()
-        };
+        let is_rejected = || node.try_ingress(&revoked, ORDER).is_err();
         node.write_file("crls/own.crl", crl(&node.ca, &[&revoked], SystemTime::now() + HOUR).as_bytes());
         wait_until("the certificate is revoked", is_rejected);
         if is_removed {
@@ -232,7 +198,7 @@ fn keeps_crl_until_superseded() {
         } else {
             node.write_file("crls/own.crl", crl(&node.ca, &[], SystemTime::now() + HOUR / 2).as_bytes());
         }
-        wait_until("the removal is reported", || node.warnings().contains("was removed"));
+        node.wait_for_warning("was removed");
         assert!(is_rejected());
         node.write_file("crls/new.crl", crl(&node.ca, &[], SystemTime::now() + HOUR).as_bytes());
         wait_until("the certificate is accepted again", || !is_rejected());
@@ -247,15 +213,9 @@ fn stale_crl_rejects_all_peers_of_ca() {
     assert_eq!(open.round_trip(ORDER).status, 200);
     node.write_file("crls/own.crl", crl(&node.ca, &[], SystemTime::now() - Duration::from_secs(5)).as_bytes());
     assert!(open.read_response().is_err(), "the open connection should be aborted");
-    wait_until("the stale CRL is reported", || node.warnings().contains("peers issued by its CA are rejected"));
-    let result = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).and_then(|mut tls| {
-        let _ = tls.write_all(ORDER.as_bytes());
-        tls.read_response()
-    });
-    assert!(result.is_err());
-    node.wait_for_record(|record| {
-        has_fields(record, &[("reason", "peer_untrusted"), ("detail", "revocation_unknown")])
-    });
+    node.wait_for_warning("peers issued by its CA are rejected");
+    assert!(node.try_ingress(&node.svid("x"), ORDER).is_err());
+    node.expect_record(&[("reason", "peer_untrusted"), ("detail", "revocation_unknown")]);
 }
 
 /// Issues a certificate with DNS SANs and a common name but no SPIFFE ID.
@@ -271,13 +231,10 @@ fn issue_without_spiffe_id(ca: &DevCa, dns: &[&str], cn: &str) -> (Vec<Certifica
     (vec![params.signed_by(&key, &dev_issuer(ca)).unwrap().into()], key)
 }
 
-fn call_as(
-    node: &Node,
-    (chain, key): (Vec<CertificateDer<'static>>, KeyPair),
-) -> std::io::Result<nova_testkit::HttpResponse> {
+fn call_as(node: &Node, (chain, key): (Vec<CertificateDer<'static>>, KeyPair)) -> std::io::Result<HttpResponse> {
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
-    let tcp = dial(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(21))).unwrap();
-    let mut tls = TlsClient::handshake(tcp, nova_testkit::client_config_with_cert(chain, key), "service-a.t.nova")?;
+    let tcp = node.connect_tcp(HTTPS_PORT).unwrap();
+    let mut tls = TlsClient::handshake(tcp, client_config_with_cert(chain, key), "service-a.t.nova")?;
     tls.write_all(ORDER.as_bytes())?;
     tls.read_response()
 }
@@ -292,35 +249,31 @@ fn matches_partner_by_dns_name_or_cn() {
     assert!(call_as(&node, issue_without_spiffe_id(&node.partner_ca, &["partner.example.evil.test"], "gw-8")).is_err());
     assert!(call_as(&node, issue_without_spiffe_id(&node.web_ca, &["gw.partner.example"], "gw-7")).is_err());
     assert!(call_as(&node, issue_without_spiffe_id(&node.ca, &["gw.partner.example"], "gw-7")).is_err());
-    node.wait_for_record(|record| {
-        has_fields(record, &[("verdict", "deny"), ("reason", "no_grant"), ("peer", "dns:partner.example.evil.test")])
-    });
-    node.wait_for_records(2, |record| {
-        has_fields(record, &[("verdict", "deny"), ("reason", "peer_untrusted"), ("detail", "unknown_issuer")])
-    });
-    assert!(node.guest(POD_A).app.requests().is_empty());
+    node.expect_record(&[("verdict", "deny"), ("reason", "no_grant"), ("peer", "dns:partner.example.evil.test")]);
+    node.expect_records(2, &[("verdict", "deny"), ("reason", "peer_untrusted"), ("detail", "unknown_issuer")]);
+    assert!(node.app_requests().is_empty());
 
     assert_eq!(
         call_as(&node, issue_without_spiffe_id(&node.partner_ca, &["gw.partner.example"], "a;\"b")).unwrap().status,
         200
     );
     assert_eq!(call_as(&node, issue_without_spiffe_id(&node.partner_ca, &[], "gw-7")).unwrap().status, 200);
-    let requests = node.guest(POD_A).app.requests();
-    let xfcc = |request: &String| nova_testkit::header(request, "x-forwarded-client-cert").unwrap();
+    let requests = node.app_requests();
+    let xfcc = |request: &String| header(request, "x-forwarded-client-cert").unwrap();
     let (first, second) = (xfcc(&requests[0]), xfcc(&requests[1]));
     assert!(first.starts_with("By=spiffe://dev.invalid/t/t/w/service-a;Hash="), "{first}");
     assert!(first.ends_with(r#";Subject="CN=a\\;\\\"b,O=Partner";DNS=gw.partner.example"#), "{first}");
     assert!(second.ends_with(r#";Subject="CN=gw-7,O=Partner""#), "{second}");
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("rule", "by-cn")]));
-    assert!(has_fields(&record, &[("peer", "cn:gw-7"), ("peer_ca", "partner-ca")]), "{record}");
-    assert_eq!(nova_testkit::decision_input(&record)["peer_cn"], "gw-7", "{record}");
+    let record = node.expect_record(&[("kind", "request"), ("rule", "by-cn")]);
+    assert_fields(&record, &[("peer", "cn:gw-7"), ("peer_ca", "partner-ca")]);
+    assert_eq!(decision_input(&record)["peer_cn"], "gw-7", "{record}");
 }
 
 #[test]
 fn requires_spiffe_id_without_name_rules() {
     let node = Node::start();
     assert!(call_as(&node, issue_without_spiffe_id(&node.partner_ca, &["gw.partner.example"], "gw-7")).is_err());
-    node.wait_for_record(|record| has_fields(record, &[("reason", "peer_untrusted"), ("detail", "bad_san")]));
+    node.expect_record(&[("reason", "peer_untrusted"), ("detail", "bad_san")]);
 }
 
 #[test]
@@ -350,9 +303,7 @@ fn reloads_federated_bundle() {
     };
     // Only the node's federated bundle vouches for the domain, not the policy's external CA of the same name.
     assert!(request_as(&node.partner_ca, HTTPS_PORT).is_err());
-    node.wait_for_record(|record| {
-        has_fields(record, &[("reason", "peer_untrusted"), ("detail", "own_domain_from_foreign_ca")])
-    });
+    node.expect_record(&[("reason", "peer_untrusted"), ("detail", "own_domain_from_foreign_ca")]);
     let (mut open, status) = request_as(&old_ca, HTTPS_PORT).unwrap();
     assert_eq!(status, 200);
     let new_ca = DevCa::generate().unwrap();
@@ -360,29 +311,24 @@ fn reloads_federated_bundle() {
     assert!(open.read_response().is_err(), "a peer trusted only by the old bundle should be disconnected");
     assert_eq!(request_as(&new_ca, HTTPS_PORT).unwrap().1, 200);
     assert!(request_as(&old_ca, HTTPS_PORT).is_err());
-    let record =
-        node.wait_for_records(2, |record| has_fields(record, &[("kind", "request"), ("verdict", "allow")])).remove(0);
-    assert!(has_fields(&record, &[("peer", id), ("peer_ca", "fed")]), "{record}");
+    let record = node.expect_records(2, &[("kind", "request"), ("verdict", "allow")]).remove(0);
+    assert_fields(&record, &[("peer", id), ("peer_ca", "fed")]);
 }
 
 #[test]
 fn invalid_crl_does_not_block_other_crls() {
-    let node = node_with_crls(
-        |dir, ca| {
-            write_empty_crl(dir, ca);
-            let other = DevCa::generate().unwrap();
-            fs::write(dir.join("crls/another.crl"), crl(&other, &[], SystemTime::now() + HOUR)).unwrap();
-        },
-        "",
-    );
+    let prepare = |dir: &Path, ca: &DevCa| {
+        write_empty_crl(dir, ca);
+        let other = DevCa::generate().unwrap();
+        fs::write(dir.join("crls/another.crl"), crl(&other, &[], SystemTime::now() + HOUR)).unwrap();
+    };
+    let node = node_with_crls(prepare, "");
     let revoked = node.svid("x");
     let mut open = node.connect_mtls(Some(&revoked), HTTPS_PORT).unwrap();
     assert_eq!(open.round_trip(ORDER).status, 200);
     node.write_file("crls/another.crl", b"half a li");
-    wait_until("the invalid CRL is reported", || node.warnings().contains("another.crl"));
+    node.wait_for_warning("another.crl");
     node.write_file("crls/own.crl", crl(&node.ca, &[&revoked], SystemTime::now() + HOUR).as_bytes());
     assert!(open.read_response().is_err(), "the valid CRL should revoke the connection");
-    node.wait_for_record(|record| {
-        has_fields(record, &[("kind", "connection"), ("verdict", "allow"), ("close", "peer_revoked")])
-    });
+    node.expect_record(&[("kind", "connection"), ("verdict", "allow"), ("close", "peer_revoked")]);
 }

@@ -6,7 +6,10 @@ use std::time::{Duration, Instant};
 
 use nova_proto::icmp::{Echo, MESSAGE_LEN, Message};
 use nova_testkit::namespaces::enter_netns_with_loopback;
-use nova_testkit::{GuestStream, Node, NodeOptions, POD_B, POD_X, RULES, boot_token, has_fields, wait_until};
+use nova_testkit::{
+    GuestStream, Node, NodeOptions, POD_B, POD_X, RULES, TIMEOUT, assert_fields, boot_token, has_fields, wait_for,
+    wait_until,
+};
 use serde_json::Value;
 
 use crate::icmp_tap::{EchoPacket, IcmpTap, set_sysctl};
@@ -81,11 +84,8 @@ fn sends_own_payload_from_workload_address() {
     for record in &records {
         let expected =
             [("verdict", "allow"), ("reason", "rule"), ("rule", "x-pings"), ("phase", "opaque"), ("close", "done")];
-        assert!(has_fields(record, &expected), "{record}");
-        assert!(
-            record.get("dest_port").is_none() && record.get("path").is_none(),
-            "an ICMP record should have no port or path: {record}"
-        );
+        assert_fields(record, &expected);
+        assert!(record.get("dest_port").is_none() && record.get("path").is_none(), "{record}");
     }
     let hosts: Vec<_> = records.iter().map(|record| record["dest_host"].clone()).collect();
     assert_eq!(hosts, [node.ip(80), node.ip(81)]);
@@ -132,7 +132,7 @@ fn never_pings_local_workload() {
     send_echo(&mut link, allowed);
     assert_eq!(read_reply(&mut link), allowed);
     let record = node.wait_for_record(|record| is_ping_record(record) && record["rule"] == "own");
-    assert!(has_fields(&record, &[("reason", "address_forbidden"), ("detail", "own_listener")]), "{record}");
+    assert_fields(&record, &[("reason", "address_forbidden"), ("detail", "own_listener")]);
     let sent = wire.wait_for_requests(1);
     assert_eq!(sent[0].to.to_string(), node.ip(80));
     wait_until("no other packets are sent", || wire.is_quiet());
@@ -160,10 +160,7 @@ fn enforces_ping_rate_per_rule() {
     assert_eq!(wire.wait_for_requests(allowed).len(), allowed);
     // Each rule has its own rate limit.
     send_echo(&mut links[0], echo_to(&node, 80, 1, 100));
-    wait_until("the other rule's ping gets a reply", || {
-        let reply = read_reply(&mut links[0]);
-        reply.sequence == 100
-    });
+    wait_until("the other rule's ping gets a reply", || read_reply(&mut links[0]).sequence == 100);
 }
 
 #[test]
@@ -189,7 +186,7 @@ fn ignores_forged_replies() {
     link.stream.set_read_timeout(Some(Duration::from_millis(300))).unwrap();
     assert!(link.read(&mut [0; MESSAGE_LEN]).is_err(), "a forged reply was accepted");
     wire.send_reply(&packet.to_reply());
-    link.stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).unwrap();
+    link.stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     assert_eq!(read_reply(&mut link), request);
     // Duplicate and unsolicited replies are dropped.
     wire.send_reply(&packet.to_reply());
@@ -252,14 +249,9 @@ fn bounds_in_flight_pings_per_endpoint() {
     // Another endpoint is unaffected.
     let (mut b, request) = (open_ping_link(&node, POD_B), echo_to(&node, 80, 1, 1));
     send_echo(&mut b, request);
-    let find_b_request =
-        |wire: &IcmpTap| wire.requests().into_iter().find(|packet| packet.from.to_string() == node.ip(31));
-    let mut captured = None;
-    wait_until("b's ping is on the wire", || {
-        captured = captured.take().or_else(|| find_b_request(&wire));
-        captured.is_some()
-    });
-    wire.send_reply(&captured.unwrap().to_reply());
+    let is_from_b = |packet: &EchoPacket| packet.from.to_string() == node.ip(31);
+    let captured = wait_for("b's ping is on the wire", || wire.requests().into_iter().find(is_from_b));
+    wire.send_reply(&captured.to_reply());
     assert_eq!(read_reply(&mut b), request);
 }
 
@@ -292,7 +284,7 @@ fn revokes_in_flight_ping() {
         }
         // The revoked ping had already been allowed and sent.
         let record = node.audit_records().into_iter().find(|record| record["close"] == "policy_revoked").unwrap();
-        assert!(has_fields(&record, &[("verdict", "allow"), ("rule", "x-pings")]), "{record}");
+        assert_fields(&record, &[("verdict", "allow"), ("rule", "x-pings")]);
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
     });
 }
@@ -319,22 +311,8 @@ fn explains_ping_decisions() {
     }
     let node = start_node();
     let explain = |octet: u8| {
-        let output = std::process::Command::new(nova_testkit::supervisor_binary())
-            .args([
-                "explain",
-                "--direction",
-                "egress",
-                "--source",
-                "x",
-                "--icmp",
-                "echo",
-                "--dest-host",
-                &node.ip(octet),
-            ])
-            .args(["--json", "--socket"])
-            .arg(node.dir.path().join("admin.sock"))
-            .output()
-            .unwrap();
+        let args = ["explain", "--json", "--direction", "egress", "--source", "x", "--icmp", "echo"];
+        let output = node.cli(&[&args[..], &["--dest-host", &node.ip(octet)]].concat());
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     let granted: Value = serde_json::from_str(&explain(80)).unwrap();
@@ -358,9 +336,7 @@ fn closes_link_on_invalid_message() {
     let mut truncated = open_ping_link(&node, POD_X);
     truncated.send(&Message::Request(request).encode()[..MESSAGE_LEN - 1]);
     drop(truncated);
-    let closed_with =
-        |reason: &'static str| move |record: &Value| has_fields(record, &[("kind", "connection"), ("close", reason)]);
-    node.wait_for_records(3, closed_with("malformed"));
-    wait_until("all connections are closed", || node.open_connections("x") == 0);
+    node.expect_records(3, &[("kind", "connection"), ("close", "malformed")]);
+    node.wait_idle(&["x"]);
     assert!(wire.is_quiet(), "no ping should have been sent");
 }

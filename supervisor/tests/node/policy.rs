@@ -7,10 +7,13 @@ use nova_engine::data::{EgressTarget, UpstreamTls};
 use nova_model::Protocol;
 use nova_proto::ids::SpiffeId;
 use nova_testkit::{
-    GuestStream, HTTPS_PORT, Node, POD_A, POD_X, RAW_PORT, RULES, Upstream, has_fields, read_head, read_request,
-    read_response, wait_until, yaml_patch,
+    GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RULES, Upstream, assert_fields, has_fields, read_head,
+    read_request, read_response, wait_until, yaml_patch,
 };
-use serde_json::json;
+use serde_json::{Value, json};
+
+const UNRELATED_RULES: &str =
+    "rules:\n  - {id: b-to-a, tenant: t, from: {workload: b}, to: {workload: service-a, port: https}}\n";
 
 /// Starts an upstream that sends a response head and one chunk, then waits for the client to disconnect.
 fn start_endless_upstream(address: &str) -> Upstream {
@@ -25,8 +28,8 @@ fn start_endless_upstream(address: &str) -> Upstream {
 #[test]
 fn revocation_closes_affected_connections() {
     let node = Node::start();
-    let _plain = start_endless_upstream(&format!("{}:8080", node.ip(80)));
-    let _tcp = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| drop(stream.read(&mut [0; 16])));
+    let _plain = start_endless_upstream(&node.addr(80, 8080));
+    let _tcp = Upstream::start(&node.addr(80, 5432), |mut stream| drop(stream.read(&mut [0; 16])));
     // Open three ingress connections: one with an endless response, one idle and one raw TCP.
     node.guest(POD_A).serve(|mut link, app| {
         if link.target == "15432" {
@@ -47,24 +50,20 @@ fn revocation_closes_affected_connections() {
     assert!(read_head(&mut streaming).unwrap().starts_with("HTTP/1.1 200"));
     let mut idle = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
     assert_eq!(idle.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
-    let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+    let mut raw = node.connect_raw();
     raw.write_all(b"x").unwrap();
-    let mut tunnel = node.connect_proxy(POD_X);
-    tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert!(read_head(&mut tunnel).unwrap().starts_with("HTTP/1.1 200"));
+    let mut tunnel = node.open_tunnel(POD_X, "tcp.test:5432");
     let mut download = node.connect_proxy(POD_X);
     download.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n");
     assert!(read_head(&mut download).unwrap().starts_with("HTTP/1.1 200"));
-    node.wait_for_records(2, |record| has_fields(record, &[("kind", "open")]));
+    node.expect_records(2, &[("kind", "open")]);
 
     // Republishing the same grants closes nothing.
     node.publish(RULES);
     assert_eq!(idle.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
     assert_eq!(node.connections().len(), 5, "{:#?}", node.connections());
 
-    let unrelated_rules =
-        "rules:\n  - {id: b-to-a, tenant: t, from: {workload: b}, to: {workload: service-a, port: https}}\n";
-    node.publish(unrelated_rules);
+    node.publish(UNRELATED_RULES);
     tunnel.wait_closed();
     download.wait_closed();
     assert!(!matches!(raw.read(&mut [0; 8]), Ok(1..)));
@@ -72,50 +71,36 @@ fn revocation_closes_affected_connections() {
     assert!(result.is_err(), "an aborted response must not look complete: {result:?}");
     assert!(!matches!(idle.read(&mut [0; 8]), Ok(1..)));
     wait_until("all connections are closed", || node.connections().is_empty());
-    let revoked = node.wait_for_records(8, |record| has_fields(record, &[("close", "policy_revoked")]));
-    let kinds: Vec<_> = revoked.iter().map(|record| (&record["direction"], &record["kind"])).collect();
-    for expected in [
-        ("egress", "close"),
-        ("egress", "request"),
-        ("egress", "connection"),
-        ("ingress", "request"),
-        ("ingress", "close"),
-        ("ingress", "connection"),
-    ] {
-        assert!(
-            kinds.iter().any(|(direction, kind)| **direction == *expected.0 && **kind == *expected.1),
-            "{expected:?}: {kinds:?}"
-        );
+    let revoked = node.expect_records(8, &[("close", "policy_revoked")]);
+    for direction in ["egress", "ingress"] {
+        for kind in ["close", "request", "connection"] {
+            let fields = [("direction", direction), ("kind", kind)];
+            assert!(revoked.iter().any(|record| has_fields(record, &fields)), "{fields:?}: {revoked:#?}");
+        }
     }
 }
 
 #[test]
 fn keeps_policy_on_invalid_bundle() {
     let node = Node::start();
-    let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let _plain = node.plain_upstream();
     let mut link = node.connect_proxy(POD_X);
     let request = "GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n";
-    link.send(request);
-    assert_eq!(read_response(&mut link).unwrap().status, 200);
-    let unrelated_rules =
-        "rules:\n  - {id: b-to-a, tenant: t, from: {workload: b}, to: {workload: service-a, port: https}}\n";
-    let good = node.bundle(50, unrelated_rules);
+    assert_eq!(link.round_trip(request).status, 200);
+    let good = node.bundle(50, UNRELATED_RULES);
     let mut flipped = good.clone();
     let middle = flipped.len() / 2;
     flipped[middle] ^= 1;
     let broken = [good[..good.len() * 6 / 10].to_vec(), Vec::new(), b"not a bundle".to_vec(), flipped];
+    let failures = || {
+        let status = node.admin(&json!({"op": "policy"})).unwrap();
+        status["failures"].as_object().map_or(0, |counts| counts.values().filter_map(Value::as_u64).sum::<u64>())
+    };
     for bytes in &broken {
-        let failures = |response: serde_json::Value| {
-            response["failures"]
-                .as_object()
-                .map_or(0, |counts| counts.values().filter_map(serde_json::Value::as_u64).sum::<u64>())
-        };
-        let status = || node.admin(&json!({"op": "policy"})).unwrap();
-        let before = failures(status());
+        let before = failures();
         node.write_bundle(bytes);
-        wait_until("the bundle is rejected", || failures(status()) > before);
-        link.send(request);
-        assert_eq!(read_response(&mut link).unwrap().status, 200);
+        wait_until("the bundle is rejected", || failures() > before);
+        assert_eq!(link.round_trip(request).status, 200);
     }
     node.write_bundle(&good);
     wait_until("the valid bundle is activated", || {
@@ -129,7 +114,7 @@ fn keeps_policy_on_invalid_bundle() {
 fn revocation_during_dial_opens_no_tunnel() {
     let node = Node::start();
     // The upstream accepts the connection but stalls the TLS handshake.
-    let hanging = std::net::TcpListener::bind(format!("{}:9443", node.ip(80))).unwrap();
+    let hanging = std::net::TcpListener::bind(node.addr(80, 9443)).unwrap();
     let rules = yaml_patch::edit_rule(RULES, "x-to-api", json!({"http": null, "tls": "originate"}));
     node.publish(&rules);
     let mut link = node.connect_proxy(POD_X);
@@ -137,7 +122,7 @@ fn revocation_during_dial_opens_no_tunnel() {
     let (stream, _) = hanging.accept().unwrap();
     node.publish(&yaml_patch::edit_rule(&rules, "x-to-api", json!({"from": {"workload": "b"}})));
     // The handshake succeeds only after the grant is revoked.
-    let config = nova_testkit::server_config(&nova_testkit::issue_cert(&node.web_ca, "spiffe://web/api", "api.test"));
+    let config = node.web_tls_config("api.test", &[]);
     std::thread::spawn(move || {
         let server = rustls::ServerConnection::new(config).unwrap();
         let mut tls = rustls::StreamOwned::new(server, stream);
@@ -148,9 +133,7 @@ fn revocation_during_dial_opens_no_tunnel() {
     let mut received = Vec::new();
     let _ = link.read_to_end(&mut received);
     assert!(!String::from_utf8_lossy(&received).contains("secret"), "{}", String::from_utf8_lossy(&received));
-    node.wait_for_record(|record| {
-        has_fields(record, &[("kind", "close"), ("direction", "egress"), ("close", "policy_revoked")])
-    });
+    node.expect_record(&[("kind", "close"), ("direction", "egress"), ("close", "policy_revoked")]);
 }
 
 /// An edit to the egress target of a rule.
@@ -220,8 +203,8 @@ fn open_all(node: &Node) -> [GuestStream; 3] {
 #[test]
 fn revokes_connections_when_target_changes() {
     let node = Node::start();
-    let _plain = start_endless_upstream(&format!("{}:8080", node.ip(80)));
-    let _tcp = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| drop(stream.read(&mut [0; 16])));
+    let _plain = start_endless_upstream(&node.addr(80, 8080));
+    let _tcp = Upstream::start(&node.addr(80, 5432), |mut stream| drop(stream.read(&mut [0; 16])));
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
     for (field, change) in TARGET_EDITS {
         node.publish(RULES);
@@ -248,8 +231,8 @@ fn revokes_connections_when_target_changes() {
 #[test]
 fn keeps_connections_when_rule_is_widened() {
     let node = Node::start();
-    let _plain = start_endless_upstream(&format!("{}:8080", node.ip(80)));
-    let _tcp = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| drop(stream.read(&mut [0; 16])));
+    let _plain = start_endless_upstream(&node.addr(80, 8080));
+    let _tcp = Upstream::start(&node.addr(80, 5432), |mut stream| drop(stream.read(&mut [0; 16])));
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
     let _open = open_all(&node);
     let widened = yaml_patch::edit(
@@ -270,11 +253,8 @@ fn keeps_connections_when_rule_is_widened() {
     let mut new_link = node.connect_proxy(POD_X);
     new_link.send("GET http://plain.test:8080/ HTTP/1.1\r\nHost: x\r\n\r\n");
     assert!(read_head(&mut new_link).unwrap().starts_with("HTTP/1.1 200"));
-    assert!(
-        node.audit_records().iter().all(|record| record["close"] != "policy_revoked"),
-        "{:#?}",
-        node.audit_records()
-    );
+    let records = node.audit_records();
+    assert!(records.iter().all(|record| record["close"] != "policy_revoked"), "{records:#?}");
     assert_eq!(node.connections().iter().filter(|row| row["direction"] == "egress").count(), 4);
 }
 
@@ -305,35 +285,27 @@ rules:
 
 #[test]
 fn audit_mode_requires_all_rules_to_audit() {
-    let node = Node::start_with(nova_testkit::NodeOptions {
-        rules: AUDITED.to_owned(),
-        ..nova_testkit::NodeOptions::default()
-    });
-    let audited = Upstream::http(&format!("{}:8080", node.ip(80)));
-    let strict = Upstream::http(&format!("{}:8081", node.ip(80)));
+    let node = Node::start_with(NodeOptions { rules: AUDITED.to_owned(), ..NodeOptions::default() });
+    let audited = node.plain_upstream();
+    let strict = Upstream::http(&node.addr(80, 8081));
     let mut link = node.connect_proxy(POD_X);
     let mut send_request = |method: &str, target: &str| {
-        link.send(format!("{method} http://{target} HTTP/1.1\r\nHost: x\r\n\r\n"));
-        read_response(&mut link).unwrap().status
+        link.round_trip(format!("{method} http://{target} HTTP/1.1\r\nHost: x\r\n\r\n")).status
     };
     assert_eq!(send_request("DELETE", "plain.test:8081/v1/a"), 403, "one rule for this destination is enforcing");
     assert_eq!(send_request("DELETE", "plain.test:8082/v1/a"), 403, "no rule matches this destination");
     assert_eq!(send_request("GET", "plain.test:8080/v1/a"), 200);
     assert_eq!(send_request("DELETE", "plain.test:8080/v9/b"), 200, "an audit-mode mismatch is only logged");
     // Audit mode on an HTTP rule does not let opaque traffic through.
-    let mut tunnel = node.connect_proxy(POD_X);
-    tunnel.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert!(read_head(&mut tunnel).unwrap().starts_with("HTTP/1.1 200"));
+    let mut tunnel = node.open_tunnel(POD_X, "plain.test:8080");
     tunnel.send([0x16, 3, 1, 0, 0]);
     tunnel.wait_closed();
-    node.wait_for_record(|record| has_fields(record, &[("verdict", "deny"), ("reason", "needs_opaque_grant")]));
-    let record = node.wait_for_record(|record| has_fields(record, &[("verdict", "would_deny")]));
-    assert!(has_fields(&record, &[("reason", "would_deny"), ("method", "DELETE"), ("path", "/v9/b")]), "{record}");
+    node.expect_record(&[("verdict", "deny"), ("reason", "needs_opaque_grant")]);
+    let record = node.expect_record(&[("verdict", "would_deny")]);
+    assert_fields(&record, &[("reason", "would_deny"), ("method", "DELETE"), ("path", "/v9/b")]);
     assert!(record["credential"].is_null() && record["revision"] == "node-1@1", "{record}");
-    node.wait_for_record(|record| {
-        has_fields(record, &[("verdict", "deny"), ("reason", "l7_mismatch"), ("path", "/v1/a")])
-    });
-    node.wait_for_record(|record| has_fields(record, &[("verdict", "deny"), ("reason", "no_grant")]));
+    node.expect_record(&[("verdict", "deny"), ("reason", "l7_mismatch"), ("path", "/v1/a")]);
+    node.expect_record(&[("verdict", "deny"), ("reason", "no_grant")]);
     assert_eq!(audited.received().len(), 2, "{:?}", audited.received());
     assert!(strict.received().is_empty());
 }

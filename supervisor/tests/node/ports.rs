@@ -1,16 +1,14 @@
 //! Port updates. Removing or changing a port closes its connections while the endpoint keeps serving.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
-use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use nova_testkit::h2::H2Conn;
 use nova_testkit::{
-    HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RAW_PORT, RULES, has_fields, read_head, read_request, read_response,
-    wait_until,
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RAW_PORT, TlsClient, assert_fields, client_hello, has_fields, header,
+    read_head, read_request, read_response, wait_for, wait_until,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
 /// Plaintext HTTP port.
 const PLAIN: u16 = 8080;
@@ -21,66 +19,30 @@ fn start_node(drain_ms: u32) -> Node {
 }
 
 fn plan(drain_ms: u32) -> NodeOptions {
-    let plan = NodeOptions::default()
-        .with_port("{name: plain, port: 8080, target_port: 18080, mode: tcp, protocol: http}")
-        .edit_endpoint("*", json!({"drain_timeout_ms": drain_ms}));
-    let rule = "  - id: outside-to-a-plain
-    tenant: t
-    from: {cidr: NET.96/28}
-    to: {workload: service-a, port: plain}
-    http: {methods: [GET], paths: ['/v1/orders/**']}
-";
-    NodeOptions { rules: format!("{RULES}{rule}"), ..plan }
-}
-
-fn connect(node: &Node, port: u16) -> TcpStream {
-    nova_testkit::dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).unwrap()
+    NodeOptions::default().with_plain_port().edit_endpoint("*", json!({"drain_timeout_ms": drain_ms}))
 }
 
 const GET: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n";
 
-/// Runs an app that withholds the body of `/slow` until the returned sender fires. On the raw port it only reads.
-fn serve_app(node: &Node) -> std::sync::mpsc::Sender<()> {
-    let (release, release_rx) = channel::<()>();
-    let release_rx = std::sync::Mutex::new(release_rx);
-    node.guest(POD_A).serve(move |mut link, _| {
-        if link.target == "15432" {
-            return drop(link.read_remaining());
-        }
-        while let Ok(request) = read_request(&mut link) {
-            if request.contains("/slow") {
-                link.send("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n");
-                let _ = release_rx.lock().unwrap().recv();
-                link.send("done");
-            } else {
-                link.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
-            }
-        }
-    });
-    release
-}
-
 #[test]
 fn drains_only_removed_port() {
     let node = start_node(60_000);
-    let release = serve_app(&node);
-    let mut idle = connect(&node, PLAIN);
+    let release = node.guest(POD_A).serve_slow_response();
+    let mut idle = node.connect_tcp(PLAIN).unwrap();
     idle.write_all(GET.as_bytes()).unwrap();
     assert_eq!(read_response(&mut idle).unwrap().status, 200);
-    let mut h2 = H2Conn::client(connect(&node, PLAIN));
+    let mut h2 = H2Conn::client(node.connect_tcp(PLAIN).unwrap());
     h2.request(1, "GET", "/v1/orders/1");
     assert_eq!(h2.read_response(1).status(), 200);
-    let mut slow = connect(&node, PLAIN);
+    let mut slow = node.connect_tcp(PLAIN).unwrap();
     slow.write_all(GET.replace("/1 ", "/slow ").as_bytes()).unwrap();
     read_head(&mut slow).unwrap();
-    let mut unaffected = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut unaffected = node.connect_https();
     assert_eq!(unaffected.round_trip(GET).status, 200);
     node.edit_endpoint("service-a", json!({"ports": {"plain": null}}));
     assert_eq!(idle.read(&mut [0; 8]).unwrap(), 0);
     assert_eq!(h2.read_goaway(), Some(0));
-    wait_until("new connections are refused", || {
-        nova_testkit::dial(&node.ip(99), &format!("{}:{PLAIN}", node.ip(21))).is_err()
-    });
+    wait_until("new connections are refused", || node.connect_tcp(PLAIN).is_err());
     release.send(()).unwrap();
     let mut body = Vec::new();
     slow.read_to_end(&mut body).unwrap();
@@ -92,16 +54,16 @@ fn drains_only_removed_port() {
 #[test]
 fn aborts_removed_port_after_drain_timeout() {
     let node = start_node(1500);
-    let _go = serve_app(&node);
-    let mut raw = connect(&node, RAW_PORT);
+    let _release = node.guest(POD_A).serve_slow_response();
+    let mut raw = node.connect_raw();
     raw.write_all(b"x").unwrap();
     wait_until("the connection is open", || node.open_connections("service-a") == 1);
     let start = Instant::now();
     node.edit_endpoint("service-a", json!({"ports": {"raw": null}}));
     assert!(!matches!(raw.read(&mut [0; 8]), Ok(1..)));
     assert!(start.elapsed() >= Duration::from_millis(1400), "aborted before the drain timeout");
-    let close = node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("direction", "ingress")]));
-    assert!(has_fields(&close, &[("close", "draining")]), "{close}");
+    let close = node.expect_record(&[("kind", "close"), ("direction", "ingress")]);
+    assert_fields(&close, &[("close", "draining")]);
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
 }
 
@@ -109,23 +71,21 @@ fn aborts_removed_port_after_drain_timeout() {
 fn closes_plaintext_when_port_becomes_mtls() {
     // Longer than the test timeout, so the test fails if the supervisor waits for a drain.
     let node = start_node(3_600_000);
-    let _go = serve_app(&node);
-    let mut changed = connect(&node, PLAIN);
+    let _release = node.guest(POD_A).serve_slow_response();
+    let mut changed = node.connect_tcp(PLAIN).unwrap();
     changed.write_all(GET.replace("/1 ", "/slow ").as_bytes()).unwrap();
     read_head(&mut changed).unwrap();
-    let mut removed = connect(&node, RAW_PORT);
+    let mut removed = node.connect_raw();
     removed.write_all(b"x").unwrap();
     wait_until("both connections are open", || node.open_connections("service-a") == 2);
     // `plain` changes mode in place, while `raw` is removed first and then added back as mTLS.
     node.edit_endpoint("service-a", json!({"ports": {"raw": null}}));
-    wait_until("the port is gone", || {
-        nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).is_err()
-    });
+    wait_until("the port is gone", || node.connect_tcp(RAW_PORT).is_err());
     let raw = json!({"name": "raw", "port": RAW_PORT, "target_port": 15432, "mode": "mtls", "protocol": "tcp"});
     node.edit_endpoint("service-a", json!({"ports": {"plain": {"mode": "mtls"}, "raw": raw}}));
     assert!(!matches!(changed.read(&mut [0; 8]), Ok(1..)));
     assert!(!matches!(removed.read(&mut [0; 8]), Ok(1..)));
-    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
+    node.wait_idle(&["service-a"]);
 }
 
 #[test]
@@ -134,16 +94,15 @@ fn reports_rejected_endpoint_changes() {
     node.edit_endpoint("service-a", json!({"boot_token": "00000000000000000000000000000022"}));
     let rows = || node.admin(&json!({"op": "endpoints"})).unwrap();
     let rejected_row = || rows().as_array().unwrap().iter().find(|row| row["stage"] == "refused").cloned();
-    wait_until("the rejected endpoint is listed", || rejected_row().is_some());
-    let row = rejected_row().unwrap();
-    assert!(has_fields(&row, &[("pod_uid", POD_A), ("reason", "immutable_field"), ("phase", "REJECTED")]), "{row}");
+    let row = wait_for("the rejected endpoint is listed", rejected_row);
+    assert_fields(&row, &[("pod_uid", POD_A), ("reason", "immutable_field"), ("phase", "REJECTED")]);
     assert!(row["message"].as_str().is_some_and(|message| message.contains("newer generation")), "{row}");
     assert!(node.warnings().contains("rejected endpoints: 1"), "{}", node.warnings());
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"), "the previous endpoint keeps serving");
     node.edit_endpoint("service-a", json!({"boot_token": "00000000000000000000000000000021"}));
     wait_until("the rejection is cleared", || rejected_row().is_none() && !node.warnings().contains("rejected"));
     node.write_file("endpoints.yaml", b"endpoints: [\n");
-    wait_until("the invalid file is reported", || node.warnings().contains("endpoints file rejected"));
+    node.wait_for_warning("endpoints file rejected");
     // Restore the valid file.
     node.edit_endpoint("service-a", json!({}));
     wait_until("the warning is cleared", || !node.warnings().contains("endpoints file rejected"));
@@ -153,16 +112,9 @@ fn reports_rejected_endpoint_changes() {
 /// the rejection cannot come from it.
 #[test]
 fn rejects_non_http_protocols_immediately() {
-    let node = Node::start_with(plan(8000).edit_endpoint("*", json!({"limits": {"header_timeout_ms": 600_000}})));
-    let client_hello = {
-        let mut client =
-            rustls::ClientConnection::new(nova_testkit::client_config(None), "a.test".try_into().unwrap()).unwrap();
-        let mut bytes = Vec::new();
-        client.write_tls(&mut bytes).unwrap();
-        bytes
-    };
+    let node = Node::start_with(plan(8000).with_limits("*", json!({"header_timeout_ms": 600_000})));
     let cases: [(&[u8], &str); 7] = [
-        (&client_hello, "tls_without_tls_port"),
+        (&client_hello("a.test"), "tls_without_tls_port"),
         (b"\0\0\0\x08\x04\xd2\x16\x2f", "not_http"),
         (b"AMQP\0\0\x09\x01", "not_http"),
         (b"\x10\x0c\0\x04MQTT\x04\x02\0\x3c\0\0", "not_http"),
@@ -171,16 +123,11 @@ fn rejects_non_http_protocols_immediately() {
         (b"PROXY TCP4 10.0.0.1 10.0.0.2 1 2\r\n", "proxy_header"),
     ];
     for (bytes, detail) in cases {
-        let is_rejection = |record: &Value, direction: &str| {
-            has_fields(
-                record,
-                &[("direction", direction), ("verdict", "deny"), ("reason", "malformed"), ("detail", detail)],
-            )
-        };
-        let count_records =
-            |direction: &str| node.audit_records().iter().filter(|record| is_rejection(record, direction)).count();
+        let fields =
+            |direction| [("direction", direction), ("verdict", "deny"), ("reason", "malformed"), ("detail", detail)];
+        let count_records = |direction| node.audit_matching(|record| has_fields(record, &fields(direction))).len();
         let before = ["ingress", "egress"].map(count_records);
-        let mut client = connect(&node, PLAIN);
+        let mut client = node.connect_tcp(PLAIN).unwrap();
         client.write_all(bytes).unwrap();
         let mut response = Vec::new();
         let _ = client.read_to_end(&mut response);
@@ -203,18 +150,16 @@ fn forwards_headers_only_from_trusted_proxy() {
     let request = format!("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n{forwarded_headers}\r\n");
     let x = node.svid("x");
     for (source, xff) in [(99, "203.0.113.9, "), (98, "")] {
-        let address = format!("{}:{HTTPS_PORT}", node.ip(21));
-        let mut tls = nova_testkit::TlsClient::connect(&node.ip(source), &address, Some(&x)).unwrap();
+        let address = node.addr(21, HTTPS_PORT);
+        let mut tls = TlsClient::connect(&node.ip(source), &address, Some(&x)).unwrap();
         assert_eq!(tls.round_trip(&request).status, 200);
-        let received = node.guest(POD_A).app.requests().pop().unwrap();
-        let header_value = |name: &str| nova_testkit::header(&received, name);
+        let received = node.app_requests().pop().unwrap();
+        let header_value = |name: &str| header(&received, name);
         assert_eq!(header_value("x-forwarded-for"), Some(format!("{xff}{}", node.ip(source))), "{received}");
         assert_eq!(header_value("x-forwarded-proto").as_deref(), Some("https"), "{received}");
         // These headers are trusted by SPIFFE ID, regardless of the source address.
-        assert_eq!(
-            (header_value("x-real-ip").as_deref(), header_value("x-corp-user").as_deref()),
-            (Some("203.0.113.9"), Some("alice"))
-        );
+        assert_eq!(header_value("x-real-ip").as_deref(), Some("203.0.113.9"));
+        assert_eq!(header_value("x-corp-user").as_deref(), Some("alice"));
         for stripped in ["x-forwarded-host", "x_corp_group", "x-webauth-user"] {
             assert!(header_value(stripped).is_none(), "{stripped} in {received}");
         }

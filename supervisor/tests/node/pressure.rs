@@ -7,7 +7,9 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use nova_testkit::h2::{Event, find_field};
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, RAW_PORT, has_fields, read_request, wait_until};
+use nova_testkit::{
+    HTTPS_PORT, Node, NodeOptions, POD_A, RAW_PORT, TIMEOUT, dial, has_fields, read_request, serve_echo, wait_until,
+};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::{Value, json};
 
@@ -47,7 +49,7 @@ struct AdminClient(BufReader<UnixStream>);
 impl AdminClient {
     fn connect(node: &Node) -> Self {
         let stream = UnixStream::connect(node.dir.path().join("admin.sock")).unwrap();
-        stream.set_read_timeout(Some(nova_testkit::TIMEOUT)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self(BufReader::new(stream))
     }
 
@@ -70,10 +72,6 @@ fn can_accept(ready: &Value) -> bool {
     ok
 }
 
-fn connect_raw(node: &Node) -> TcpStream {
-    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap()
-}
-
 fn is_served(mut client: TcpStream) -> bool {
     let mut echoed = [0; 5];
     client.write_all(b"hello").and_then(|()| client.read_exact(&mut echoed)).is_ok() && &echoed == b"hello"
@@ -83,18 +81,12 @@ fn is_served(mut client: TcpStream) -> bool {
 #[ignore = "stress: needs root and a free CPU core"]
 fn backs_off_and_recovers_from_fd_exhaustion() {
     let node = Node::start();
-    node.guest(POD_A).serve(|mut link, _| {
-        let mut message = [0; 5];
-        if link.read_exact(&mut message).is_ok() {
-            link.send(message);
-        }
-        let _ = link.read_remaining();
-    });
+    node.guest(POD_A).serve(serve_echo);
     let mut admin = AdminClient::connect(&node);
-    assert!(is_served(connect_raw(&node)) && admin.can_accept());
-    wait_until("the endpoint is idle", || node.open_connections("service-a") == 0);
+    assert!(is_served(node.connect_raw()) && admin.can_accept());
+    node.wait_idle(&["service-a"]);
     let original_limit = set_nofile_limit(&node, Some(lowest_free_fd(&node)));
-    let queued: Vec<_> = (0..6).map(|_| connect_raw(&node)).collect();
+    let queued: Vec<_> = (0..6).map(|_| node.connect_raw()).collect();
     wait_until("the accept check fails", || !admin.can_accept());
 
     let (before, start) = (cpu_time(&node), Instant::now());
@@ -106,7 +98,7 @@ fn backs_off_and_recovers_from_fd_exhaustion() {
     set_nofile_limit(&node, original_limit);
     wait_until("the accept check recovers", || admin.can_accept() && admin.ready()["ready"] == true);
     assert!(queued.into_iter().all(is_served), "queued connections must be served");
-    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
+    node.wait_idle(&["service-a"]);
     let log = node.log();
     let occurrences = log.matches("cannot accept connections").count();
     assert!((1..=4).contains(&occurrences), "expected a rate-limited warning, found {occurrences}:\n{log}");
@@ -116,18 +108,12 @@ fn backs_off_and_recovers_from_fd_exhaustion() {
 #[ignore = "stress: needs root and a free CPU core"]
 fn retries_app_dial_on_fd_exhaustion() {
     let node = Node::start();
-    node.guest(POD_A).serve(|mut link, _| {
-        let mut message = [0; 5];
-        if link.read_exact(&mut message).is_ok() {
-            link.send(message);
-        }
-        let _ = link.read_remaining();
-    });
-    assert!(is_served(connect_raw(&node)));
-    wait_until("the endpoint is idle", || node.open_connections("service-a") == 0);
+    node.guest(POD_A).serve(serve_echo);
+    assert!(is_served(node.connect_raw()));
+    node.wait_idle(&["service-a"]);
     let free = lowest_free_fd(&node);
     let original_limit = set_nofile_limit(&node, Some(free + 1));
-    let client = connect_raw(&node);
+    let client = node.connect_raw();
     wait_until("the last descriptor is in use", || {
         std::path::Path::new(&format!("/proc/{}/fd/{free}", node.pid)).exists()
     });
@@ -141,10 +127,10 @@ fn retries_app_dial_on_fd_exhaustion() {
 #[ignore = "stress: needs root and a free CPU core"]
 fn serves_admin_socket_without_free_fds() {
     let node = Node::start();
-    wait_until("the endpoint is idle", || node.open_connections("service-a") == 0);
+    node.wait_idle(&["service-a"]);
     set_nofile_limit(&node, Some(lowest_free_fd(&node)));
     for _ in 0..3 {
-        let ready = node.admin(&json!({"op": "ready"})).unwrap();
+        let ready = node.ready();
         assert!(can_accept(&ready), "no accept has failed without clients: {ready}");
     }
     assert!(node.log().contains("failed to accept a client on the admin socket"), "the limit was reached");
@@ -154,7 +140,7 @@ fn serves_admin_socket_without_free_fds() {
 #[ignore = "stress: needs root and a free CPU core"]
 fn reloads_endpoints_after_fd_exhaustion() {
     let node = Node::start();
-    wait_until("the endpoint is idle", || node.open_connections("service-a") == 0);
+    node.wait_idle(&["service-a"]);
     let original_limit = set_nofile_limit(&node, Some(lowest_free_fd(&node)));
     node.drain("b");
     wait_until("the reload fails", || node.log().contains("endpoints file rejected"));
@@ -170,7 +156,7 @@ fn limits_h2_streams_to_endpoint_fd_share() {
     // With 256 descriptors and three endpoints, each has 16 reserved connections, 48 shared ones and 10 spare
     // descriptors.
     let node = Node::start_with(NodeOptions { max_fds: Some(256), ..NodeOptions::default() });
-    let counts = || node.admin(&json!({"op": "ready"})).unwrap()["connections"].clone();
+    let counts = || node.ready()["connections"].clone();
     node.guest(POD_A).serve(|mut link, app| {
         if let Ok(request) = read_request(&mut link) {
             app.record(&request);
@@ -190,14 +176,13 @@ fn limits_h2_streams_to_endpoint_fd_share() {
             rejected += 1;
         }
     }
-    wait_until("the remaining streams reach the app", || node.guest(POD_A).app.requests().len() == capacity);
+    wait_until("the remaining streams reach the app", || node.app_requests().len() == capacity);
     assert!(node.fd_count() < 256 - 32, "{}", node.fd_count());
     let is_limit_record = |record: &Value| {
         has_fields(record, &[("reason", "limit_process"), ("workload", "service-a"), ("kind", "request")])
     };
     node.wait_for_records(100 - capacity, is_limit_record);
-    let other_clients: Vec<_> =
-        (0..16).map(|_| nova_testkit::dial(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(31))).unwrap()).collect();
+    let other_clients: Vec<_> = (0..16).map(|_| dial(&node.ip(98), &node.addr(31, HTTPS_PORT)).unwrap()).collect();
     wait_until("the other endpoint gets its reserved share", || node.open_connections("b") == 16);
     drop((greedy, other_clients));
     wait_until("all reservations are released", || {
@@ -205,31 +190,25 @@ fn limits_h2_streams_to_endpoint_fd_share() {
     });
     let mut new_client = node.connect_h2(&node.svid("x"), HTTPS_PORT);
     new_client.request(1, "GET", "/v1/orders/2");
-    wait_until("a new request reaches the app", || node.guest(POD_A).app.requests().len() == capacity + 1);
+    wait_until("a new request reaches the app", || node.app_requests().len() == capacity + 1);
 }
 
 /// Returns whether a new connection is served, tolerating a reset at any point.
 fn can_connect_and_echo(node: &Node) -> bool {
-    nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).is_ok_and(is_served)
+    node.connect_tcp(RAW_PORT).is_ok_and(is_served)
 }
 
 #[test]
 #[ignore = "stress: needs a free CPU core"]
 fn survives_audit_log_size_limit() {
     let node = Node::start();
-    node.guest(POD_A).serve(|mut link, _| {
-        let mut message = [0; 5];
-        if link.read_exact(&mut message).is_ok() {
-            link.send(message);
-        }
-        let _ = link.read_remaining();
-    });
-    assert!(is_served(connect_raw(&node)));
+    node.guest(POD_A).serve(serve_echo);
+    assert!(is_served(node.connect_raw()));
     let pid = Pid::from_raw(i32::try_from(node.pid).unwrap());
     let original_limit = rustix::process::getrlimit(Resource::Fsize);
     prlimit(pid, Resource::Fsize, Rlimit { current: Some(1), maximum: original_limit.maximum }).unwrap();
     wait_until("connections are rejected while the audit log is unwritable", || !can_connect_and_echo(&node));
-    assert_eq!(node.admin(&json!({"op": "ready"})).unwrap()["ready"], false);
+    assert_eq!(node.ready()["ready"], false);
     prlimit(pid, Resource::Fsize, original_limit).unwrap();
     wait_until("the supervisor recovers", || can_connect_and_echo(&node));
 }

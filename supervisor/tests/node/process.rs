@@ -2,7 +2,7 @@
 
 use std::os::unix::net::UnixDatagram;
 
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, TIMEOUT, wait_until};
+use nova_testkit::{Node, NodeOptions, POD_A, TIMEOUT, serve_silent, supervisor_binary, wait_until};
 use serde_json::json;
 
 #[test]
@@ -11,7 +11,7 @@ fn second_start_leaves_first_untouched() {
     let node = Node::start_with(NodeOptions { identity, ..NodeOptions::default() });
     let ca = || std::fs::read_to_string(node.dir.path().join("ca.pem")).unwrap();
     let before = ca();
-    let mut second = std::process::Command::new(nova_testkit::supervisor_binary());
+    let mut second = std::process::Command::new(supervisor_binary());
     let second = second.arg("run").arg("--config").arg(node.dir.path().join("supervisor.toml")).output();
     let second = second.unwrap();
     assert!(!second.status.success(), "{second:?}");
@@ -22,19 +22,14 @@ fn second_start_leaves_first_untouched() {
 fn reports_not_ready_after_sigterm() {
     let node = Node::start_with(NodeOptions::default().edit_endpoint("service-a", json!({"drain_timeout_ms": 60_000})));
     // The app never responds, so the drain lasts until its timeout.
-    node.guest(POD_A).serve(|mut link, app| {
-        while let Ok(request) = nova_testkit::read_request(&mut link) {
-            app.record(&request);
-        }
-    });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    node.guest(POD_A).serve(serve_silent);
+    let mut tls = node.connect_https();
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a\r\n\r\n");
-    wait_until("the app receives the request", || !node.guest(POD_A).app.requests().is_empty());
-    let ready = || node.admin(&json!({"op": "ready"})).unwrap();
-    assert_eq!(ready()["ready"], true);
+    wait_until("the app receives the request", || !node.app_requests().is_empty());
+    assert_eq!(node.ready()["ready"], true);
     node.terminate();
-    wait_until("the supervisor reports not ready", || ready()["ready"] == false);
-    assert!(ready()["checks"].to_string().contains("shutting down"), "{}", ready());
+    wait_until("the supervisor reports not ready", || node.ready()["ready"] == false);
+    assert!(node.ready()["checks"].to_string().contains("shutting down"), "{}", node.ready());
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::SocketAddr;
 
 use nova_supervisor::identity::IssuedCertificate;
-use nova_testkit::{Node, NodeOptions, POD_A, RAW_PORT, TlsClient, has_fields};
+use nova_testkit::{Node, NodeOptions, POD_A, TlsClient};
 use serde_json::json;
 
 /// Port that carries opaque TCP inside mTLS.
@@ -57,7 +57,7 @@ fn sends_only_addresses_for_plaintext() {
     for half_close in [true, false] {
         let node = Node::start_with(plan(half_close));
         serve_echo(&node);
-        let mut client = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+        let mut client = node.connect_raw();
         let expected = header(client.local_addr().unwrap(), client.peer_addr().unwrap(), &[]);
         client.write_all(b"hello").unwrap();
         client.shutdown(std::net::Shutdown::Write).unwrap();
@@ -65,7 +65,7 @@ fn sends_only_addresses_for_plaintext() {
         client.read_to_end(&mut received).unwrap();
         assert_eq!(received, [&expected[..], b"hello"].concat());
         // The header does not count as payload.
-        let close = node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("direction", "ingress")]));
+        let close = node.expect_record(&[("kind", "close"), ("direction", "ingress")]);
         assert!(close["bytes_in"] == 5 && close["bytes_out"] == received.len(), "{close}");
     }
 }
@@ -94,7 +94,7 @@ fn sends_no_identity_for_server_only_tls() {
             "{name: edge, port: 7444, target_port: 15432, mode: tls, protocol: tcp, proxy_protocol_v2: true}",
         );
         let rule = "  - {id: edge, tenant: t, from: {cidr: NET.96/28}, to: {workload: service-a, port: edge}}\n";
-        let node = Node::start_with(NodeOptions { rules: format!("{}{rule}", plan.rules), ..plan });
+        let node = Node::start_with(plan.with_rules(rule));
         serve_echo(&node);
         let mut ssl = vec![1, 0, 0, 0, 0];
         ssl.extend(tlv(0x21, b"TLS 1.3"));
@@ -123,13 +123,13 @@ fn sends_header_before_client_data() {
         }
         let _ = link.read_remaining();
     });
-    let mut client = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+    let mut client = node.connect_raw();
     let mut greeting = [0; 11];
     client.read_exact(&mut greeting).unwrap();
     assert_eq!(&greeting, b"220 ready\r\n");
     // Health checks also send a header, but with the LOCAL command. Keep only PROXY (0x21).
     let proxy_headers = || -> Vec<String> {
-        let received = node.guest(POD_A).app.requests();
+        let received = node.app_requests();
         received.into_iter().filter(|header| header.starts_with(&hex::encode(b"\r\n\r\n\0\r\nQUIT\n\x21"))).collect()
     };
     let expected = header(client.local_addr().unwrap(), client.peer_addr().unwrap(), &[]);
@@ -140,11 +140,11 @@ fn sends_header_before_client_data() {
 fn omits_header_unless_enabled() {
     let node = Node::start();
     serve_echo(&node);
-    let mut client = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+    let mut client = node.connect_raw();
     client.write_all(b"hello").unwrap();
     client.shutdown(std::net::Shutdown::Write).unwrap();
     let mut received = Vec::new();
     client.read_to_end(&mut received).unwrap();
     assert_eq!(received, b"hello");
-    drop(TlsClient::connect(&node.ip(99), &format!("{}:{MTLS_TCP}", node.ip(21)), Some(&node.svid("x"))).unwrap());
+    drop(TlsClient::connect(&node.ip(99), &node.addr(21, MTLS_TCP), Some(&node.svid("x"))).unwrap());
 }

@@ -4,9 +4,7 @@
 use std::fs;
 use std::io::Write;
 
-use nova_testkit::{
-    HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RAW_PORT, Upstream, has_fields, read_head, wait_until,
-};
+use nova_testkit::{Node, NodeOptions, POD_A, POD_X, Upstream, has_fields, wait_until};
 use serde_json::{Value, json};
 
 /// Log message written once all endpoints are serving.
@@ -20,11 +18,10 @@ fn is_lost(record: &Value) -> bool {
 fn audits_lost_connections_once() {
     let mut node = Node::start();
     node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
-    let _tcp = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| {
-        drop(std::io::copy(&mut stream, &mut std::io::sink()))
-    });
+    let _tcp =
+        Upstream::start(&node.addr(80, 5432), |mut stream| drop(std::io::copy(&mut stream, &mut std::io::sink())));
     let connect_raw = || {
-        let mut raw = nova_testkit::dial(&node.ip(99), &format!("{}:{RAW_PORT}", node.ip(21))).unwrap();
+        let mut raw = node.connect_raw();
         raw.write_all(b"x").unwrap();
         raw
     };
@@ -32,9 +29,7 @@ fn audits_lost_connections_once() {
     drop(connect_raw());
     node.wait_for_record(|record| record["kind"] == "close");
     let _raw = connect_raw();
-    let mut tunnel = node.connect_proxy(POD_X);
-    tunnel.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert!(read_head(&mut tunnel).unwrap().starts_with("HTTP/1.1 200"));
+    let mut tunnel = node.open_tunnel(POD_X, "tcp.test:5432");
     tunnel.send("x");
     let opened = node.wait_for_records(3, |record| record["kind"] == "open");
     node.restart();
@@ -48,10 +43,8 @@ fn audits_lost_connections_once() {
         let replayed = node.admin(&json!({"op": "replay", "decision_id": record["decision_id"]})).unwrap();
         assert_eq!(replayed["then"]["rule"], record["rule"], "{replayed}");
     }
-    assert!(
-        lost_records.iter().any(|record| record["direction"] == "ingress")
-            && lost_records.iter().any(|record| has_fields(record, &[("direction", "egress")]))
-    );
+    assert!(lost_records.iter().any(|record| record["direction"] == "ingress"));
+    assert!(lost_records.iter().any(|record| has_fields(record, &[("direction", "egress")])));
     node.restart();
     node.terminate();
     node.wait_exit();
@@ -64,7 +57,7 @@ fn restarts_without_bundle_file() {
     wait_until("the first supervisor logs that it is serving", || node.log().contains(SERVING_MESSAGE));
     fs::remove_file(node.dir.path().join("bundle.tar.gz")).unwrap();
     node.restart();
-    let mut client = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut client = node.connect_https();
     assert_eq!(client.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 200);
     wait_until("the second supervisor logs that it is serving", || node.log().contains(SERVING_MESSAGE));
     let log = node.log();

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_X, Upstream, has_fields, read_response, wait_until};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_X, assert_fields, has_fields, read_response, wait_until};
 use serde_json::Value;
 
 /// Number of bundle activations while requests are in flight.
@@ -87,12 +87,9 @@ fn run_client<C>(
 #[test]
 #[ignore = "stress: needs a free CPU core"]
 fn decisions_stay_consistent_across_reloads() {
-    let node = Arc::new(Node::start_with(NodeOptions {
-        rules: rules(1),
-        audit: "denials_per_second = 1000000",
-        ..NodeOptions::default()
-    }));
-    let plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let audit = "denials_per_second = 1000000";
+    let node = Arc::new(Node::start_with(NodeOptions { rules: rules(1), audit, ..NodeOptions::default() }));
+    let plain = node.plain_upstream();
     let load = Arc::<LoadState>::default();
     let x = Arc::new(node.svid("x"));
     let mut clients = Vec::new();
@@ -109,16 +106,12 @@ fn decisions_stay_consistent_across_reloads() {
     for n in 0..3 {
         let (node, load) = (Arc::clone(&node), Arc::clone(&load));
         clients.push(std::thread::spawn(move || {
-            run_client(
-                format!("out-{n}"),
-                load,
-                || node.connect_proxy(POD_X),
-                |link, path| {
-                    let request = format!("GET http://plain.test:8080{path} HTTP/1.1\r\nHost: plain.test\r\n\r\n");
-                    link.write_all(request.as_bytes()).ok()?;
-                    read_response(link).ok().map(|response| response.status)
-                },
-            )
+            let connect = || node.connect_proxy(POD_X);
+            run_client(format!("out-{n}"), load, connect, |link, path| {
+                let request = format!("GET http://plain.test:8080{path} HTTP/1.1\r\nHost: plain.test\r\n\r\n");
+                link.write_all(request.as_bytes()).ok()?;
+                read_response(link).ok().map(|response| response.status)
+            })
         }));
     }
     for n in 0..ACTIVATIONS {
@@ -131,27 +124,18 @@ fn decisions_stay_consistent_across_reloads() {
     }
     load.stop.store(true, Ordering::Relaxed);
     let statuses: HashMap<String, u16> = clients.into_iter().flat_map(|client| client.join().unwrap()).collect();
-    wait_until("all connections are closed", || {
-        node.open_connections("x") == 0 && node.open_connections("service-a") == 0
-    });
+    node.wait_idle(&["x", "service-a"]);
     wait_until("all records are written", || {
         let records = node.audit_records();
         let paths: HashSet<_> = records.iter().filter_map(|record| record["path"].as_str()).collect();
         statuses.keys().all(|path| paths.contains(path.as_str()))
     });
     let records = node.audit_records();
-    let delivered: HashSet<String> = [node.guest(nova_testkit::POD_A).app.requests(), plain.received()]
-        .concat()
-        .iter()
-        .map(|request| request_path(request))
-        .collect();
+    let received = [node.app_requests(), plain.received()].concat();
+    let delivered: HashSet<_> = received.iter().filter_map(|request| request.split(' ').nth(1)).collect();
     let requests: Vec<_> = records.iter().filter(|record| has_fields(record, &[("kind", "request")])).collect();
-    assert!(
-        requests.len() >= MIN_RESPONSES_PER_REVISION * ACTIVATIONS
-            && statuses.len() >= MIN_RESPONSES_PER_REVISION * ACTIVATIONS,
-        "too few requests: {}",
-        requests.len()
-    );
+    let fewest = requests.len().min(statuses.len());
+    assert!(fewest >= MIN_RESPONSES_PER_REVISION * ACTIVATIONS, "too few requests: {fewest}");
     let mut verdict_counts = [0, 0];
     for record in &requests {
         assert_matches_revision(record);
@@ -172,10 +156,6 @@ fn decisions_stay_consistent_across_reloads() {
     assert!(revisions.len() > ACTIVATIONS / 2, "too few revisions: {}", revisions.len());
 }
 
-fn request_path(request: &str) -> String {
-    request.split(' ').nth(1).unwrap_or_default().to_owned()
-}
-
 /// Asserts that the record's verdict, reason and rule match the rules of the revision it names.
 fn assert_matches_revision(record: &Value) {
     let revision = record["revision"].as_str().unwrap();
@@ -184,7 +164,7 @@ fn assert_matches_revision(record: &Value) {
     let path = record["path"].as_str().unwrap();
     let granted = path.starts_with("/both/") || path.starts_with(&format!("/{name}/"));
     let (verdict, reason) = if granted { ("allow", "rule") } else { ("deny", "l7_mismatch") };
-    assert!(has_fields(record, &[("verdict", verdict), ("reason", reason)]), "{record}");
+    assert_fields(record, &[("verdict", verdict), ("reason", reason)]);
     let rule = record["rule"].as_str().unwrap_or_default();
     assert!(if granted { rule.starts_with(&format!("{name}-to-")) } else { rule.is_empty() }, "{record}");
 }

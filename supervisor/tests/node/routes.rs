@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use nova_supervisor::net::routes::{RouteError, RouteHelper, Routes, verify_local};
-use nova_testkit::namespaces::{enter_netns, enter_userns, run};
-use nova_testkit::wait_until;
+use nova_testkit::namespaces::{self, enter_netns, enter_userns, run};
+use nova_testkit::{supervisor_binary, wait_for, wait_until};
 
 const SUBNET: &str = "10.64.3.0/24";
 
@@ -22,18 +22,10 @@ fn spawn_helper(subnets: &str) -> Result<RouteHelper, RouteError> {
 /// Spawns the helper for `slot`, retrying if startup times out on a busy machine.
 fn spawn_helper_in_slot(slot: u8, subnets: &str) -> Result<RouteHelper, RouteError> {
     let subnets: Vec<_> = subnets.split(' ').map(|subnet| subnet.parse().unwrap()).collect();
-    let spawn = || {
-        RUN_DIR.with(|dir| RouteHelper::spawn_program(&nova_testkit::supervisor_binary(), dir.path(), slot, &subnets))
-    };
-    let mut helper = spawn();
-    wait_until("the helper reports its startup result", || {
-        let timed_out = matches!(helper, Err(RouteError::HelperTimeout));
-        if timed_out {
-            helper = spawn();
-        }
-        !timed_out
-    });
-    helper
+    let spawn = || RUN_DIR.with(|dir| RouteHelper::spawn_program(&supervisor_binary(), dir.path(), slot, &subnets));
+    wait_for("the helper reports its startup result", || {
+        Some(spawn()).filter(|helper| !matches!(helper, Err(RouteError::HelperTimeout)))
+    })
 }
 
 fn signal(helper: &RouteHelper, signal: Signal) {
@@ -85,9 +77,8 @@ fn rejects_namespace_with_ip_forwarding() {
 #[ignore = "userns: needs user namespaces"]
 fn rejects_subnet_containing_host_address() {
     if enter_netns(&rejects_subnet_containing_host_address) {
-        let output = run("ip", &["link", "add", "out0", "type", "veth", "peer", "name", "out1"]);
-        assert!(output.status.success(), "failed to create a veth pair: {output:?}");
-        assert!(run("ip", &["addr", "add", "10.64.3.1/24", "dev", "out0"]).status.success());
+        namespaces::ip("link add out0 type veth peer name out1");
+        namespaces::ip("addr add 10.64.3.1/24 dev out0");
         let error = spawn_helper(SUBNET).err();
         assert!(matches!(error, Some(RouteError::SubnetInUse(address)) if address == ip("10.64.3.1")), "{error:?}");
         spawn_helper("10.65.0.0/24").unwrap();
@@ -113,10 +104,7 @@ fn helper_keeps_only_cap_net_admin() {
     if enter_netns(&helper_keeps_only_cap_net_admin) {
         let helper = spawn_helper(SUBNET).unwrap();
         let status = proc_status(&helper);
-        let field = |name: &str| {
-            let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
-            line.trim().to_owned()
-        };
+        let field = |name: &str| status.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim().to_owned();
         let net_admin = format!("{:016x}", 1 << 12);
         assert_eq!(field("CapEff:"), net_admin);
         assert_eq!(field("CapPrm:"), net_admin);
@@ -234,8 +222,7 @@ fn removes_stale_routes_but_not_foreign() {
     if enter_netns(&removes_stale_routes_but_not_foreign) {
         let helper = spawn_helper(SUBNET).unwrap();
         helper.add(ip("10.64.3.11")).unwrap();
-        let foreign = run("ip", &["route", "add", "local", "10.64.3.99/32", "dev", "lo", "table", "local"]);
-        assert!(foreign.status.success(), "{}", String::from_utf8_lossy(&foreign.stderr));
+        namespaces::ip("route add local 10.64.3.99/32 dev lo table local");
         kill(&helper);
         assert!(local_routes().contains("10.64.3.11"));
         let next = spawn_helper(SUBNET).unwrap();
@@ -304,7 +291,7 @@ fn rejects_slot_in_use() {
 #[ignore = "userns: needs user namespaces"]
 fn only_verifies_external_routes() {
     if enter_netns(&only_verifies_external_routes) {
-        assert!(run("ip", &["link", "set", "lo", "up"]).status.success());
+        namespaces::ip("link set lo up");
         let a = ip("10.64.3.11");
         assert!(matches!(Routes::External.ensure(a), Err(RouteError::Missing(_))));
         // Neither `ip_nonlocal_bind` nor a blackhole route counts as a local route.
@@ -312,7 +299,7 @@ fn only_verifies_external_routes() {
         assert!(matches!(Routes::External.ensure(a), Err(RouteError::Missing(_))));
         assert!(run("ip", &["route", "add", "blackhole", SUBNET]).status.success());
         assert!(matches!(Routes::External.ensure(a), Err(RouteError::Missing(_))));
-        assert!(run("ip", &["route", "add", "local", "10.64.3.11/32", "dev", "lo", "table", "local"]).status.success());
+        namespaces::ip("route add local 10.64.3.11/32 dev lo table local");
         Routes::External.ensure(a).unwrap();
         Routes::External.release(a).unwrap();
         assert!(local_routes().contains("10.64.3.11"));

@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
 
-use nova_testkit::{Node, NodeOptions, kernel, wait_until};
+use nova_testkit::{Node, NodeOptions, kernel, supervisor_binary, wait_until};
 
 const PRODUCTION: &str = r#"
 node = { id = "node-1" }
@@ -23,7 +23,7 @@ fn assert_rejected(dir: &Path, sections: &str, remedy: &str) {
     fs::write(dir.join("supervisor.toml"), format!("{PRODUCTION}{sections}")).unwrap();
     for command in ["check", "run"] {
         let mut supervisor = Command::new("timeout");
-        supervisor.arg("60").arg(nova_testkit::supervisor_binary()).args([command, "--config", "supervisor.toml"]);
+        supervisor.arg("60").arg(supervisor_binary()).args([command, "--config", "supervisor.toml"]);
         let output = supervisor.current_dir(dir).output().unwrap();
         let has_remedy = String::from_utf8_lossy(&output.stderr).contains(remedy);
         assert!(output.status.code() == Some(2) && has_remedy, "{command}: {output:?}");

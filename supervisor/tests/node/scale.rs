@@ -9,7 +9,9 @@ use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_testkit::fake_agent::{FakeNodeAgent, SESSION_TIMEOUT, Session, endpoint, port, snapshot};
-use nova_testkit::{EndpointSource, Node, NodeOptions, POD_X, guest_socket, wait_until_within};
+use nova_testkit::{
+    EndpointSource, Node, NodeOptions, POD_X, free_net, guest_socket, raise_fd_limit, wait_until_within,
+};
 
 use crate::pressure::cpu_time;
 
@@ -22,8 +24,7 @@ fn pod_uid(number: u32) -> String {
 }
 
 fn endpoints(numbers: Range<u32>, generation: u64) -> Vec<proto::Endpoint> {
-    static NETS: LazyLock<Vec<String>> =
-        LazyLock::new(|| (0..LARGE_COUNT.div_ceil(250)).map(|_| nova_testkit::free_net()).collect());
+    static NETS: LazyLock<Vec<String>> = LazyLock::new(|| (0..LARGE_COUNT.div_ceil(250)).map(|_| free_net()).collect());
     let vmm_uid = nix::unistd::getuid().as_raw();
     // A long interval keeps repeated health checks out of the measurement.
     let health_check = proto::HealthCheck { interval_ms: 60_000, timeout_ms: 60_000, ..proto::HealthCheck::default() };
@@ -74,7 +75,7 @@ async fn cpu_per_endpoint(
 #[tokio::test]
 #[ignore = "stress: needs root and a free CPU core"]
 async fn cost_per_endpoint_stays_constant() {
-    nova_testkit::raise_fd_limit();
+    raise_fd_limit();
     let node = Node::start_with(NodeOptions { source: EndpointSource::Test, workers: 1, ..NodeOptions::default() });
     link_guest_sockets(&node);
     let before = node.fd_count();
@@ -83,20 +84,10 @@ async fn cost_per_endpoint_stays_constant() {
     let serving = proto::Phase::Serving;
     // CPU time is noisy on a shared machine, so one passing round is enough.
     for round in 1..=MAX_ROUNDS {
-        let small_cost = cpu_per_endpoint(
-            &node,
-            &mut session,
-            endpoints(0..SMALL_COUNT, round),
-            (serving, SMALL_COUNT, SMALL_COUNT),
-        )
-        .await;
-        let large_cost = cpu_per_endpoint(
-            &node,
-            &mut session,
-            endpoints(0..LARGE_COUNT, round),
-            (serving, LARGE_COUNT, LARGE_COUNT - SMALL_COUNT),
-        )
-        .await;
+        let (small, large) = (endpoints(0..SMALL_COUNT, round), endpoints(0..LARGE_COUNT, round));
+        let small_cost = cpu_per_endpoint(&node, &mut session, small, (serving, SMALL_COUNT, SMALL_COUNT)).await;
+        let added = LARGE_COUNT - SMALL_COUNT;
+        let large_cost = cpu_per_endpoint(&node, &mut session, large, (serving, LARGE_COUNT, added)).await;
         let drain_cost =
             cpu_per_endpoint(&node, &mut session, Vec::new(), (proto::Phase::Drained, LARGE_COUNT, LARGE_COUNT)).await;
         println!(

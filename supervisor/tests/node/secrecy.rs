@@ -11,7 +11,7 @@ use nova_testkit::{HTTPS_PORT, Node, NodeOptions, svids, wait_until};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject;
 
-use crate::credentials_support::{AWS, BEARER, CREDENTIALS, SESSION, get, plan, send_request, upstream, write_secret};
+use crate::credentials_support::{AWS, BEARER, CREDENTIALS, SESSION, get, plan, upstream, write_secret};
 
 const ROTATED: &str = "rotated-value-0be5d1";
 const UNUSABLE: &str = "unusable-value-93c7f8";
@@ -125,13 +125,13 @@ fn assert_no_secret_leaks(proc_name: &str) {
     let (dir, upstream) = (node.dir.path(), upstream(&node, "bearer"));
     let wait_for_injection = |value: &str| {
         wait_until("the credential is injected", || {
-            let response = send_request(&node, &get("bearer.test", "/v1/x", ""));
+            let response = node.send_egress(get("bearer.test", "/v1/x", ""));
             response.status == 200 && contains_secret(upstream.received().concat().as_bytes(), value.as_bytes())
         });
     };
     let mut secrets = key_fragments(dir).to_vec();
     // Uses x's key for egress and service-a's key for ingress.
-    assert_eq!(send_request(&node, ORDER_REQUEST).status, 200);
+    assert_eq!(node.send_egress(ORDER_REQUEST).status, 200);
     wait_for_injection(BEARER);
 
     let (x, renewed) = (svids::issue_for(&node.ca, "x"), svids::issue_for(&node.ca, "service-a"));
@@ -142,7 +142,7 @@ fn assert_no_secret_leaks(proc_name: &str) {
     wait_until("the new SVID is active", || {
         node.connect_mtls(Some(&x), HTTPS_PORT).is_ok_and(|tls| tls.server_certificate() == renewed.chain[0])
     });
-    assert_eq!(send_request(&node, ORDER_REQUEST).status, 200);
+    assert_eq!(node.send_egress(ORDER_REQUEST).status, 200);
     wait_for_injection(ROTATED);
 
     svids::write_file(dir, "b.t.key", svids::issue_for(&node.ca, "b").key_pem().as_bytes());

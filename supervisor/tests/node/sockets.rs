@@ -1,33 +1,26 @@
 //! The guest's egress Unix sockets, driven with the hello kinds that the relay sends for them.
 
 use nova_testkit::h2::{H2Conn, H2Response};
-use nova_testkit::{GuestStream, Node, POD_X, Upstream, boot_token, has_fields, read_response, wait_until};
+use nova_testkit::{GuestStream, Node, POD_X, boot_token};
 
 /// Opens a link with the hello of the egress proxy socket.
 fn connect_egress_socket(node: &Node) -> GuestStream {
     node.guest(POD_X).dial(4, boot_token(POD_X), "egress.sock")
 }
 
-fn send_request(link: &mut GuestStream, request: &str) -> nova_testkit::HttpResponse {
-    link.send(request);
-    read_response(link).unwrap()
-}
-
 #[test]
 fn proxies_over_egress_socket() {
     let node = Node::start();
-    let upstream = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let upstream = node.plain_upstream();
     let mut link = connect_egress_socket(&node);
     let get = |path: &str| format!("GET http://plain.test:8080{path} HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
     for path in ["/v1/one", "/v1/two"] {
-        assert_eq!(send_request(&mut link, &get(path)).status, 200);
+        assert_eq!(link.round_trip(get(path)).status, 200);
     }
-    let response = send_request(&mut connect_egress_socket(&node), &get("/../x"));
+    let response = connect_egress_socket(&node).round_trip(get("/../x"));
     assert_eq!(response.status, 400, "{response:?}");
-    let response = send_request(
-        &mut connect_egress_socket(&node),
-        "CONNECT other.test:443 HTTP/1.1\r\nHost: other.test:443\r\n\r\n",
-    );
+    let response =
+        connect_egress_socket(&node).round_trip("CONNECT other.test:443 HTTP/1.1\r\nHost: other.test:443\r\n\r\n");
     assert_eq!(response.status, 403, "{response:?}");
     // As on the proxy port, SOCKS5 is detected by its first byte.
     let mut socks = connect_egress_socket(&node);
@@ -36,26 +29,24 @@ fn proxies_over_egress_socket() {
     std::io::Read::read_exact(&mut socks, &mut auth_method).unwrap();
     assert_eq!(auth_method, [5, 0]);
     drop((socks, link));
-    node.wait_for_records(2, |record| {
-        has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("rule", "x-to-plain")])
-    });
+    node.expect_records(2, &[("kind", "request"), ("verdict", "allow"), ("rule", "x-to-plain")]);
     assert_eq!(upstream.accepted(), 1);
-    wait_until("all connections are closed", || node.open_connections("x") == 0);
+    node.wait_idle(&["x"]);
 }
 
 #[test]
 fn egress_socket_accepts_origin_form() {
     let node = Node::start();
-    let _upstream = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let _upstream = node.plain_upstream();
     // `curl --unix-socket` sends origin-form requests.
     let mut link = connect_egress_socket(&node);
     let get = |path: &str, host: &str| format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n\r\n");
-    assert_eq!(send_request(&mut link, &get("/v1/one", "plain.test:8080")).status, 200);
+    assert_eq!(link.round_trip(get("/v1/one", "plain.test:8080")).status, 200);
     let delete = get("/v1/one", "plain.test:8080").replace("GET", "DELETE");
-    assert_eq!(send_request(&mut link, &delete).status, 403, "each request is authorized separately");
-    assert_eq!(send_request(&mut connect_egress_socket(&node), &get("/v1/one", "other.test:8080")).status, 403);
+    assert_eq!(link.round_trip(&delete).status, 403, "each request is authorized separately");
+    assert_eq!(connect_egress_socket(&node).round_trip(get("/v1/one", "other.test:8080")).status, 403);
     // On the proxy port, an origin-form request addresses the supervisor itself.
-    assert_eq!(send_request(&mut node.connect_proxy(POD_X), &get("/v1/one", "plain.test:8080")).status, 400);
+    assert_eq!(node.send_egress(get("/v1/one", "plain.test:8080")).status, 400);
 }
 
 #[test]
@@ -63,8 +54,8 @@ fn egress_hello_requires_name_and_token() {
     let node = Node::start();
     assert!(node.guest(POD_X).dial(4, boot_token(POD_X), "").is_closed());
     assert!(node.guest(POD_X).dial(4, [0; 16], "egress.sock").is_closed());
-    node.wait_for_records(1, |record| has_fields(record, &[("reason", "bad_hello")]));
-    node.wait_for_records(1, |record| has_fields(record, &[("reason", "wrong_token")]));
+    node.expect_record(&[("reason", "bad_hello")]);
+    node.expect_record(&[("reason", "wrong_token")]);
 }
 
 /// Makes a gRPC call with the given `:authority` and returns the first response.
@@ -96,17 +87,13 @@ fn explains_grpc_authority_mismatch() {
         let reply = grpc_call(dependency(), authority);
         assert_eq!(reply.get("grpc-status"), Some("3"), "{reply:?}");
         let message = grpc_message(&reply);
-        assert!(
-            message.contains("authority") && message.contains(&format!("http://{authority}/v1.Orders")),
-            "{message}"
-        );
+        assert!(message.contains("authority"), "{message}");
+        assert!(message.contains(&format!("http://{authority}/v1.Orders")), "{message}");
     }
-    node.wait_for_records(3, |record| {
-        has_fields(record, &[("reason", "bad_destination"), ("detail", "authority_mismatch")])
-    });
+    node.expect_records(3, &[("reason", "bad_destination"), ("detail", "authority_mismatch")]);
     // With the correct authority, the call reaches the policy.
     assert_eq!(grpc_call(dependency(), "service-a.t.nova").get("grpc-status"), Some("7"));
-    node.wait_for_records(1, |record| has_fields(record, &[("reason", "l7_mismatch")]));
+    node.expect_record(&[("reason", "l7_mismatch")]);
 }
 
 #[test]
@@ -117,8 +104,6 @@ fn routes_grpc_by_authority() {
     let text = grpc_message(&reply);
     assert!(text.contains("no rule") && text.contains("http://localhost/v1.Orders/Get"), "{text}");
     assert_eq!(grpc_call(connect_egress_socket(&node), "service-a.t.nova:8443").get("grpc-status"), Some("7"));
-    node.wait_for_records(1, |record| has_fields(record, &[("reason", "no_grant"), ("dest_host", "localhost")]));
-    node.wait_for_records(1, |record| {
-        has_fields(record, &[("reason", "l7_mismatch"), ("dest_host", "service-a.t.nova")])
-    });
+    node.expect_record(&[("reason", "no_grant"), ("dest_host", "localhost")]);
+    node.expect_record(&[("reason", "l7_mismatch"), ("dest_host", "service-a.t.nova")]);
 }

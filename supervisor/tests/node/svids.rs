@@ -1,13 +1,11 @@
 //! Operator-visible status of the node's SVIDs, and the effect of clock jumps on them.
 
 use std::fs;
-use std::io::Write;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::process::Command;
 
 use nova_testkit::fake_spire::FakeSpireAgent;
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, issue_cert, wait_until};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, TlsClient, issue_cert, wait_until};
 use serde_json::json;
 
 use crate::secrecy::contains_secret;
@@ -37,9 +35,7 @@ pub(crate) fn start_agent() -> (FakeSpireAgent, tempfile::TempDir, String) {
 
 /// Runs an admin subcommand and returns its standard output.
 fn run_command(node: &Node, name: &str) -> String {
-    let mut command = Command::new(nova_testkit::supervisor_binary());
-    let output = command.arg(name).arg("--socket").arg(node.dir.path().join("admin.sock")).output().unwrap();
-    String::from_utf8(output.stdout).unwrap()
+    String::from_utf8(node.cli(&[name]).stdout).unwrap()
 }
 
 #[test]
@@ -49,7 +45,7 @@ fn reports_svid_source_and_ttl() {
         Node::start_with(NodeOptions { identity: format!("{identity}max_ttl = \"10m\"\n"), ..NodeOptions::default() });
     let ttl = node.endpoint("b").unwrap()["svid_ttl_seconds"].as_u64().unwrap();
     assert!((3000..=3600).contains(&ttl), "{ttl}");
-    let ready = node.admin(&json!({"op": "ready"})).unwrap();
+    let ready = node.ready();
     assert_eq!((&ready["ready"], &ready["identity"]["source"]), (&json!(true), &json!("spire")), "{ready}");
     assert!(node.warnings().contains("longer than max_ttl (10m)"), "{ready}");
     let metrics = run_command(&node, "metrics");
@@ -60,15 +56,12 @@ fn reports_svid_source_and_ttl() {
 
     // A waiting endpoint names the selector that has no SVID.
     agent.set_svids("nova:pod_uid:pod-b", &[]);
-    wait_until("b is waiting for an SVID", || {
-        node.endpoint("b").is_some_and(|row| row["reason"] == "waiting_for_svid")
-    });
-    let row = node.endpoint("b").unwrap();
+    let row = node.wait_for_endpoint("b", |row| row["reason"] == "waiting_for_svid");
     let message = row["message"].as_str().unwrap();
     assert!(message.contains("nova:pod_uid:pod-b") && row["svid_ttl_seconds"].is_null(), "{row}");
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"), "other endpoints keep serving");
     agent.stop();
-    wait_until("the agent outage is reported", || node.warnings().contains("start the SPIRE agent"));
+    node.wait_for_warning("start the SPIRE agent");
 }
 
 #[test]
@@ -84,9 +77,8 @@ fn never_logs_keys_from_agent() {
     agent.set_response("nova:pod_uid:pod-x", nova_testkit::fake_spire::SvidResponse::Svids(vec![mismatched], vec![]));
     wait_until("the key is rejected", || node.log().contains("do not match"));
     let client_svid = issue_cert(&agent.ca, &spiffe_id("x"), "x.nova");
-    let is_renewed = |tls: nova_testkit::TlsClient| tls.server_certificate() == renewed.chain[0];
-    let call =
-        || nova_testkit::TlsClient::connect(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(31)), Some(&client_svid));
+    let is_renewed = |tls: TlsClient| tls.server_certificate() == renewed.chain[0];
+    let call = || TlsClient::connect(&node.ip(99), &node.addr(31, HTTPS_PORT), Some(&client_svid));
     wait_until("the new SVID is active", || call().is_ok_and(is_renewed));
     let log = fs::read(node.dir.path().join("stderr")).unwrap();
     assert!(contains_secret(&log, b"TRACE"));
@@ -105,8 +97,7 @@ fn find_libfaketime() -> PathBuf {
 #[test]
 #[ignore = "interop: needs faketime"]
 fn logs_clock_jump_and_keeps_connections() {
-    let library = find_libfaketime();
-    let library: &'static str = Box::leak(library.display().to_string().into_boxed_str());
+    let library: &'static str = find_libfaketime().display().to_string().leak();
     let env = vec![
         ("LD_PRELOAD", library),
         ("FAKETIME_TIMESTAMP_FILE", "DIR/clock"),
@@ -125,10 +116,7 @@ fn logs_clock_jump_and_keeps_connections() {
         node.log().lines().any(|line| line.contains("system clock jumped") && line.contains(direction))
     };
     wait_until("the forward jump is logged", || jumped("forward"));
-    let after_jump = node.connect_mtls(Some(&x), HTTPS_PORT).and_then(|mut tls| {
-        tls.write_all(ORDER_REQUEST.as_bytes())?;
-        tls.read_response()
-    });
+    let after_jump = node.try_ingress(&x, ORDER_REQUEST);
     assert!(after_jump.is_err(), "new connections with an expired certificate must be rejected");
     established.iter_mut().for_each(|tls| assert_eq!(tls.round_trip(ORDER_REQUEST).status, 200));
 

@@ -9,8 +9,14 @@ use std::time::{Duration, SystemTime};
 
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, IssuedCertificate};
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, TlsClient, dial, has_fields, issue_cert, wait_until};
+use nova_testkit::{
+    HTTPS_PORT, Node, NodeOptions, TlsClient, assert_all_fields, client_config, client_config_with_versions,
+    has_fields, issue_cert, wait_until,
+};
 use rustls::HandshakeKind;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::version::{TLS12, TLS13};
 use serde_json::json;
 
 const EDGE_PORT: u16 = 9443;
@@ -82,21 +88,17 @@ fn presented_certificate(node: &Node) -> Vec<u8> {
 #[test]
 fn denies_unlisted_source_before_parsing() {
     let node = Node::start_with(plan());
-    let address = format!("{}:{EDGE_PORT}", node.ip(21));
+    let address = node.addr(21, EDGE_PORT);
     // An SVID that is allowed on other ports is ignored here.
     for svid in [None, Some(node.svid("x"))] {
         let mut tls = TlsClient::connect(&node.ip(50), &address, svid.as_ref()).unwrap();
         let _ = tls.write_all(b"this is not even HTTP\r\n\r\n");
         assert!(tls.read_response().is_err());
     }
-    let denials =
-        node.wait_for_records(2, |record| has_fields(record, &[("direction", "ingress"), ("verdict", "deny")]));
-    assert!(
-        denials.iter().all(|record| has_fields(record, &[("kind", "connection"), ("reason", "no_grant")])),
-        "{denials:#?}"
-    );
+    let denials = node.expect_records(2, &[("direction", "ingress"), ("verdict", "deny")]);
+    assert_all_fields(&denials, &[("kind", "connection"), ("reason", "no_grant")]);
     assert!(denials.iter().all(|record| record["peer"].is_null() && record["input"]["peer"].is_null()), "{denials:#?}");
-    assert!(node.guest(POD_A).app.requests().is_empty());
+    assert!(node.app_requests().is_empty());
 }
 
 #[test]
@@ -110,11 +112,11 @@ fn identifies_client_by_address_only() {
     assert_eq!(tls.round_trip(ORDER_REQUEST.replace("GET", "POST")).status, 403);
     assert_eq!(tls.conn().alpn_protocol(), None, "the client offered no ALPN protocol");
     drop(tls);
-    let received = node.guest(POD_A).app.requests();
+    let received = node.app_requests();
     assert_eq!(received.len(), 1);
     assert!(!received[0].to_ascii_lowercase().contains("x-forwarded-client-cert"), "{}", received[0]);
     assert!(received[0].to_ascii_lowercase().contains(&format!("x-forwarded-for: {}", node.ip(99))), "{}", received[0]);
-    let allowed = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "allow")]));
+    let allowed = node.expect_record(&[("kind", "request"), ("verdict", "allow")]);
     assert!(has_fields(&allowed, &[("rule", "outside-to-edge")]) && allowed["peer"].is_null(), "{allowed}");
 
     let mut opaque = node.connect_mtls(None, TCP_PORT).unwrap();
@@ -128,7 +130,7 @@ fn strips_bearer_token_when_configured() {
         ORDER_REQUEST.replace("\r\n\r\n", "\r\nAuthorization: Bearer client-token\r\nX-Fine: fine\r\n\r\n");
     assert_eq!(node.connect_mtls(None, SVID_PORT).unwrap().round_trip(&with_token).status, 200);
     assert_eq!(node.connect_mtls(None, EDGE_PORT).unwrap().round_trip(&with_token).status, 200);
-    let received = node.guest(POD_A).app.requests();
+    let received = node.app_requests();
     assert!(!received[0].contains("client-token") && received[0].contains("fine"), "{}", received[0]);
     assert!(received[1].contains("client-token"), "{}", received[1]);
 }
@@ -136,10 +138,10 @@ fn strips_bearer_token_when_configured() {
 #[test]
 fn presents_named_certificate_or_svid() {
     let node = Node::start_with(plan());
-    let named = pem_to_der(&fs::read(node.dir.path().join("edge/tls.crt")).unwrap());
+    let named = CertificateDer::from_pem_file(node.dir.path().join("edge/tls.crt")).unwrap().to_vec();
     assert_eq!(presented_certificate(&node), named);
     let tls_certificate = node.connect_mtls(None, SVID_PORT).unwrap().server_certificate();
-    let mtls_certificate = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap().server_certificate();
+    let mtls_certificate = node.connect_https().server_certificate();
     assert_eq!(tls_certificate, mtls_certificate, "both ports should present the SVID");
     assert_ne!(tls_certificate.to_vec(), named);
 }
@@ -153,15 +155,15 @@ fn keeps_old_pair_when_new_one_is_invalid() {
     fs::create_dir(dir.join("v2")).unwrap();
     fs::write(dir.join("v2/tls.crt"), new.chain_pem()).unwrap();
     swap_mount(&node, "v2");
-    wait_until("the missing key is reported", || node.warnings().contains("tls.key"));
+    node.wait_for_warning("tls.key");
     assert_eq!(presented_certificate(&node), original);
     // The matching key, but world-readable.
     write_key(&dir.join("v2/tls.key"), &new, 0o644);
-    wait_until("the world-readable key is reported", || node.warnings().contains("0644"));
+    node.wait_for_warning("0644");
     assert_eq!(presented_certificate(&node), original);
     // A key that does not match the certificate.
     write_key(&dir.join("v2/tls.key"), &issue_edge_certificate(&node.ca), 0o400);
-    wait_until("the mismatched key is reported", || node.warnings().contains("do not match"));
+    node.wait_for_warning("do not match");
     assert_eq!(presented_certificate(&node), original);
     write_key(&dir.join("v2/tls.key"), &new, 0o600);
     wait_until("the new pair is active", || presented_certificate(&node) == new.chain[0].to_vec());
@@ -199,10 +201,7 @@ fn reloads_swapped_secret_mount() {
 fn fails_to_bind_with_unknown_certificate() {
     let node = Node::start_with(plan());
     node.edit_endpoint("service-a", json!({"ports": {"edge": {"certificate": "gone"}}}));
-    wait_until("the missing certificate is reported", || {
-        node.endpoint("service-a").is_some_and(|row| row.to_string().contains("gone"))
-    });
-    let row = node.endpoint("service-a").unwrap();
+    let row = node.wait_for_endpoint("service-a", |row| row.to_string().contains("gone"));
     assert_eq!(row["reason"], "bind_failed", "{row}");
 }
 
@@ -210,6 +209,7 @@ fn fails_to_bind_with_unknown_certificate() {
 fn limits_versions_and_cipher_suites() {
     let node = Node::start_with(plan());
     let negotiate = |port: u16, versions: &[u16], suites: &[u16]| send_client_hello(&node, port, versions, suites);
+    let accepted = |version, suite| HelloOutcome::ServerHello { version, suite };
     let protocol_version = HelloOutcome::Alert(70);
     let handshake_failure = HelloOutcome::Alert(40);
     for port in [EDGE_PORT, HTTPS_PORT, TCP_PORT] {
@@ -226,23 +226,15 @@ fn limits_versions_and_cipher_suites() {
             assert_eq!(negotiate(port, &[0x0303], &[suite]), handshake_failure, "{suite:04x} on {port}");
         }
         for suite in [0xc02b, 0xc02c, 0xcca9] {
-            assert_eq!(
-                negotiate(port, &[0x0303], &[suite]),
-                HelloOutcome::ServerHello { version: 0x0303, suite },
-                "on {port}"
-            );
+            assert_eq!(negotiate(port, &[0x0303], &[suite]), accepted(0x0303, suite), "on {port}");
         }
         let preferred = negotiate(port, &[0x0304, 0x0303], &[0xc02b, 0x1301]);
-        assert_eq!(preferred, HelloOutcome::ServerHello { version: 0x0304, suite: 0x1301 }, "TLS 1.3 is preferred");
+        assert_eq!(preferred, accepted(0x0304, 0x1301), "TLS 1.3 is preferred");
     }
     for port in [EDGE_PORT, SVID_PORT, HTTPS_PORT, TCP_PORT] {
         assert_eq!(negotiate(port, &[0x0304], &[0x1304, 0x1305]), handshake_failure, "CCM on {port}");
         for suite in [0x1301, 0x1302, 0x1303] {
-            assert_eq!(
-                negotiate(port, &[0x0304], &[suite]),
-                HelloOutcome::ServerHello { version: 0x0304, suite },
-                "on {port}"
-            );
+            assert_eq!(negotiate(port, &[0x0304], &[suite]), accepted(0x0304, suite), "on {port}");
         }
     }
 }
@@ -250,15 +242,11 @@ fn limits_versions_and_cipher_suites() {
 #[test]
 fn never_resumes_sessions() {
     let node = Node::start_with(plan());
-    for (port, version) in [
-        (EDGE_PORT, &rustls::version::TLS13),
-        (SVID_PORT, &rustls::version::TLS12),
-        (SVID_PORT, &rustls::version::TLS13),
-    ] {
+    for (port, version) in [(EDGE_PORT, &TLS13), (SVID_PORT, &TLS12), (SVID_PORT, &TLS13)] {
         // Share one configuration, and with it the client's session cache, between both connections.
-        let config = nova_testkit::client_config_with_versions(None, &[version]);
+        let config = client_config_with_versions(None, &[version]);
         for _ in 0..2 {
-            let tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).unwrap();
+            let tcp = node.connect_tcp(port).unwrap();
             let mut tls = TlsClient::handshake(tcp, Arc::clone(&config), "service-a.t.nova").unwrap();
             assert_eq!(tls.round_trip(ORDER_REQUEST).status, 200);
             assert_eq!(tls.conn().handshake_kind(), Some(HandshakeKind::Full), "{port} {version:?}");
@@ -271,11 +259,10 @@ fn never_resumes_sessions() {
 fn negotiates_alpn_by_port_protocol() {
     let node = Node::start_with(plan());
     let alpn = |port: u16, offered: &[&str]| {
-        let mut config = rustls::ClientConfig::clone(&nova_testkit::client_config(None));
+        let mut config = rustls::ClientConfig::clone(&client_config(None));
         config.alpn_protocols = offered.iter().map(|name| name.as_bytes().to_vec()).collect();
-        let tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).unwrap();
-        let tls = TlsClient::handshake(tcp, Arc::new(config), "service-a.t.nova").ok()?;
-        tls.conn().alpn_protocol().map(|name| String::from_utf8_lossy(name).into_owned())
+        let tcp = node.connect_tcp(port).unwrap();
+        TlsClient::handshake(tcp, Arc::new(config), "service-a.t.nova").ok()?.alpn()
     };
     assert_eq!(alpn(EDGE_PORT, &["http/1.1"]).as_deref(), Some("http/1.1"));
     assert_eq!(alpn(EDGE_PORT, &["smtp", "ftp"]), None);
@@ -297,27 +284,21 @@ fn negotiates_alpn_by_port_protocol() {
 #[test]
 fn requires_client_cert_on_tls12_and_tls13() {
     let node = Node::start_with(plan());
-    for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
+    for version in [&TLS12, &TLS13] {
         let connect = |svid: Option<&IssuedCertificate>| {
-            let tcp = dial(&node.ip(99), &format!("{}:{MTLS12_PORT}", node.ip(21))).unwrap();
-            TlsClient::handshake(tcp, nova_testkit::client_config_with_versions(svid, &[version]), "service-a.t.nova")
+            let tcp = node.connect_tcp(MTLS12_PORT).unwrap();
+            TlsClient::handshake(tcp, client_config_with_versions(svid, &[version]), "service-a.t.nova")
         };
-        let result = connect(None).and_then(|mut tls| {
-            let _ = tls.write_all(ORDER_REQUEST.as_bytes());
-            tls.read_response()
-        });
+        let result = connect(None).and_then(|mut tls| tls.try_round_trip(ORDER_REQUEST));
         assert!(result.is_err(), "{version:?}: {result:?}");
         let untrusted = issue_cert(&DevCa::generate().unwrap(), "spiffe://dev.invalid/t/t/w/x", "x.t.nova");
-        let result = connect(Some(&untrusted)).and_then(|mut tls| {
-            let _ = tls.write_all(ORDER_REQUEST.as_bytes());
-            tls.read_response()
-        });
+        let result = connect(Some(&untrusted)).and_then(|mut tls| tls.try_round_trip(ORDER_REQUEST));
         assert!(result.is_err(), "{version:?}: {result:?}");
         assert_eq!(connect(Some(&node.svid("x"))).unwrap().round_trip(ORDER_REQUEST).status, 200, "{version:?}");
     }
-    node.wait_for_records(2, |record| has_fields(record, &[("verdict", "deny"), ("reason", "no_client_cert")]));
-    node.wait_for_records(2, |record| has_fields(record, &[("verdict", "deny"), ("reason", "peer_untrusted")]));
-    assert_eq!(node.guest(POD_A).app.requests().len(), 2);
+    node.expect_records(2, &[("verdict", "deny"), ("reason", "no_client_cert")]);
+    node.expect_records(2, &[("verdict", "deny"), ("reason", "peer_untrusted")]);
+    assert_eq!(node.app_requests().len(), 2);
 }
 
 /// The server's response to a hand-built ClientHello.
@@ -329,7 +310,7 @@ enum HelloOutcome {
 }
 
 fn send_client_hello(node: &Node, port: u16, versions: &[u16], suites: &[u16]) -> HelloOutcome {
-    let mut tcp = dial(&node.ip(99), &format!("{}:{port}", node.ip(21))).unwrap();
+    let mut tcp = node.connect_tcp(port).unwrap();
     tcp.write_all(&client_hello(versions, suites)).unwrap();
     let mut head = [0; 5];
     if tcp.read_exact(&mut head).is_err() {
@@ -406,9 +387,4 @@ fn parse_server_hello(record: &[u8]) -> HelloOutcome {
         assert_eq!(session_id_len, 0, "server assigned a resumable session ID");
     }
     HelloOutcome::ServerHello { version, suite }
-}
-
-fn pem_to_der(text: &[u8]) -> Vec<u8> {
-    use rustls::pki_types::pem::PemObject;
-    rustls::pki_types::CertificateDer::from_pem_slice(text).unwrap().to_vec()
 }

@@ -5,7 +5,10 @@ use std::sync::{Arc, LazyLock};
 
 use nova_testkit::h2::{H2Conn, request_headers};
 use nova_testkit::tokens::{ISSUER, IssuerKey, now, sign};
-use nova_testkit::{HttpResponse, Node, NodeOptions, POD_A, TlsClient, has_fields, read_request, wait_until};
+use nova_testkit::{
+    HttpResponse, Node, NodeOptions, POD_A, TlsClient, assert_fields, client_config, decision_input, read_request,
+    wait_until,
+};
 use serde_json::{Value, json};
 
 const EDGE_PORT: u16 = 9443;
@@ -72,12 +75,12 @@ fn returns_401_without_required_token() {
     assert_eq!(response.header("www-authenticate").as_deref(), Some("Bearer realm=\"nova\""));
     assert!(!response.text().contains("issuer.test") && !response.text().contains("alice"), "{response:?}");
     let record = audit_record_for(&node, &response);
-    assert!(has_fields(&record, &[("kind", "request"), ("verdict", "deny"), ("reason", "token_missing")]), "{record}");
+    assert_fields(&record, &[("kind", "request"), ("verdict", "deny"), ("reason", "token_missing")]);
     // Other authentication schemes count as a missing token.
     let basic = request("GET", None).replace("\r\n\r\n", "\r\nAuthorization: Basic YTpi\r\n\r\n");
     let response = node.connect_mtls(None, EDGE_PORT).unwrap().round_trip(basic);
     assert_eq!((response.status, audit_record_for(&node, &response)["reason"].as_str()), (401, Some("token_missing")));
-    assert!(node.guest(POD_A).app.requests().is_empty());
+    assert!(node.app_requests().is_empty());
 }
 
 #[test]
@@ -101,18 +104,12 @@ fn rejects_invalid_token_on_any_rule() {
             assert_eq!(challenge.as_deref(), Some("Bearer realm=\"nova\", error=\"invalid_token\""), "{detail}");
             assert!(!response.text().contains(detail), "the response must not reveal the detail: {response:?}");
             let record = audit_record_for(&node, &response);
-            assert!(
-                has_fields(&record, &[("verdict", "deny"), ("reason", "token_invalid"), ("detail", detail)]),
-                "{record}"
-            );
+            assert_fields(&record, &[("verdict", "deny"), ("reason", "token_invalid"), ("detail", detail)]);
         }
     }
-    assert!(node.guest(POD_A).app.requests().is_empty());
-    assert_eq!(
-        send_request(&node, MIXED_PORT, "GET", None).status,
-        200,
-        "without a token, the CIDR rule allows the request"
-    );
+    assert!(node.app_requests().is_empty());
+    let status = send_request(&node, MIXED_PORT, "GET", None).status;
+    assert_eq!(status, 200, "without a token, the CIDR rule allows the request");
 }
 
 #[test]
@@ -130,10 +127,10 @@ fn audits_token_subject_and_issuer() {
         let response = tls.round_trip(request("GET", Some(&token_for(subject))));
         assert_eq!(response.status, status, "{peer}");
         let record = match status {
-            200 => node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("rule", "alice")])),
+            200 => node.expect_record(&[("kind", "request"), ("rule", "alice")]),
             _ => audit_record_for(&node, &response),
         };
-        assert!(has_fields(&record, &[("peer", peer), ("peer_ca", ISSUER)]), "{record}");
+        assert_fields(&record, &[("peer", peer), ("peer_ca", ISSUER)]);
     }
     // An unverified subject is not recorded as the peer.
     let mallory = IssuerKey::ec("k1");
@@ -151,12 +148,10 @@ fn rejects_duplicate_authorization_headers() {
             request("GET", Some(first)).replace("\r\n\r\n", &format!("\r\nauthorization: Bearer {second}\r\n\r\n"));
         let response = node.connect_mtls(None, EDGE_PORT).unwrap().round_trip(duplicated);
         assert_eq!(response.status, 401, "{response:?}");
-        assert!(has_fields(
-            &audit_record_for(&node, &response),
-            &[("reason", "token_invalid"), ("detail", "token_repeated")]
-        ));
+        let record = audit_record_for(&node, &response);
+        assert_fields(&record, &[("reason", "token_invalid"), ("detail", "token_repeated")]);
     }
-    assert!(node.guest(POD_A).app.requests().is_empty());
+    assert!(node.app_requests().is_empty());
 }
 
 #[test]
@@ -164,9 +159,8 @@ fn records_claims_but_not_token() {
     let node = start();
     let valid = token(|_| {});
     assert_eq!(send_request(&node, EDGE_PORT, "GET", Some(&valid)).status, 200);
-    let record = node
-        .wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("rule", "alice")]));
-    assert_eq!(nova_testkit::decision_input(&record)["jwt"], json!({"issuer": ISSUER, "subject": "alice"}), "{record}");
+    let record = node.expect_record(&[("kind", "request"), ("verdict", "allow"), ("rule", "alice")]);
+    assert_eq!(decision_input(&record)["jwt"], json!({"issuer": ISSUER, "subject": "alice"}), "{record}");
     // Other subjects and roles are denied.
     let bob = send_request(&node, EDGE_PORT, "GET", Some(&token(|claims| claims["sub"] = "bob".into())));
     assert_eq!(bob.status, 403, "{bob:?}");
@@ -174,33 +168,28 @@ fn records_claims_but_not_token() {
     assert_eq!(guest.status, 403, "{guest:?}");
     let admin = token(|claims| (claims["role"], claims["sub"]) = (json!(["x", "ops"]), "carol".into()));
     assert_eq!(send_request(&node, EDGE_PORT, "DELETE", Some(&admin)).status, 200);
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("rule", "admins")]));
+    let record = node.expect_record(&[("kind", "request"), ("rule", "admins")]);
     let expected = json!({"issuer": ISSUER, "subject": "carol", "claims": {"role": ["x", "ops"]}});
-    assert_eq!(nova_testkit::decision_input(&record)["jwt"], expected, "{record}");
+    assert_eq!(decision_input(&record)["jwt"], expected, "{record}");
     // Replay needs only the record, not the token or the issuer's keys.
     let replayed = node.admin(&json!({"op": "replay", "decision_id": record["decision_id"]})).unwrap();
-    assert_eq!(
-        (&replayed["then"]["verdict"], &replayed["then"]["rule"]),
-        (&json!("allow"), &json!("admins")),
-        "{replayed}"
-    );
+    assert_eq!(replayed["then"]["verdict"], "allow", "{replayed}");
+    assert_eq!(replayed["then"]["rule"], "admins", "{replayed}");
     // Tokens reach neither the logs nor the app.
     let log = fs::read_to_string(node.dir.path().join("audit.jsonl")).unwrap();
     for secret in [valid.as_str(), admin.as_str(), "kept-out"] {
         assert!(!log.contains(secret) && !node.log().contains(secret));
     }
-    let received = node.guest(POD_A).app.requests();
-    assert!(
-        received.len() == 2 && received.iter().all(|request| !request.to_ascii_lowercase().contains("authorization")),
-        "{received:?}"
-    );
+    let received = node.app_requests();
+    assert_eq!(received.len(), 2, "{received:?}");
+    assert!(received.iter().all(|request| !request.to_ascii_lowercase().contains("authorization")), "{received:?}");
 }
 
 #[test]
 fn requires_both_cidr_and_token() {
     let node = start();
     let admin = token(|claims| claims["role"] = "admin".into());
-    let address = format!("{}:{EDGE_PORT}", node.ip(21));
+    let address = node.addr(21, EDGE_PORT);
     let mut tls = TlsClient::connect(&node.ip(50), &address, None).unwrap();
     assert_eq!(tls.round_trip(request("DELETE", Some(&admin))).status, 403);
     assert_eq!(tls.round_trip(request("GET", Some(&admin))).status, 200, "alice's rule has no CIDR condition");
@@ -211,12 +200,9 @@ fn requires_both_cidr_and_token() {
 fn forwards_token_on_port_without_jwt_rules() {
     let node = start();
     assert_eq!(send_request(&node, OPEN_PORT, "GET", Some("of.the.app")).status, 200);
-    assert!(
-        node.guest(POD_A).app.requests()[0].contains("Authorization: Bearer of.the.app")
-            || node.guest(POD_A).app.requests()[0].contains("authorization: Bearer of.the.app")
-    );
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("rule", "open")]));
-    assert!(nova_testkit::decision_input(&record)["jwt"].is_null(), "{record}");
+    assert!(node.app_requests()[0].contains("authorization: Bearer of.the.app"));
+    let record = node.expect_record(&[("kind", "request"), ("rule", "open")]);
+    assert!(decision_input(&record)["jwt"].is_null(), "{record}");
 }
 
 #[test]
@@ -227,18 +213,15 @@ fn token_expiry_affects_only_new_requests() {
     // Long enough to be accepted on a busy machine.
     let short_lived = token(|claims| claims["exp"] = (now() + 6).into());
     tls.send(request("GET", Some(&short_lived)));
-    wait_until("the app receives the request", || node.guest(POD_A).app.requests().len() == 1);
+    wait_until("the app receives the request", || node.app_requests().len() == 1);
     // Poll on a second connection so that the first one's response stays in flight.
     wait_until("the token expires", || other.round_trip(request("DELETE", Some(&short_lived))).status == 401);
     release.send(()).unwrap();
     assert_eq!(tls.read_response().unwrap().text(), "first-last");
     let response = tls.round_trip(request("GET", Some(&short_lived)));
     assert_eq!(response.status, 401, "the decision must not be served from the cache");
-    assert!(has_fields(
-        &audit_record_for(&node, &response),
-        &[("reason", "token_invalid"), ("detail", "token_expired")]
-    ));
-    assert_eq!(node.guest(POD_A).app.requests().len(), 1);
+    assert_fields(&audit_record_for(&node, &response), &[("reason", "token_invalid"), ("detail", "token_expired")]);
+    assert_eq!(node.app_requests().len(), 1);
 }
 
 #[test]
@@ -248,7 +231,7 @@ fn reloads_jwks_and_ignores_invalid_file() {
     let valid = token(|_| {});
     assert_eq!(tls.round_trip(request("GET", Some(&valid))).status, 200);
     node.write_file("jwks.json", b"{\"keys\": [");
-    wait_until("the invalid file is reported", || node.warnings().contains("jwks.json"));
+    node.wait_for_warning("jwks.json");
     assert_eq!(tls.round_trip(request("GET", Some(&valid))).status, 200);
     node.write_file("jwks.json", jwks(&IssuerKey::ec("k2")).as_bytes());
     // Withdrawing the key also invalidates a token that was just accepted on this connection.
@@ -259,9 +242,9 @@ fn reloads_jwks_and_ignores_invalid_file() {
 #[test]
 fn authenticates_each_h2_stream() {
     let node = start();
-    let mut config = rustls::ClientConfig::clone(&nova_testkit::client_config(None));
+    let mut config = rustls::ClientConfig::clone(&client_config(None));
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let tcp = nova_testkit::dial(&node.ip(99), &format!("{}:{EDGE_PORT}", node.ip(21))).unwrap();
+    let tcp = node.connect_tcp(EDGE_PORT).unwrap();
     let tls = TlsClient::handshake(tcp, Arc::new(config), "service-a.t.nova").unwrap();
     let mut h2 = H2Conn::client(tls);
     let bearer = |token: &str| format!("Bearer {token}");
@@ -276,14 +259,12 @@ fn authenticates_each_h2_stream() {
     assert_eq!(send_stream(3, &[("authorization", &valid)]).status(), 200);
     assert_eq!(send_stream(5, &[("authorization", &bob)]).status(), 403);
     let duplicated = send_stream(7, &[("authorization", &valid), ("authorization", &valid)]);
-    assert_eq!(
-        (duplicated.status(), duplicated.get("www-authenticate")),
-        (401, Some("Bearer realm=\"nova\", error=\"invalid_token\""))
-    );
+    assert_eq!(duplicated.status(), 401);
+    assert_eq!(duplicated.get("www-authenticate"), Some("Bearer realm=\"nova\", error=\"invalid_token\""));
     let grpc = send_stream(9, &[("content-type", "application/grpc"), ("authorization", "Bearer x")]);
     assert_eq!((grpc.status(), grpc.get("grpc-status")), (200, Some("16")));
     assert_eq!(send_stream(11, &[("authorization", &valid)]).status(), 200);
-    assert_eq!(node.guest(POD_A).app.requests().len(), 2);
+    assert_eq!(node.app_requests().len(), 2);
 }
 
 #[test]
@@ -304,10 +285,7 @@ fn closes_websocket_on_token_expiry() {
     assert_eq!(anonymous.round_trip(handshake(None)).status, 401);
     assert_eq!(tls.round_trip(handshake(Some(&short_lived))).status, 101);
     assert!(tls.is_closed());
-    let close = node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("direction", "ingress")]));
-    assert!(
-        has_fields(&close, &[("close", "token_invalid"), ("detail", "token_expired"), ("rule", "sockets")]),
-        "{close}"
-    );
-    assert!(!node.guest(POD_A).app.requests().join("").to_ascii_lowercase().contains("authorization"));
+    let close = node.expect_record(&[("kind", "close"), ("direction", "ingress")]);
+    assert_fields(&close, &[("close", "token_invalid"), ("detail", "token_expired"), ("rule", "sockets")]);
+    assert!(!node.app_requests().join("").to_ascii_lowercase().contains("authorization"));
 }

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use nova_supervisor::identity::IssuedCertificate;
 use nova_testkit::{
-    AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, RULES, TlsClient, has_fields, read_head, read_request,
-    read_response, serve_ok, wait_until, yaml_patch,
+    AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, RULES, TlsClient, assert_fields, dial, has_fields,
+    raise_fd_limit, read_head, read_request, read_response, serve_echo, serve_ok, wait_until, yaml_patch,
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
 const WEBSOCKET_RULE: &str = "
   - id: x-to-a-sockets
@@ -29,7 +29,7 @@ fn start() -> Node {
 }
 
 fn start_with(plan: NodeOptions) -> Node {
-    Node::start_with(NodeOptions { rules: format!("{}{WEBSOCKET_RULE}", plan.rules), ..plan })
+    Node::start_with(plan.with_rules(WEBSOCKET_RULE))
 }
 
 fn handshake_for(path: &str, upgrade: &str) -> String {
@@ -53,13 +53,7 @@ fn echo(mut link: GuestStream, app: &AppLog) {
         return serve_ok(link, app);
     }
     link.send(SWITCHING_PROTOCOLS);
-    let mut buffer = [0; 4096];
-    while let Ok(read @ 1..) = link.read(&mut buffer) {
-        if link.write_all(&buffer[..read]).is_err() {
-            return;
-        }
-    }
-    link.finish();
+    serve_echo(link, app);
 }
 
 /// Opens a WebSocket to the echo app with `svid` and checks one round trip.
@@ -78,45 +72,34 @@ fn assert_echoes(tls: &mut TlsClient) {
     assert_eq!(&echoed, b"ping");
 }
 
-fn is_closed(tls: &mut TlsClient) -> bool {
-    !matches!(tls.read(&mut [0; 16]), Ok(1..))
-}
-
-fn audit_record(node: &Node, id: &str) -> Value {
-    node.wait_for_record(|record| record["decision_id"] == id)
-}
-
 #[test]
 fn denies_websocket_without_grant() {
     let node = start();
     node.guest(POD_A).serve(echo);
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     for upgrade in ["websocket", "WebSocket"] {
         let response = tls.round_trip(handshake_for("/v1/orders/1", upgrade));
         assert_eq!(response.status, 403, "{response:?}");
         assert!(response.header("upgrade").is_none(), "{response:?}");
-        let record = audit_record(&node, &response.decision_id());
-        assert!(
-            has_fields(&record, &[("kind", "request"), ("verdict", "deny"), ("reason", "l7_mismatch")]),
-            "{record}"
-        );
+        let record = node.expect_record(&[("decision_id", &response.decision_id())]);
+        assert_fields(&record, &[("kind", "request"), ("verdict", "deny"), ("reason", "l7_mismatch")]);
         assert_eq!(record["input"]["upgrade"], "websocket", "{record}");
     }
-    assert!(node.guest(POD_A).app.requests().is_empty());
+    assert!(node.app_requests().is_empty());
     // Bytes after a denied handshake are parsed as the next request and authorized separately.
     let denied = ORDER_REQUEST.replace("GET", "DELETE");
     tls.send(format!("{}{denied}{ORDER_REQUEST}", handshake_for("/v1/orders/1", "websocket")));
     for status in [403, 403, 200] {
         assert_eq!(tls.read_response().unwrap().status, status);
     }
-    assert_eq!(node.guest(POD_A).app.requests().len(), 1);
+    assert_eq!(node.app_requests().len(), 1);
     assert!(node.audit_records().iter().all(|record| record["kind"] != "open"));
 }
 
 #[test]
 fn strips_non_websocket_upgrades() {
     let node = start();
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     for upgrade in ["h2c", "TLS/1.0", "evil", "websocket, h2c", "h2c\r\nUpgrade: websocket"] {
         for path in ["/ws/room", "/v1/orders/1"] {
             let response = tls.round_trip(handshake_for(path, upgrade));
@@ -127,7 +110,7 @@ fn strips_non_websocket_upgrades() {
     assert_eq!(tls.round_trip(without_connection_option).status, 200);
     let post = handshake_for("/v1/orders/1", "websocket").replace("GET", "POST");
     assert_eq!(tls.round_trip(post.replace("\r\n\r\n", "\r\nContent-Length: 0\r\n\r\n")).status, 200);
-    let received = node.guest(POD_A).app.requests().join("").to_ascii_lowercase();
+    let received = node.app_requests().join("").to_ascii_lowercase();
     assert!(!received.contains("upgrade") && !received.contains("\r\nconnection:"), "{received}");
 }
 
@@ -153,15 +136,12 @@ fn returns_502_for_invalid_101() {
                 let _ = link.read_remaining();
             }
         });
-        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+        let mut tls = node.connect_https();
         let response = tls.round_trip(request);
         assert_eq!(response.status, 502, "{switch}: {response:?}");
         assert!(!response.text().contains("EVIL") && response.header("upgrade").is_none(), "{response:?}");
-        let record = audit_record(&node, &response.decision_id());
-        assert!(
-            has_fields(&record, &[("kind", "request"), ("verdict", "error"), ("reason", "upstream_malformed")]),
-            "{record}"
-        );
+        let record = node.expect_record(&[("decision_id", &response.decision_id())]);
+        assert_fields(&record, &[("kind", "request"), ("verdict", "error"), ("reason", "upstream_malformed")]);
         // The bad upstream connection must not be reused for the next request.
         node.guest(POD_A).serve(serve_ok);
         assert_eq!(tls.round_trip(ORDER_REQUEST).status, 200, "after {switch}");
@@ -173,16 +153,14 @@ fn returns_502_for_invalid_101() {
 fn reuses_connection_after_declined_upgrade() {
     let node = start();
     node.guest(POD_A).serve(serve_ok);
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     tls.send(format!("{}{ORDER_REQUEST}", handshake()));
     for line in ["GET /ws/room HTTP/1.1", "GET /v1/orders/1 HTTP/1.1"] {
         let response = tls.read_response().unwrap();
         assert!(response.status == 200 && response.text() == line, "{response:?}");
     }
     assert_eq!(node.guest(POD_A).app.connections.load(std::sync::atomic::Ordering::Relaxed), 1);
-    let records = node.wait_for_records(2, |record| {
-        has_fields(record, &[("kind", "request"), ("direction", "ingress"), ("close", "done")])
-    });
+    let records = node.expect_records(2, &[("kind", "request"), ("direction", "ingress"), ("close", "done")]);
     assert_eq!(records[0]["status"], 200, "{records:?}");
     // The connection closes cleanly even though an earlier request asked for an upgrade.
     tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nConnection: close\r\n\r\n");
@@ -204,9 +182,8 @@ fn forwards_frame_sent_with_handshake() {
             }
             let _ = link.read_remaining();
         });
-        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
-        tls.send(format!("{}first client frame!", handshake()));
-        let response = read_response(&mut tls).unwrap();
+        let mut tls = node.connect_https();
+        let response = tls.round_trip(format!("{}first client frame!", handshake()));
         assert_eq!(response.status, 101, "{response:?}");
         let field = |name: &str| response.header(name).unwrap_or_default();
         assert!(field("connection").eq_ignore_ascii_case("upgrade") && field("upgrade") == "websocket", "{response:?}");
@@ -214,8 +191,8 @@ fn forwards_frame_sent_with_handshake() {
         let mut first = [0; 16];
         tls.read_exact(&mut first).unwrap();
         assert_eq!(&first, b"first app frame!");
-        wait_until("the app receives the client's frame", || node.guest(POD_A).app.requests().len() == 2);
-        let received = node.guest(POD_A).app.requests();
+        wait_until("the app receives the client's frame", || node.app_requests().len() == 2);
+        let received = node.app_requests();
         assert_eq!(received[1], "first client frame!");
         let head = received[0].to_ascii_lowercase();
         for header_line in
@@ -246,30 +223,26 @@ fn transfers_and_audits_large_payloads() {
             let _ = link.read_remaining();
             link.finish();
         });
-        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+        let mut tls = node.connect_https();
         assert_eq!(tls.round_trip(handshake()).status, 101);
         tls.send(pattern(1));
         let mut payload = vec![0; SIZE];
         tls.read_exact(&mut payload).unwrap();
         assert!(payload == pattern(2), "payload differs from the one sent by the app");
-        assert_eq!(node.guest(POD_A).app.requests(), ["intact"]);
+        assert_eq!(node.app_requests(), ["intact"]);
         // While open, the WebSocket is listed and has an `open` audit record.
         assert_eq!(node.connections().len(), 1);
         let open = node.wait_for_record(|record| record["kind"] == "open");
-        assert!(has_fields(&open, &[("verdict", "allow"), ("rule", "x-to-a-sockets"), ("path", "/ws/room")]), "{open}");
+        assert_fields(&open, &[("verdict", "allow"), ("rule", "x-to-a-sockets"), ("path", "/ws/room")]);
         assert!(open["close"].is_null(), "the WebSocket is still open: {open}");
         tls.close_notify();
         assert_eq!(tls.read(&mut [0; 16]).unwrap(), 0);
         let close = node.wait_for_record(|record| record["kind"] == "close");
         assert_eq!(close["decision_id"], open["decision_id"]);
         assert!(close["bytes_in"] == SIZE && close["bytes_out"] == SIZE && close["status"] == 101, "{close}");
-        assert!(
-            has_fields(&close, &[("close", "done"), ("method", "GET")]) && close["duration_us"].as_u64() > Some(0),
-            "{close}"
-        );
-        node.wait_for_record(|record| {
-            has_fields(record, &[("kind", "connection"), ("direction", "ingress"), ("close", "done")])
-        });
+        assert_fields(&close, &[("close", "done"), ("method", "GET")]);
+        assert!(close["duration_us"].as_u64() > Some(0), "{close}");
+        node.expect_record(&[("kind", "connection"), ("direction", "ingress"), ("close", "done")]);
         assert!(node.audit_records().iter().all(|record| record["kind"] != "request"), "{:#?}", node.audit_records());
     }
 }
@@ -290,20 +263,18 @@ fn supports_half_close() {
             link.send("final response");
             link.finish();
         });
-        let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+        let mut tls = node.connect_https();
         assert_eq!(tls.round_trip(handshake()).status, 101);
         tls.send("final request");
         tls.close_notify();
-        wait_until("the app reads EOF", || node.guest(POD_A).app.requests() == ["final request"]);
+        wait_until("the app reads EOF", || node.app_requests() == ["final request"]);
         release.send(()).unwrap();
         let mut remaining = Vec::new();
         tls.read_to_end(&mut remaining).unwrap();
         assert_eq!(remaining, b"final response");
         let close = node.wait_for_record(|record| record["kind"] == "close");
-        assert!(
-            has_fields(&close, &[("close", "done")]) && close["bytes_in"] == 13 && close["bytes_out"] == 14,
-            "{close}"
-        );
+        assert_fields(&close, &[("close", "done")]);
+        assert!(close["bytes_in"] == 13 && close["bytes_out"] == 14, "{close}");
     }
 }
 
@@ -323,11 +294,11 @@ fn never_pools_upgraded_connection() {
     websocket.read_exact(&mut echoed).unwrap();
     assert_eq!(echoed, ORDER_REQUEST.as_bytes());
     websocket.close_notify();
-    assert!(is_closed(&mut websocket));
+    assert!(websocket.is_closed());
     node.wait_for_record(|record| record["kind"] == "close");
     let response = other.round_trip(ORDER_REQUEST);
     assert!(response.status == 200 && response.text() == "GET /v1/orders/1 HTTP/1.1", "{response:?}");
-    assert_eq!(node.guest(POD_A).app.requests().len(), 3);
+    assert_eq!(node.app_requests().len(), 3);
 }
 
 #[test]
@@ -338,21 +309,16 @@ fn closes_websocket_when_grant_is_revoked() {
     let mut tls = open_websocket(&node, &x);
     let mut other = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
     assert_eq!(other.round_trip(ORDER_REQUEST).status, 200);
-    node.publish(&format!("{RULES}{WEBSOCKET_RULE}"));
+    let rules = format!("{RULES}{WEBSOCKET_RULE}");
+    node.publish(&rules);
     assert_echoes(&mut tls);
     // Revoke only the upgrade. The handshake request itself stays allowed.
-    node.publish(&yaml_patch::edit_rule(
-        &format!("{RULES}{WEBSOCKET_RULE}"),
-        "x-to-a-sockets",
-        json!({"upgrade": null}),
-    ));
-    assert!(is_closed(&mut tls));
+    node.publish(&yaml_patch::edit_rule(&rules, "x-to-a-sockets", json!({"upgrade": null})));
+    assert!(tls.is_closed());
     let close = node.wait_for_record(|record| record["kind"] == "close");
-    assert!(
-        has_fields(&close, &[("close", "policy_revoked")]) && close["bytes_in"] == 8 && close["bytes_out"] == 8,
-        "{close}"
-    );
-    node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("close", "policy_revoked")]));
+    assert_fields(&close, &[("close", "policy_revoked")]);
+    assert!(close["bytes_in"] == 8 && close["bytes_out"] == 8, "{close}");
+    node.expect_record(&[("kind", "connection"), ("close", "policy_revoked")]);
     assert_eq!(other.round_trip(ORDER_REQUEST).status, 200, "ordinary requests are still allowed");
     assert_eq!(other.round_trip(handshake()).status, 403);
 }
@@ -366,7 +332,7 @@ fn closes_websocket_after_drain_timeout() {
     node.drain("service-a");
     wait_until("the endpoint is draining", || node.stage("service-a").as_deref() == Some("draining"));
     assert_echoes(&mut tls);
-    assert!(is_closed(&mut tls));
+    assert!(tls.is_closed());
     let close = node.wait_for_record(|record| record["kind"] == "close");
     assert!(has_fields(&close, &[("close", "draining")]) && close["bytes_in"] == 8, "{close}");
     wait_until("the endpoint is drained", || node.endpoint("service-a").is_none_or(|row| row["phase"] == "DRAINED"));
@@ -379,9 +345,9 @@ fn closes_websocket_on_peer_expiry() {
     let id = nova_proto::ids::SpiffeId::new("spiffe://dev.invalid/t/t/w/x").unwrap();
     let short_lived = node.ca.issue(&id, "x.t.nova", Duration::from_secs(8)).unwrap();
     let mut tls = open_websocket(&node, &short_lived);
-    assert!(is_closed(&mut tls));
+    assert!(tls.is_closed());
     let close = node.wait_for_record(|record| record["kind"] == "close");
-    assert!(has_fields(&close, &[("close", "peer_expired")]), "{close}");
+    assert_fields(&close, &[("close", "peer_expired")]);
 }
 
 #[test]
@@ -399,13 +365,13 @@ fn skips_upgrade_if_peer_expires_meanwhile() {
     let short_lived = node.ca.issue(&id, "x.t.nova", Duration::from_secs(6)).unwrap();
     let mut tls = node.connect_mtls(Some(&short_lived), HTTPS_PORT).unwrap();
     tls.send(format!("{}first frame", handshake()));
-    wait_until("the app receives the handshake", || node.guest(POD_A).app.requests().len() == 1);
+    wait_until("the app receives the handshake", || node.app_requests().len() == 1);
     let mut received = Vec::new();
     let _ = tls.read_to_end(&mut received);
-    wait_until("the app's connection closes", || node.guest(POD_A).app.requests().len() == 2);
-    assert!(!node.guest(POD_A).app.requests()[1].contains("Ok(1"), "{:?}", node.guest(POD_A).app.requests());
-    let record = node.wait_for_record(|record| has_fields(record, &[("path", "/ws/room")]));
-    assert!(has_fields(&record, &[("kind", "request"), ("close", "peer_expired")]), "{record}");
+    wait_until("the app's connection closes", || node.app_requests().len() == 2);
+    assert!(!node.app_requests()[1].contains("Ok(1"), "{:?}", node.app_requests());
+    let record = node.expect_record(&[("path", "/ws/room")]);
+    assert_fields(&record, &[("kind", "request"), ("close", "peer_expired")]);
     assert!(node.audit_records().iter().all(|record| record["kind"] != "open"));
 }
 
@@ -420,13 +386,13 @@ fn applies_bandwidth_limit_and_idle_timeout() {
             let _ = link.read_remaining();
         }
     });
-    let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
+    let mut tls = node.connect_https();
     let started = std::time::Instant::now();
     assert_eq!(tls.round_trip(handshake()).status, 101);
     tls.read_exact(&mut vec![0; 250_000]).unwrap();
     // A burst of 100,000 bytes, then 150,000 bytes in 1.5 s.
     assert!(started.elapsed() >= Duration::from_millis(1_400), "{:?}", started.elapsed());
-    assert!(is_closed(&mut tls), "the idle WebSocket should be closed");
+    assert!(tls.is_closed(), "the idle WebSocket should be closed");
     let close = node.wait_for_record(|record| record["kind"] == "close");
     assert!(has_fields(&close, &[("close", "idle_timeout")]) && close["bytes_out"] == 250_000, "{close}");
 }
@@ -434,7 +400,7 @@ fn applies_bandwidth_limit_and_idle_timeout() {
 #[test]
 fn completes_slow_read_after_ignored_upgrade() {
     const LENGTH: usize = 6_000_000;
-    let node = Node::start_with(crate::http1::broken_responses::with_plain_port());
+    let node = Node::start_with(NodeOptions::default().with_plain_port());
     node.guest(POD_A).serve(|mut link, _| {
         if read_request(&mut link).is_ok() {
             let head = format!("HTTP/1.1 200 OK\r\nContent-Length: {LENGTH}\r\n\r\n");
@@ -442,7 +408,7 @@ fn completes_slow_read_after_ignored_upgrade() {
             let _ = link.write_all(head.as_bytes()).and_then(|()| link.write_all(&vec![b'x'; LENGTH]));
         }
     });
-    let mut tcp = nova_testkit::dial(&node.ip(97), &format!("{}:8080", node.ip(21))).unwrap();
+    let mut tcp = dial(&node.ip(97), &node.addr(21, 8080)).unwrap();
     let request = "GET /v1/orders/1 HTTP/1.1\r\nHost: service-a\r\nConnection: close, Upgrade\r\nUpgrade: h2c\r\n\r\n";
     tcp.write_all(request.as_bytes()).unwrap();
     // Long enough for every buffer along the path to fill up.
@@ -455,15 +421,14 @@ fn completes_slow_read_after_ignored_upgrade() {
 
 #[test]
 fn evicts_idle_connections_past_websockets() {
-    nova_testkit::raise_fd_limit();
+    raise_fd_limit();
     // A queued connection tries one eviction every 100 ms for ten seconds, too few attempts to get through all 120
     // WebSockets.
-    let node =
-        start_with(NodeOptions::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 125}})));
+    let node = start_with(NodeOptions::default().with_limits("service-a", json!({"max_connections": 125})));
     node.guest(POD_A).serve(echo);
     let x = node.svid("x");
     let _sockets: Vec<_> = (0..120).map(|_| open_websocket(&node, &x)).collect();
-    let connect = |octet| TlsClient::connect(&node.ip(octet), &format!("{}:{HTTPS_PORT}", node.ip(21)), Some(&x));
+    let connect = |octet| TlsClient::connect(&node.ip(octet), &node.addr(21, HTTPS_PORT), Some(&x));
     let _idle = [98; 5].map(|octet| connect(octet).unwrap());
     wait_until("the connection limit is reached", || node.open_connections("service-a") == 125);
     assert_eq!(connect(97).unwrap().round_trip(ORDER_REQUEST).status, 200);

@@ -4,9 +4,11 @@
 use std::io::{Read, Write};
 use std::time::Duration;
 
-use nova_testkit::h2::{Event, GOAWAY, H2Conn};
-use nova_testkit::tls_upstream::{LeafCert, TlsUpstream, dns, serve_h2, server_tls_config};
-use nova_testkit::{GuestStream, Node, NodeOptions, POD_B, POD_X, RULES, has_fields, issue_cert, read_response};
+use nova_testkit::h2::{Event, GOAWAY, H2Conn, find_field};
+use nova_testkit::tls_upstream::{LeafCert, TlsUpstream, dns, serve_h2};
+use nova_testkit::{
+    GuestStream, Node, NodeOptions, POD_B, POD_X, RULES, Upstream, assert_fields, read_head, read_response,
+};
 use serde_json::json;
 
 const H2_FIRST: &[&str] = &["h2", "http/1.1"];
@@ -15,23 +17,10 @@ fn get(host: &str, path: &str) -> String {
     format!("GET http://{host}{path} HTTP/1.1\r\nHost: {host}\r\n\r\n")
 }
 
-fn send_request(link: &mut GuestStream, request: &str) -> nova_testkit::HttpResponse {
-    link.send(request);
-    read_response(link).unwrap()
-}
-
-fn api_address(node: &Node) -> String {
-    format!("{}:9443", node.ip(80))
-}
-
-fn api_certificate(node: &Node) -> nova_supervisor::identity::IssuedCertificate {
-    issue_cert(&node.web_ca, "spiffe://web/api", "api.test")
-}
-
 #[test]
 fn multiplexes_http1_requests_over_h2() {
     let node = Node::start();
-    let host = TlsUpstream::start_ok(&api_address(&node), server_tls_config(&api_certificate(&node), H2_FIRST));
+    let host = node.api_upstream(H2_FIRST);
     let mut link = node.connect_proxy(POD_X);
     for number in 0..5 {
         let path = format!("/v1/{number}?q=a%20b");
@@ -56,17 +45,15 @@ fn multiplexes_http1_requests_over_h2() {
         }
     }
     // Every record has the upstream address, including those of requests on a pooled connection.
-    let records = node.wait_for_records(5, |record| {
-        has_fields(record, &[("direction", "egress"), ("kind", "request"), ("verdict", "allow")])
-    });
-    assert!(records.iter().all(|record| record["dest_addr"] == api_address(&node)), "{records:#?}");
+    let records = node.expect_records(5, &[("direction", "egress"), ("kind", "request"), ("verdict", "allow")]);
+    assert!(records.iter().all(|record| record["dest_addr"] == node.addr(80, 9443)), "{records:#?}");
 }
 
 #[test]
 fn coalesces_concurrent_dials() {
     let node = Node::start();
-    let config = server_tls_config(&api_certificate(&node), H2_FIRST);
-    let host = TlsUpstream::start(&api_address(&node), config, |connection, tls| {
+    let config = node.web_tls_config("api.test", H2_FIRST);
+    let host = TlsUpstream::start(&node.addr(80, 9443), config, |connection, tls| {
         // Any redundant dial during this delay would show up as an extra connection.
         std::thread::sleep(Duration::from_millis(300));
         serve_h2(connection, tls, |_, _| vec![(":status", "200")]);
@@ -86,13 +73,13 @@ fn coalesces_concurrent_dials() {
 #[test]
 fn falls_back_to_http1() {
     let node = Node::start();
-    let host = TlsUpstream::start_ok(&api_address(&node), server_tls_config(&api_certificate(&node), &["http/1.1"]));
+    let host = node.api_upstream(&["http/1.1"]);
     for alpn in [&["http/1.1"][..], &[]] {
-        host.set_config(server_tls_config(&api_certificate(&node), alpn));
+        host.set_config(node.web_tls_config("api.test", alpn));
         let before = host.upstream.accepted();
         let mut links: Vec<_> = (0..8).map(|_| node.connect_proxy(POD_X)).collect();
         for link in &mut links {
-            assert_eq!(send_request(link, &get("api.test:9443", "/v1/a")).status, 200);
+            assert_eq!(link.round_trip(get("api.test:9443", "/v1/a")).status, 200);
         }
         let request = host.log.requests().pop().unwrap();
         assert_eq!(request.alpn, alpn.first().copied().unwrap_or_default());
@@ -101,9 +88,9 @@ fn falls_back_to_http1() {
         node.publish(RULES);
     }
     // Once the upstream enables HTTP/2, the next connection uses it.
-    host.set_config(server_tls_config(&api_certificate(&node), H2_FIRST));
+    host.set_config(node.web_tls_config("api.test", H2_FIRST));
     node.publish(RULES);
-    assert_eq!(send_request(&mut node.connect_proxy(POD_X), &get("api.test:9443", "/v1/a")).status, 200);
+    assert_eq!(node.send_egress(get("api.test:9443", "/v1/a")).status, 200);
     assert_eq!(host.log.requests().pop().unwrap().alpn, "h2");
 }
 
@@ -111,14 +98,14 @@ fn falls_back_to_http1() {
 fn isolates_pools_per_workload() {
     let rules = format!("{RULES}{}", api_rule("b", "api.test"));
     let node = Node::start_with(NodeOptions { rules: rules.clone(), ..NodeOptions::default() });
-    let host = TlsUpstream::start_ok(&api_address(&node), server_tls_config(&api_certificate(&node), H2_FIRST));
+    let host = node.api_upstream(H2_FIRST);
     for alpn in [H2_FIRST, &["http/1.1"]] {
-        host.set_config(server_tls_config(&api_certificate(&node), alpn));
+        host.set_config(node.web_tls_config("api.test", alpn));
         node.publish(&rules);
         for _ in 0..6 {
             for pod in [POD_X, POD_B] {
                 let head = format!("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: a\r\nx-pod: {pod}\r\n\r\n");
-                assert_eq!(send_request(&mut node.connect_proxy(pod), &head).status, 200);
+                assert_eq!(node.connect_proxy(pod).round_trip(&head).status, 200);
             }
         }
     }
@@ -153,16 +140,16 @@ fn never_coalesces_across_hosts() {
     let shared_certificate =
         LeafCert::issued_by(&node.web_ca, |params| params.subject_alt_names = dns(&["api.test", "up.test"]));
     let host =
-        TlsUpstream::start(&api_address(&node), shared_certificate.server_config(H2_FIRST), |connection, tls| {
+        TlsUpstream::start(&node.addr(80, 9443), shared_certificate.server_config(H2_FIRST), |connection, tls| {
             serve_h2(connection, tls, |_, head| {
                 vec![(":status", if head.contains("/v1/misdirected") { "421" } else { "200" })]
             });
         });
     let mut link = node.connect_proxy(POD_X);
-    assert_eq!(send_request(&mut link, &get("api.test:9443", "/v1/a")).text(), "0");
-    assert_eq!(send_request(&mut link, &get("up.test:9443", "/v1/a")).text(), "1");
-    assert_eq!(send_request(&mut link, &get("api.test:9443", "/v1/b")).text(), "0");
-    let response = send_request(&mut link, &get("api.test:9443", "/v1/misdirected"));
+    assert_eq!(link.round_trip(get("api.test:9443", "/v1/a")).text(), "0");
+    assert_eq!(link.round_trip(get("up.test:9443", "/v1/a")).text(), "1");
+    assert_eq!(link.round_trip(get("api.test:9443", "/v1/b")).text(), "0");
+    let response = link.round_trip(get("api.test:9443", "/v1/misdirected"));
     assert_eq!((response.status, response.text().as_str()), (421, "0"));
     let requests = host.log.requests();
     assert_eq!((requests.len(), host.upstream.accepted()), (4, 2), "421 must not be retried on another connection");
@@ -175,15 +162,15 @@ fn never_coalesces_across_hosts() {
 #[test]
 fn flushes_pool_on_new_bundle() {
     let node = Node::start();
-    let host = TlsUpstream::start_ok(&api_address(&node), server_tls_config(&api_certificate(&node), H2_FIRST));
+    let host = node.api_upstream(H2_FIRST);
     for (round, alpn) in [H2_FIRST, &["http/1.1"]].into_iter().enumerate() {
-        host.set_config(server_tls_config(&api_certificate(&node), alpn));
+        host.set_config(node.web_tls_config("api.test", alpn));
         for step in 0..2 {
             node.publish(RULES);
             let mut link = node.connect_proxy(POD_X);
             let new_connection_id = (2 * round + step).to_string();
             for _ in 0..3 {
-                assert_eq!(send_request(&mut link, &get("api.test:9443", "/v1/a")).text(), new_connection_id);
+                assert_eq!(link.round_trip(get("api.test:9443", "/v1/a")).text(), new_connection_id);
             }
         }
     }
@@ -193,22 +180,17 @@ fn flushes_pool_on_new_bundle() {
 #[test]
 fn stops_reusing_connection_after_goaway() {
     let node = Node::start();
-    let config = server_tls_config(&api_certificate(&node), H2_FIRST);
-    let host = TlsUpstream::start(&api_address(&node), config, |connection, tls| {
-        let Ok(mut h2) = H2Conn::server(tls) else { return };
-        while let Ok(event) = h2.next_event() {
-            let Event::Headers { stream, fields, .. } = event else { continue };
-            connection.record_fields(&fields);
-            h2.headers(stream, &[(":status", "200")], false);
-            let mut goaway = stream.to_be_bytes().to_vec();
-            goaway.extend(0_u32.to_be_bytes());
-            h2.send(GOAWAY, 0, 0, &goaway);
-            h2.data(stream, b"bye", true);
-        }
+    let config = node.web_tls_config("api.test", H2_FIRST);
+    let host = TlsUpstream::start_h2(&node.addr(80, 9443), config, |_, h2, stream, _| {
+        h2.headers(stream, &[(":status", "200")], false);
+        let mut goaway = stream.to_be_bytes().to_vec();
+        goaway.extend(0_u32.to_be_bytes());
+        h2.send(GOAWAY, 0, 0, &goaway);
+        h2.data(stream, b"bye", true);
     });
     let mut link = node.connect_proxy(POD_X);
     for _ in 0..4 {
-        let response = send_request(&mut link, &get("api.test:9443", "/v1/a"));
+        let response = link.round_trip(get("api.test:9443", "/v1/a"));
         assert_eq!((response.status, response.text().as_str()), (200, "bye"), "{response:?}");
     }
     assert_eq!(host.log.connections(), [0, 1, 2, 3]);
@@ -217,8 +199,8 @@ fn stops_reusing_connection_after_goaway() {
 #[test]
 fn streams_bodies_and_trailers() {
     let node = Node::start();
-    let config = server_tls_config(&api_certificate(&node), H2_FIRST);
-    let host = TlsUpstream::start(&api_address(&node), config, |connection, tls| {
+    let config = node.web_tls_config("api.test", H2_FIRST);
+    let host = TlsUpstream::start(&node.addr(80, 9443), config, |connection, tls| {
         let Ok(mut h2) = H2Conn::server(tls) else { return };
         while let Ok(event) = h2.next_event() {
             match event {
@@ -246,7 +228,7 @@ fn streams_bodies_and_trailers() {
          Transfer-Encoding: chunked\r\n\r\n",
     );
     link.send("4\r\nping\r\n");
-    let head = nova_testkit::read_head(&mut link).unwrap();
+    let head = read_head(&mut link).unwrap();
     assert!(head.starts_with("HTTP/1.1 200"), "{head}");
     assert_eq!(read_chunk(&mut link), "4\r\nping\r\n");
     link.send("4\r\npong\r\n");
@@ -255,10 +237,8 @@ fn streams_bodies_and_trailers() {
     let mut trailers = vec![0; "0\r\nx-sum: 3\r\ngrpc-status: 0\r\n\r\n".len()];
     link.read_exact(&mut trailers).unwrap();
     let trailers = String::from_utf8_lossy(&trailers).to_ascii_lowercase();
-    assert!(
-        trailers.starts_with("0\r\n") && trailers.contains("x-sum: 3") && trailers.contains("grpc-status: 0"),
-        "{trailers}"
-    );
+    assert!(trailers.starts_with("0\r\n"), "{trailers}");
+    assert!(trailers.contains("x-sum: 3") && trailers.contains("grpc-status: 0"), "{trailers}");
     let requests = host.log.requests();
     assert!(requests[0].has_line("te: trailers") && requests[1].has_line("x-end: 1"), "{requests:#?}");
     assert!(!requests[0].head.contains("transfer-encoding"), "{requests:#?}");
@@ -267,20 +247,15 @@ fn streams_bodies_and_trailers() {
 #[test]
 fn forwards_trailers_after_sized_body() {
     let node = Node::start();
-    let _host =
-        TlsUpstream::start(&api_address(&node), server_tls_config(&api_certificate(&node), H2_FIRST), |_, tls| {
-            let Ok(mut h2) = H2Conn::server(tls) else { return };
-            while let Ok(event) = h2.next_event() {
-                let Event::Headers { stream, fields, .. } = event else { continue };
-                let announced = nova_testkit::h2::find_field(&fields, ":path") == Some("/v1/announced");
-                let trailer_header = [("trailer", "x-sum")];
-                let head = [&[(":status", "200"), ("content-length", "4")], &trailer_header[..usize::from(announced)]]
-                    .concat();
-                h2.headers(stream, &head, nova_testkit::h2::find_field(&fields, ":method") == Some("HEAD"));
-                h2.data(stream, b"fine", false);
-                h2.headers(stream, &[("x-sum", "4")], true);
-            }
-        });
+    let config = node.web_tls_config("api.test", H2_FIRST);
+    let _host = TlsUpstream::start_h2(&node.addr(80, 9443), config, |_, h2, stream, fields| {
+        let announced = find_field(fields, ":path") == Some("/v1/announced");
+        let trailer_header = [("trailer", "x-sum")];
+        let head = [&[(":status", "200"), ("content-length", "4")], &trailer_header[..usize::from(announced)]].concat();
+        h2.headers(stream, &head, find_field(fields, ":method") == Some("HEAD"));
+        h2.data(stream, b"fine", false);
+        h2.headers(stream, &[("x-sum", "4")], true);
+    });
     let fetch = |path: &str, version: &str, extra_headers: &str| {
         let mut link = node.connect_proxy(POD_X);
         link.send(format!(
@@ -299,10 +274,8 @@ fn forwards_trailers_after_sized_body() {
         ("/v1/silent", "1.1", accepts_trailers),
     ] {
         let response = fetch(path, version, extra_headers);
-        assert!(
-            response.contains("content-length: 4") && response.ends_with("\r\n\r\nfine"),
-            "{path} {version}: {response}"
-        );
+        assert!(response.contains("content-length: 4"), "{path} {version}: {response}");
+        assert!(response.ends_with("\r\n\r\nfine"), "{path} {version}: {response}");
     }
 }
 
@@ -317,21 +290,15 @@ fn read_chunk(link: &mut GuestStream) -> String {
 fn originates_opaque_tls_without_alpn() {
     let originate_tls = json!({"to": {"ca": "web-ca"}, "tls": "originate"});
     let node = Node::start_with(NodeOptions::default().edit_rule("x-to-tcp", originate_tls));
-    let certificate = issue_cert(&node.web_ca, "spiffe://web/tcp", "tcp.test");
-    let host = TlsUpstream::start(
-        &format!("{}:5432", node.ip(80)),
-        server_tls_config(&certificate, H2_FIRST),
-        |connection, mut tls| {
-            let mut bytes = [0; 4];
-            if tls.read_exact(&mut bytes).is_ok() {
-                connection.record(String::from_utf8_lossy(&bytes).into_owned());
-                let _ = tls.write_all(b"pong");
-            }
-        },
-    );
-    let mut link = node.connect_proxy(POD_X);
-    link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n");
-    assert!(nova_testkit::read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
+    let config = node.web_tls_config("tcp.test", H2_FIRST);
+    let host = TlsUpstream::start(&node.addr(80, 5432), config, |connection, mut tls| {
+        let mut bytes = [0; 4];
+        if tls.read_exact(&mut bytes).is_ok() {
+            connection.record(String::from_utf8_lossy(&bytes).into_owned());
+            let _ = tls.write_all(b"pong");
+        }
+    });
+    let mut link = node.open_tunnel(POD_X, "tcp.test:5432");
     link.send("ping");
     let mut reply = [0; 4];
     link.read_exact(&mut reply).unwrap();
@@ -344,22 +311,13 @@ fn originates_opaque_tls_without_alpn() {
 fn defaults_to_443_only_when_originating_tls() {
     let plaintext_rule = "  - id: x-to-bare\n    tenant: t\n    from: {workload: x}\n    to: {external: bare.test, port: 443, addresses: \
                 [NET.80/32]}\n    http: {methods: [GET], paths: ['/**']}\n    tls: none\n";
-    let node = Node::start_with(NodeOptions {
-        rules: format!("{RULES}{plaintext_rule}"),
-        hosts: vec![("bare.test".to_owned(), "NET.80".to_owned())],
-        ..NodeOptions::default()
-    });
-    std::net::TcpListener::bind(format!("{}:443", node.ip(90)))
-        .expect("this test requires permission to bind port 443");
-    let upstream = nova_testkit::Upstream::http(&format!("{}:443", node.ip(80)));
+    let node = Node::start_with(NodeOptions::default().with_rules(plaintext_rule).with_host("bare.test", "NET.80"));
+    std::net::TcpListener::bind(node.addr(90, 443)).expect("this test requires permission to bind port 443");
+    let upstream = Upstream::http(&node.addr(80, 443));
     let mut link = node.connect_proxy(POD_X);
-    assert_eq!(send_request(&mut link, &get("bare.test", "/a")).status, 403);
-    let record = node.wait_for_record(|record| has_fields(record, &[("dest_host", "bare.test"), ("kind", "request")]));
-    assert!(has_fields(&record, &[("verdict", "deny"), ("reason", "no_grant")]), "{record}");
+    assert_eq!(link.round_trip(get("bare.test", "/a")).status, 403);
+    let record = node.expect_record(&[("dest_host", "bare.test"), ("kind", "request")]);
+    assert_fields(&record, &[("verdict", "deny"), ("reason", "no_grant")]);
     assert_eq!(upstream.accepted(), 0);
-    assert_eq!(
-        send_request(&mut link, &get("bare.test:443", "/a")).status,
-        200,
-        "an explicit port 443 matches the rule"
-    );
+    assert_eq!(link.round_trip(get("bare.test:443", "/a")).status, 200, "an explicit port 443 matches the rule");
 }

@@ -1,33 +1,26 @@
 //! Upstream connection handling for gRPC, WebSockets, injected credentials and calls between workloads.
 
 use std::io::{Read, Write};
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use nova_proto::ids::SpiffeId;
-use nova_supervisor::identity::{DevCa, IssuedCertificate};
+use nova_supervisor::identity::DevCa;
 use nova_testkit::h2::{Event, GOAWAY, H2Conn, H2Response, REFUSED_STREAM, find_field};
 use nova_testkit::tls_upstream::{TlsServer, TlsUpstream, UpstreamConn, server_tls_config};
 use nova_testkit::{
-    AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RULES, Shared, has_fields, issue_cert, read_head,
-    read_response, svids, wait_until, yaml_patch,
+    AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, RULES, Shared, assert_fields, has_fields,
+    read_head, read_request, read_response, svids, wait_until, yaml_patch,
 };
 use serde_json::json;
 
-use crate::credentials_support::BEARER;
+use crate::credentials_support::{BEARER, address, get, plan, write_secret};
 
 const GET_METHOD: &str = "/orders.v1.Orders/Get";
+const SERVICE_A_REQUEST: &str =
+    "GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n";
 const H2_FIRST: &[&str] = &["h2", "http/1.1"];
-
-/// Opens a CONNECT tunnel from x and starts HTTP/2 inside it.
-fn tunnel(node: &Node, authority: &str) -> H2Conn<GuestStream> {
-    let mut link = node.connect_proxy(POD_X);
-    link.send(format!("CONNECT {authority} HTTP/1.1\r\nHost: {authority}\r\n\r\n"));
-    assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
-    H2Conn::client(link)
-}
 
 fn request_head<'a>(method: &'a str, authority: &'a str, path: &'a str) -> Vec<(&'a str, &'a str)> {
     let mut fields = vec![(":method", method), (":scheme", "http"), (":authority", authority), (":path", path)];
@@ -35,10 +28,6 @@ fn request_head<'a>(method: &'a str, authority: &'a str, path: &'a str) -> Vec<(
         fields.extend([("content-type", "application/grpc"), ("te", "trailers"), ("grpc-timeout", "5S")]);
     }
     fields
-}
-
-fn api_certificate(node: &Node) -> IssuedCertificate {
-    issue_cert(&node.web_ca, "spiffe://web/api", "api.test")
 }
 
 fn rule(port: u16, extra: &str) -> String {
@@ -80,17 +69,12 @@ fn exercise_grpc(h2: &mut H2Conn<GuestStream>, authority: &str, stream: u32) {
     h2.data(stream, b"last", true);
     let reply = h2.read_response(stream);
     let trailers = if reply.trailers.is_empty() { &reply.fields } else { &reply.trailers };
-    assert_eq!(
-        (find_field(trailers, "grpc-status"), find_field(trailers, "x-detail-bin")),
-        (Some("0"), Some("AAE=")),
-        "{reply:?}"
-    );
+    assert_eq!(find_field(trailers, "grpc-status"), Some("0"), "{reply:?}");
+    assert_eq!(find_field(trailers, "x-detail-bin"), Some("AAE="), "{reply:?}");
     h2.headers(stream + 2, &request_head("POST", authority, GET_METHOD), true);
     let H2Response { fields, trailers, body, .. } = h2.read_response(stream + 2);
-    assert_eq!(
-        (find_field(&fields, "grpc-status"), find_field(&fields, "grpc-message")),
-        (Some("5"), Some("no%20such"))
-    );
+    assert_eq!(find_field(&fields, "grpc-status"), Some("5"));
+    assert_eq!(find_field(&fields, "grpc-message"), Some("no%20such"));
     assert!(trailers.is_empty() && body.is_empty());
 }
 
@@ -98,8 +82,8 @@ fn exercise_grpc(h2: &mut H2Conn<GuestStream>, authority: &str, stream: u32) {
 fn proxies_grpc_to_external_host() {
     let rules = format!("{RULES}{}", rule(9444, "grpc: {services: [orders.v1.Orders], methods: [Get]}"));
     let node = Node::start_with(NodeOptions { rules, ..NodeOptions::default() });
-    let config = server_tls_config(&api_certificate(&node), H2_FIRST);
-    let host = TlsUpstream::start(&format!("{}:9444", node.ip(80)), config, |connection, tls| {
+    let config = node.web_tls_config("api.test", H2_FIRST);
+    let host = TlsUpstream::start(&node.addr(80, 9444), config, |connection, tls| {
         let Ok(mut h2) = H2Conn::server(tls) else { return };
         while let Ok(event) = h2.next_event() {
             if let Event::Headers { fields, .. } = &event {
@@ -108,7 +92,7 @@ fn proxies_grpc_to_external_host() {
             echo(&mut h2, event);
         }
     });
-    let mut h2 = tunnel(&node, "api.test:9444");
+    let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9444"));
     exercise_grpc(&mut h2, "api.test:9444", 1);
     exercise_grpc(&mut h2, "api.test:9444", 5);
     let requests = host.log.requests();
@@ -124,19 +108,15 @@ fn proxies_grpc_to_external_host() {
     let denied = h2.read_response(9);
     assert_eq!((denied.status(), denied.get("grpc-status")), (200, Some("7")), "{denied:?}");
     assert_eq!(host.log.requests().len(), 4);
-    node.wait_for_records(4, |record| {
-        has_fields(record, &[("kind", "request"), ("direction", "egress"), ("rule", "x-to-9444")])
-    });
+    node.expect_records(4, &[("kind", "request"), ("direction", "egress"), ("rule", "x-to-9444")]);
 }
 
 #[test]
 fn proxies_grpc_between_workloads() {
     let grpc_rule = "  - id: x-to-a-rpc\n    tenant: t\n    from: {workload: x}\n    to: {workload: service-a, port: rpc}\n    \
                    grpc: {services: [orders.v1.Orders], methods: [Get]}\n";
-    let node = Node::start_with(NodeOptions {
-        rules: format!("{RULES}{grpc_rule}"),
-        ..NodeOptions::default().with_port("{name: rpc, port: 50051, target_port: 18051, mode: mtls, protocol: grpc}")
-    });
+    let port = "{name: rpc, port: 50051, target_port: 18051, mode: mtls, protocol: grpc}";
+    let node = Node::start_with(NodeOptions::default().with_port(port).with_rules(grpc_rule));
     node.guest(POD_A).serve(|link, app: &AppLog| {
         // Health checks connect without sending anything.
         let Ok(mut h2) = H2Conn::server(link) else { return };
@@ -148,7 +128,7 @@ fn proxies_grpc_between_workloads() {
             echo(&mut h2, event);
         }
     });
-    let mut h2 = tunnel(&node, "service-a.t.nova:50051");
+    let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "service-a.t.nova:50051"));
     exercise_grpc(&mut h2, "service-a.t.nova:50051", 1);
     exercise_grpc(&mut h2, "service-a.t.nova:50051", 5);
     let app = &node.guest(POD_A).app;
@@ -159,32 +139,21 @@ fn proxies_grpc_between_workloads() {
         app.requests()
     );
     drop(h2);
-    let is_allowed_request = |record: &serde_json::Value| {
-        has_fields(record, &[("kind", "request"), ("rule", "x-to-a-rpc"), ("verdict", "allow")])
-    };
-    let records = node.wait_for_records(8, is_allowed_request);
+    let records = node.expect_records(8, &[("kind", "request"), ("rule", "x-to-a-rpc"), ("verdict", "allow")]);
     assert_eq!(records.iter().filter(|record| record["direction"] == "egress").count(), 4);
 }
 
 /// Starts an upstream whose first `rejecting_connections` connections reject every request unprocessed, with
 /// `REFUSED_STREAM` or GOAWAY.
 fn start_rejecting_host(node: &Node, rejecting_connections: usize, with_goaway: bool) -> TlsUpstream {
-    TlsUpstream::start(
-        &format!("{}:9443", node.ip(80)),
-        server_tls_config(&api_certificate(node), H2_FIRST),
-        move |connection, tls| {
-            let Ok(mut h2) = H2Conn::server(tls) else { return };
-            while let Ok(event) = h2.next_event() {
-                let Event::Headers { stream, fields, .. } = event else { continue };
-                connection.record_fields(&fields);
-                match (connection.id < rejecting_connections, with_goaway) {
-                    (false, _) => h2.headers(stream, &[(":status", "204")], true),
-                    (true, false) => h2.reset(stream, REFUSED_STREAM),
-                    (true, true) => h2.send(GOAWAY, 0, 0, &[0; 8]),
-                }
-            }
-        },
-    )
+    let config = node.web_tls_config("api.test", H2_FIRST);
+    TlsUpstream::start_h2(&node.addr(80, 9443), config, move |connection, h2, stream, _| {
+        match (connection.id < rejecting_connections, with_goaway) {
+            (false, _) => h2.headers(stream, &[(":status", "204")], true),
+            (true, false) => h2.reset(stream, REFUSED_STREAM),
+            (true, true) => h2.send(GOAWAY, 0, 0, &[0; 8]),
+        }
+    })
 }
 
 /// Sends a request from x and returns its status and audit record.
@@ -193,7 +162,7 @@ fn request_api(node: &Node, method: &str, extra: &str) -> (u16, serde_json::Valu
     link.send(format!("{method} http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test:9443\r\n{extra}"));
     let status = read_response(&mut link).unwrap().status;
     drop(link);
-    (status, node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("path", "/v1/a")])))
+    (status, node.expect_record(&[("kind", "request"), ("path", "/v1/a")]))
 }
 
 #[test]
@@ -216,7 +185,7 @@ fn retries_only_once_and_only_without_body() {
     let host = start_rejecting_host(&node, usize::MAX, false);
     let (status, record) = request_api(&node, "GET", "\r\n");
     assert_eq!((status, host.log.requests().len()), (502, 2));
-    assert!(has_fields(&record, &[("verdict", "error"), ("reason", "upstream_closed")]), "{record}");
+    assert_fields(&record, &[("verdict", "error"), ("reason", "upstream_closed")]);
     let node = Node::start();
     let host = start_rejecting_host(&node, 1, false);
     let (status, _) = request_api(&node, "POST", "Content-Length: 4\r\n\r\nbody");
@@ -226,11 +195,8 @@ fn retries_only_once_and_only_without_body() {
 #[test]
 fn translates_h2_to_http1() {
     let node = Node::start();
-    let host = TlsUpstream::start_ok(
-        &format!("{}:9443", node.ip(80)),
-        server_tls_config(&api_certificate(&node), &["http/1.1"]),
-    );
-    let mut h2 = tunnel(&node, "api.test:9443");
+    let host = node.api_upstream(&["http/1.1"]);
+    let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9443"));
     for stream in [1, 3] {
         let mut fields = request_head("GET", "api.test:9443", "/v1/a?b=c");
         fields.extend([("cookie", "a=1"), ("cookie", "b=2")]);
@@ -240,10 +206,8 @@ fn translates_h2_to_http1() {
     }
     for request in host.log.requests() {
         let expected = ["GET /v1/a?b=c HTTP/1.1", "host: api.test:9443", "cookie: a=1; b=2"];
-        assert!(
-            expected.iter().all(|line| request.has_line(line)) && !request.head.contains(":authority"),
-            "{request:?}"
-        );
+        assert!(expected.iter().all(|line| request.has_line(line)), "{request:?}");
+        assert!(!request.head.contains(":authority"), "{request:?}");
     }
 }
 
@@ -256,26 +220,19 @@ fn limits_upstream_connections_to_fd_share() {
         connection.record(read_head(&mut tls).unwrap_or_default());
         let _ = tls.read(&mut [0; 8]);
     };
-    let host = TlsUpstream::start(
-        &format!("{}:9443", node.ip(80)),
-        server_tls_config(&api_certificate(&node), &["http/1.1"]),
-        silent,
-    );
-    let mut h2 = tunnel(&node, "api.test:9443");
+    let host = TlsUpstream::start(&node.addr(80, 9443), node.web_tls_config("api.test", &["http/1.1"]), silent);
+    let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9443"));
     for stream in 0..100 {
         h2.headers(2 * stream + 1, &request_head("GET", "api.test:9443", "/v1/a"), true);
     }
     // The first stream is covered by the tunnel's own connection, which takes one of the 64.
     let capacity = 1 + 10 + 63;
     for _ in capacity..100 {
-        while !matches!(h2.next_event().unwrap(), Event::Headers { fields, .. } if find_field(&fields, ":status") == Some("503"))
-        {
-        }
+        let is_503 = |fields: &[_]| find_field(fields, ":status") == Some("503");
+        while !matches!(h2.next_event().unwrap(), Event::Headers { fields, .. } if is_503(&fields)) {}
     }
     wait_until("the remaining streams reach the upstream", || host.log.requests().len() == capacity);
-    node.wait_for_records(100 - capacity, |record| {
-        has_fields(record, &[("reason", "limit_process"), ("workload", "x"), ("kind", "request")])
-    });
+    node.expect_records(100 - capacity, &[("reason", "limit_process"), ("workload", "x"), ("kind", "request")]);
 }
 
 #[test]
@@ -284,11 +241,8 @@ fn offers_only_http1_for_websockets() {
     let plain = rule(9446, "http: {methods: [GET], paths: ['/**']}");
     let plan = NodeOptions { rules: format!("{RULES}{ws}{plain}"), ..NodeOptions::default() };
     let node = Node::start_with(plan.edit_rule("x-to-9446", json!({"id": "x-to-other", "to": {"port": 9445}})));
-    let host = TlsUpstream::start(
-        &format!("{}:9445", node.ip(80)),
-        server_tls_config(&api_certificate(&node), H2_FIRST),
-        serve_h2_or_websocket,
-    );
+    let host =
+        TlsUpstream::start(&node.addr(80, 9445), node.web_tls_config("api.test", H2_FIRST), serve_h2_or_websocket);
     let send_request = |path: &str, extra: &str| {
         let mut link = node.connect_proxy(POD_X);
         link.send(format!("GET http://api.test:9445{path} HTTP/1.1\r\nHost: api.test:9445\r\n{extra}\r\n"));
@@ -312,7 +266,7 @@ fn serve_h2_or_websocket(connection: &UpstreamConn, mut tls: TlsServer) {
     if connection.alpn == "h2" {
         return nova_testkit::tls_upstream::serve_h2(connection, tls, |_, _| vec![(":status", "200")]);
     }
-    let Ok(request) = nova_testkit::read_request(&mut tls) else { return };
+    let Ok(request) = read_request(&mut tls) else { return };
     connection.record(request.replace("\r\n", "\n"));
     let _ = tls.write_all(b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n");
     let mut bytes = [0; 5];
@@ -321,35 +275,29 @@ fn serve_h2_or_websocket(connection: &UpstreamConn, mut tls: TlsServer) {
     }
 }
 
+/// Secrets must be never-indexed HPACK literals, and a connection must carry only one value of a secret.
 #[test]
-// Secrets must be never-indexed HPACK literals, and a connection must carry only one value of a secret.
 fn isolates_secrets_from_hpack_and_pool() {
-    let node = Node::start_with(crate::credentials_support::plan());
-    let certificate = issue_cert(&node.web_ca, "spiffe://web/bearer", "bearer.test");
+    let node = Node::start_with(plan());
+    let config = node.web_tls_config("bearer.test", H2_FIRST);
     let never_indexed: Shared<Vec<String>> = Arc::default();
     let never_indexed_slot = Arc::clone(&never_indexed);
-    let address = crate::credentials_support::address(&node, "bearer");
-    let host = TlsUpstream::start(&address, server_tls_config(&certificate, H2_FIRST), move |connection, tls| {
-        let Ok(mut h2) = H2Conn::server(tls) else { return };
-        while let Ok(event) = h2.next_event() {
-            let Event::Headers { stream, fields, .. } = event else { continue };
-            connection.record_fields(&fields);
-            *never_indexed_slot.lock().unwrap() = h2.decoder.never_indexed.clone();
-            h2.headers(stream, &[(":status", "204")], true);
-        }
+    let host = TlsUpstream::start_h2(&address(&node, "bearer"), config, move |_, h2, stream, _| {
+        *never_indexed_slot.lock().unwrap() = h2.decoder.never_indexed.clone();
+        h2.headers(stream, &[(":status", "204")], true);
     });
-    let request = crate::credentials_support::get("bearer.test", "/v1/x", "");
+    let request = get("bearer.test", "/v1/x", "");
     let mut link = node.connect_proxy(POD_X);
     for _ in 0..3 {
-        assert_eq!(crate::credentials_support::round_trip(&mut link, &request).status, 204);
+        assert_eq!(link.round_trip(&request).status, 204);
     }
     let requests = host.log.requests();
     let field = format!("authorization: Bearer {BEARER}");
     assert!(requests.iter().all(|received| received.connection == 0 && received.has_line(&field)), "{requests:#?}");
     assert_eq!(*never_indexed.lock().unwrap(), ["authorization"; 3]);
-    crate::credentials_support::write_secret(node.dir.path(), "bearer", "another-value");
+    write_secret(node.dir.path(), "bearer", "another-value");
     wait_until("the new value is sent", || {
-        assert_eq!(crate::credentials_support::round_trip(&mut link, &request).status, 204);
+        assert_eq!(link.round_trip(&request).status, 204);
         host.log.requests().last().is_some_and(|received| received.has_line("authorization: Bearer another-value"))
     });
     let is_old = |connection: usize| connection == 0;
@@ -368,15 +316,9 @@ fn flushes_pool_on_trust_change() {
         },
         ..NodeOptions::default()
     });
-    let host = TlsUpstream::start_ok(
-        &format!("{}:{HTTPS_PORT}", node.ip(70)),
-        server_tls_config(&node.svid("service-a"), &[]),
-    );
+    let host = TlsUpstream::start_ok(&node.addr(70, HTTPS_PORT), server_tls_config(&node.svid("service-a"), &[]));
     let mut link = node.connect_proxy(POD_X);
-    let mut send_request = || {
-        link.send("GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n");
-        read_response(&mut link).unwrap().text()
-    };
+    let mut send_request = || link.round_trip(SERVICE_A_REQUEST).text();
     assert_eq!([send_request(), send_request()], ["0", "0"]);
     node.write_file("partner.pem", DevCa::generate().unwrap().certificate_pem().as_bytes());
     // Polling with requests keeps the pooled connection from reaching its idle timeout.
@@ -385,27 +327,19 @@ fn flushes_pool_on_trust_change() {
     assert_eq!(host.upstream.accepted(), 2);
 }
 
-/// Starts a node that reads its SVIDs from files.
-fn start_with_svid_files(prepare: fn(&Path, &DevCa)) -> Node {
-    let plan = NodeOptions::default();
-    Node::start_with(NodeOptions {
-        endpoints: format!("trust_domain: prod.test\n{}", plan.endpoints),
-        hosts: vec![("service-a.t.nova".to_owned(), "NET.70".to_owned())],
-        identity: svids::IDENTITY_CONFIG.to_owned(),
-        prepare,
-        ..plan
-    })
+/// Starts a node that reads its SVIDs from files, and an upstream that stands in for `service-a`.
+fn start_with_svid_files() -> (Node, TlsUpstream) {
+    let options = svids::node_config().with_host("service-a.t.nova", "NET.70");
+    let endpoints = format!("trust_domain: prod.test\n{}", options.endpoints);
+    let node = Node::start_with(NodeOptions { endpoints, ..options });
+    let config = server_tls_config(&svids::issue_for(&node.ca, "service-a"), &[]);
+    let host = TlsUpstream::start_ok(&node.addr(70, HTTPS_PORT), config);
+    (node, host)
 }
 
 #[test]
 fn stops_using_pool_after_svid_expiry() {
-    let node = start_with_svid_files(svids::write_all);
-    let certificate = issue_cert(&node.ca, "spiffe://prod.test/t/t/w/service-a", "service-a.t.nova");
-    let host = TlsUpstream::start_ok(&format!("{}:{HTTPS_PORT}", node.ip(70)), server_tls_config(&certificate, &[]));
-    let send_request = |link: &mut GuestStream| {
-        link.send("GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n");
-        read_response(link).unwrap()
-    };
+    let (node, host) = start_with_svid_files();
     // Issue the short-lived SVID only now, since node startup may outlast it.
     let (id, ttl) = (SpiffeId::new("spiffe://prod.test/t/t/w/x").unwrap(), Duration::from_secs(8));
     svids::write_pair(node.dir.path(), "x", &node.ca.issue(&id, "x.t.nova", ttl).unwrap());
@@ -417,7 +351,7 @@ fn stops_using_pool_after_svid_expiry() {
     let mut link = node.connect_proxy(POD_X);
     let rejection = loop {
         let now = SystemTime::now();
-        let response = send_request(&mut link);
+        let response = link.round_trip(SERVICE_A_REQUEST);
         if response.status != 200 {
             break response;
         }
@@ -426,29 +360,21 @@ fn stops_using_pool_after_svid_expiry() {
     };
     assert_eq!(rejection.status, 503, "{rejection:?}");
     let id = rejection.decision_id();
-    let record = node.wait_for_record(|record| has_fields(record, &[("decision_id", &id), ("kind", "request")]));
-    assert!(has_fields(&record, &[("reason", "endpoint_not_ready")]), "{record}");
+    let record = node.expect_record(&[("decision_id", &id), ("kind", "request")]);
+    assert_fields(&record, &[("reason", "endpoint_not_ready")]);
     let served = host.log.requests().len();
-    assert!(
-        served > 1 && host.log.connections().iter().all(|connection| *connection == 0),
-        "{:?}",
-        host.log.requests()
-    );
+    assert!(served > 1, "{:?}", host.log.requests());
+    assert!(host.log.connections().iter().all(|connection| *connection == 0), "{:?}", host.log.requests());
     // Calls resume with a renewed SVID.
     svids::write_pair(node.dir.path(), "x", &svids::issue_for(&node.ca, "x"));
-    wait_until("the renewed SVID is active", || send_request(&mut node.connect_proxy(POD_X)).status == 200);
+    wait_until("the renewed SVID is active", || node.send_egress(SERVICE_A_REQUEST).status == 200);
 }
 
 #[test]
 fn opens_new_connection_for_new_svid() {
-    let node = start_with_svid_files(svids::write_all);
-    let certificate = issue_cert(&node.ca, "spiffe://prod.test/t/t/w/service-a", "service-a.t.nova");
-    let host = TlsUpstream::start_ok(&format!("{}:{HTTPS_PORT}", node.ip(70)), server_tls_config(&certificate, &[]));
+    let (node, host) = start_with_svid_files();
     let mut link = node.connect_proxy(POD_X);
-    let mut send_request = || {
-        link.send("GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n");
-        read_response(&mut link).unwrap().text()
-    };
+    let mut send_request = || link.round_trip(SERVICE_A_REQUEST).text();
     assert_eq!([send_request(), send_request()], ["0", "0"]);
     svids::write_pair(node.dir.path(), "x", &svids::issue_for(&node.ca, "x"));
     wait_until("a new connection is used", || send_request() != "0");
@@ -467,13 +393,10 @@ fn isolates_pools_per_trusted_ca() {
     // Rules for the same destination must name the same CA, but a wildcard rule that covers it may differ.
     let exact_rule = external_rule("exact", "api.host.test", "web-ca", "/v1/**");
     let wildcard_rule = external_rule("wildcard", "*.host.test", "partner-ca", "/v2/**");
-    let node = Node::start_with(NodeOptions {
-        rules: format!("{RULES}{exact_rule}{wildcard_rule}"),
-        hosts: vec![("api.host.test".to_owned(), "NET.80".to_owned())],
-        ..NodeOptions::default()
-    });
-    let certificate = issue_cert(&node.web_ca, "spiffe://web/api", "api.host.test");
-    let host = TlsUpstream::start_ok(&format!("{}:9443", node.ip(80)), server_tls_config(&certificate, H2_FIRST));
+    let options = NodeOptions::default().with_rules(&exact_rule).with_rules(&wildcard_rule);
+    let node = Node::start_with(options.with_host("api.host.test", "NET.80"));
+    let certificate = node.web_cert("api.host.test");
+    let host = TlsUpstream::start_ok(&node.addr(80, 9443), server_tls_config(&certificate, H2_FIRST));
     let mut link = node.connect_proxy(POD_X);
     for (path, status) in [("/v1/a", 200), ("/v2/a", 502), ("/v1/b", 200)] {
         link.send(format!("GET http://api.host.test:9443{path} HTTP/1.1\r\nHost: api.host.test:9443\r\n\r\n"));
@@ -486,28 +409,20 @@ fn isolates_pools_per_trusted_ca() {
 
 #[test]
 fn isolates_pools_per_pod() {
-    let plan = NodeOptions::default().edit_rule("b-to-plain", json!(null));
+    let plan = svids::node_config().edit_rule("b-to-plain", json!(null));
     // Turn b's pod into a second pod of x, with the same certificate.
     let patch = json!({"trust_domain": "prod.test", "endpoints": {"b": {"workload_id": "x", "ports": []}}});
-    let node = Node::start_with(NodeOptions {
-        endpoints: yaml_patch::edit(&plan.endpoints, patch),
-        identity: svids::IDENTITY_CONFIG.to_owned(),
-        prepare: svids::write_all,
-        ..plan
-    });
-    let host =
-        TlsUpstream::start_ok(&format!("{}:9443", node.ip(80)), server_tls_config(&api_certificate(&node), H2_FIRST));
+    let node = Node::start_with(NodeOptions { endpoints: yaml_patch::edit(&plan.endpoints, patch), ..plan });
+    let host = node.api_upstream(H2_FIRST);
     let send_request = |pod: &str| {
         let mut link = node.connect_proxy(pod);
         link.send("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: api.test:9443\r\n\r\n");
         read_response(&mut link).map(|response| response.status).ok()
     };
-    wait_until("both pods can make calls", || {
-        [POD_X, nova_testkit::POD_B].iter().all(|pod| send_request(pod) == Some(200))
-    });
+    wait_until("both pods can make calls", || [POD_X, POD_B].iter().all(|pod| send_request(pod) == Some(200)));
     let before = host.log.requests().len();
     // This order makes each of the two worker threads serve both pods.
-    let pods = [POD_X, POD_X, nova_testkit::POD_B, nova_testkit::POD_B, POD_X, POD_X];
+    let pods = [POD_X, POD_X, POD_B, POD_B, POD_X, POD_X];
     assert!(pods.iter().all(|pod| send_request(pod) == Some(200)));
     let sources: Vec<_> = host.log.requests().into_iter().skip(before).map(|request| request.peer_ip).collect();
     let expected = pods.map(|pod| node.ip(if pod == POD_X { 11 } else { 31 }));

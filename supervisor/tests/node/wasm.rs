@@ -1,6 +1,6 @@
 //! Bundles built with `--engine wasm`, in builds with and without the `wasm` feature.
 
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, RULES, has_fields, svids, wait_until};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, RULES, assert_fields, svids, wait_until};
 use serde_json::{Value, json};
 
 fn start_production_node(sandbox: &str) -> Node {
@@ -26,9 +26,9 @@ fn offer_wasm_bundle(node: &Node, serial: u64, rules: &str) -> Value {
 fn assert_decision(node: &Node, path: &str, status: u16, engine: &str) {
     let mut client = node.connect_mtls(Some(&svids::issue_for(&node.ca, "x")), HTTPS_PORT).unwrap();
     assert_eq!(client.round_trip(format!("GET {path} HTTP/1.1\r\nHost: a\r\n\r\n")).status, status, "{path}");
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("path", path)]));
+    let record = node.expect_record(&[("kind", "request"), ("path", path)]);
     let verdict = if status == 200 { "allow" } else { "deny" };
-    assert!(has_fields(&record, &[("verdict", verdict), ("engine", engine)]), "{record}");
+    assert_fields(&record, &[("verdict", verdict), ("engine", engine)]);
 }
 
 #[cfg(feature = "wasm")]

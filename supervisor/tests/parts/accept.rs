@@ -60,8 +60,7 @@ endpoints:
     state: ready
     ports: [{name: raw, port: 9000, target_port: 9000, mode: tcp, protocol: tcp}]
 ";
-    let table =
-        parse_with_trust_domain("endpoints.yaml", text, "dev.invalid").unwrap_or_else(|report| panic!("{report}"));
+    let table = parse_with_trust_domain("endpoints.yaml", text, "dev.invalid").unwrap();
     table.endpoints[0].endpoint.workload.ports[0].clone()
 }
 

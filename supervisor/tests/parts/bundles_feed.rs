@@ -11,17 +11,28 @@ use nova_bundle::{Claims, KeyPair, SigningKey, build};
 use nova_proto::ids::WorkloadId;
 use nova_supervisor::policy::bundles::{BundleFeed, FeedOutcome, MAX_STORED_BUNDLES, StoreError};
 use nova_testkit::bundles::{
-    ALSO_B, BundleFixture, HOUR, KEY_ID, NODE, ONLY_A, X_READS_A, X_READS_B, compile_rules, later, now, signed_bundle,
-    write_atomic,
+    ALSO_B, BundleFixture, HOUR, KEY_ID, NODE, ONLY_A, Signer, X_READS_A, X_READS_B, compile_rules, later, now,
+    signed_bundle, write_atomic,
 };
 
 /// Returns a node with serial 5 active.
 fn node_with_serial_5() -> (BundleFixture, BundleFeed) {
+    node_with(ONLY_A, 24 * HOUR)
+}
+
+fn node_with(rules: &str, expires_in: u64) -> (BundleFixture, BundleFeed) {
     let node = BundleFixture::start();
-    node.publish(&node.bundle(5, ONLY_A));
+    node.publish(&node.bundle_with_ttl(5, rules, expires_in));
     let feed = node.feed();
     assert_eq!(feed.start(now()), FeedOutcome::Activated(5));
     (node, feed)
+}
+
+/// Closes `feed` and opens a new one with no active policy, as a restarted supervisor does.
+fn reopen(node: &BundleFixture, feed: BundleFeed) -> BundleFeed {
+    drop(feed);
+    node.cell.activate(None);
+    node.feed()
 }
 
 /// Asserts that `bytes` is rejected with `reason`, that the failure is counted and reported, and that serial 5 stays
@@ -36,6 +47,13 @@ fn assert_rejected(node: &BundleFixture, feed: &BundleFeed, bytes: &[u8], reason
     assert_eq!(status.last_error.map(|error| error.reason), Some(reason));
     assert!(status.failures[reason] > 0);
     assert_eq!(node.stored_files(), ["bundle-5.tar.gz"], "rejected bundles must not be stored");
+}
+
+/// Replaces the trusted key, and returns its private half.
+fn trust_new_key(node: &BundleFixture) -> SigningKey {
+    let pair = KeyPair::es256().unwrap();
+    node.trust(&pair);
+    SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap()
 }
 
 /// Repacks a bundle without its signature file.
@@ -62,9 +80,7 @@ fn rejects_unsigned_bundle() {
 #[test]
 fn rejects_bundle_signed_with_other_key() {
     let (node, feed) = node_with_serial_5();
-    let other = KeyPair::es256().unwrap();
-    let other = SigningKey::from_pem(other.private_pem.as_bytes()).unwrap();
-    let forged = signed_bundle(&other, nova_testkit::bundles::NODE, 6, ALSO_B, HOUR);
+    let forged = signed_bundle(&Signer::new(KEY_ID).signing, NODE, 6, ALSO_B, HOUR);
     assert_rejected(&node, &feed, &forged, "bad_signature");
 }
 
@@ -84,9 +100,7 @@ fn rejects_old_serial_and_wrong_scope() {
     let (node, feed) = node_with_serial_5();
     assert_rejected(&node, &feed, &node.bundle(4, ALSO_B), "older_serial");
     assert_rejected(&node, &feed, &node.bundle(5, ALSO_B), "older_serial");
-    let pair = KeyPair::es256().unwrap();
-    node.trust(&pair);
-    let key = SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap();
+    let key = trust_new_key(&node);
     assert_rejected(&node, &feed, &signed_bundle(&key, "node-2", 6, ALSO_B, HOUR), "scope_mismatch");
 }
 
@@ -108,9 +122,7 @@ fn limits_workload_bundle_to_its_supervisor() {
 #[test]
 fn rejects_bundle_failing_self_test() {
     let (node, feed) = node_with_serial_5();
-    let pair = KeyPair::es256().unwrap();
-    node.trust(&pair);
-    let key = SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap();
+    let key = trust_new_key(&node);
     let mut files = BTreeMap::new();
     let bundle = node.bundle(6, ALSO_B);
     for entry in tar::Archive::new(flate2::read::GzDecoder::new(&bundle[..])).entries().unwrap() {
@@ -196,23 +208,13 @@ fn activates_once_keys_appear() {
 #[test]
 fn restores_last_good_bundle_on_start() {
     let (node, feed) = node_with_serial_5();
+    let published = fs::read(&node.file).unwrap();
     node.publish(b"nonsense");
-    drop(feed);
-    node.cell.activate(None);
-    let feed = node.feed();
+    let feed = reopen(&node, feed);
     assert_eq!(feed.start(now()), FeedOutcome::Rejected("bad_archive"));
     assert_eq!(node.active_serial(), Some(5));
-    assert_eq!(
-        fs::read(node.stored_path(5)).unwrap().len(),
-        checked_stored_size(&node),
-        "the stored bundle should be unmodified"
-    );
-}
-
-fn checked_stored_size(node: &BundleFixture) -> usize {
-    let meta = fs::metadata(node.stored_path(5)).unwrap();
-    assert_eq!(meta.mode() & 0o7137, 0, "mode must be at most 0640");
-    usize::try_from(meta.size()).unwrap()
+    assert_eq!(fs::read(node.stored_path(5)).unwrap(), published, "the stored bundle should be unmodified");
+    assert_eq!(fs::metadata(node.stored_path(5)).unwrap().mode() & 0o7137, 0, "mode must be at most 0640");
 }
 
 #[test]
@@ -222,16 +224,10 @@ fn skips_and_replaces_corrupt_stored_bundle() {
     node.publish(&bundle_6);
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(6));
     drop(feed);
-    let mut damaged = bundle_6.clone();
-    damaged.truncate(bundle_6.len() * 6 / 10);
-    fs::write(node.stored_path(6), damaged).unwrap();
+    fs::write(node.stored_path(6), &bundle_6[..bundle_6.len() * 6 / 10]).unwrap();
     node.publish(&node.bundle(4, ONLY_A));
     let feed = node.feed();
-    assert_eq!(
-        feed.start(now()),
-        FeedOutcome::Rejected("older_serial"),
-        "the serial high-water mark must survive corruption"
-    );
+    assert_eq!(feed.start(now()), FeedOutcome::Rejected("older_serial"), "the high-water mark must survive");
     assert_eq!(node.active_serial(), Some(5), "the previous stored bundle should be active");
     node.publish(&bundle_6);
     assert_eq!(feed.poll(now()), FeedOutcome::Activated(6), "the corrupt serial can be published again");
@@ -262,10 +258,7 @@ fn rejects_expired_bundle_file() {
 
 #[test]
 fn keeps_expired_bundle_for_grace_period() {
-    let node = BundleFixture::start();
-    node.publish(&node.bundle_with_ttl(5, ONLY_A, HOUR));
-    let feed = node.feed();
-    assert_eq!(feed.start(now()), FeedOutcome::Activated(5));
+    let (node, feed) = node_with(ONLY_A, HOUR);
     assert_eq!(feed.poll(later(HOUR)), FeedOutcome::Unchanged);
     let status = feed.status(later(HOUR));
     assert!(status.stale && status.denies_at.is_some(), "{status:?}");
@@ -280,26 +273,16 @@ fn keeps_expired_bundle_for_grace_period() {
 
 #[test]
 fn preserves_grace_period_across_restart() {
-    let node = BundleFixture::start();
-    node.publish(&node.bundle_with_ttl(5, ONLY_A, HOUR));
-    let feed = node.feed();
-    feed.start(now());
-    drop(feed);
-    node.cell.activate(None);
-    let feed = node.feed();
+    let (node, feed) = node_with(ONLY_A, HOUR);
+    let feed = reopen(&node, feed);
     assert_eq!(feed.start(later(HOUR + 1)), FeedOutcome::Activated(5));
-    drop(feed);
-    node.cell.activate(None);
-    node.feed().start(later(2 * HOUR));
+    reopen(&node, feed).start(later(2 * HOUR));
     assert_eq!(node.active_serial(), None);
 }
 
 #[test]
 fn never_rolls_back_after_expiry() {
-    let node = BundleFixture::start();
-    node.publish(&node.bundle_with_ttl(5, ALSO_B, 10 * HOUR));
-    let feed = node.feed();
-    feed.start(now());
+    let (node, feed) = node_with(ALSO_B, 10 * HOUR);
     node.publish(&node.bundle_with_ttl(6, ONLY_A, HOUR));
     assert_eq!(feed.poll(later(1)), FeedOutcome::Activated(6));
     assert_eq!(feed.poll(later(2 * HOUR)), FeedOutcome::Expired);
@@ -307,19 +290,12 @@ fn never_rolls_back_after_expiry() {
     let feed = node.feed();
     feed.start(later(2 * HOUR));
     assert_eq!(node.active_serial(), None, "the older bundle would restore revoked grants");
-    assert_eq!(
-        feed.poll(later(1)),
-        FeedOutcome::Activated(6),
-        "the bundle should activate once the clock is corrected"
-    );
+    assert_eq!(feed.poll(later(1)), FeedOutcome::Activated(6), "the clock is correct again");
 }
 
 #[test]
 fn never_rolls_back_after_key_removal() {
-    let node = BundleFixture::start();
-    node.publish(&node.bundle(5, ALSO_B));
-    let feed = node.feed();
-    assert_eq!(feed.start(now()), FeedOutcome::Activated(5));
+    let (node, feed) = node_with(ALSO_B, 24 * HOUR);
     let (original_keys, new_pair) = (fs::read(&node.config.keys).unwrap(), KeyPair::es256().unwrap());
     let key = SigningKey::from_pem(new_pair.private_pem.as_bytes()).unwrap();
     node.trust(&new_pair);
@@ -328,9 +304,7 @@ fn never_rolls_back_after_key_removal() {
     write_atomic(&node.config.keys, &original_keys);
     assert_eq!(feed.poll(now()), FeedOutcome::Rejected("bad_signature"));
     assert_eq!(node.active_serial(), Some(6), "the active bundle should stay active");
-    drop(feed);
-    node.cell.activate(None);
-    let feed = node.feed();
+    let feed = reopen(&node, feed);
     assert_eq!(feed.start(now()), FeedOutcome::Rejected("bad_signature"));
     assert_eq!(node.active_serial(), None, "the older bundle would restore revoked grants");
     node.trust(&new_pair);
@@ -356,10 +330,8 @@ fn reactivates_policy_after_clock_jump() {
     assert_eq!(feed.poll(later(1)), FeedOutcome::Activated(5), "the bundle should reactivate without a file change");
     assert!(node.allows(X_READS_A) && feed.status(later(1)).last_error.is_none());
     // The same holds if the supervisor restarts during the jump and the source file is missing.
-    drop(feed);
     fs::remove_file(&node.file).unwrap();
-    node.cell.activate(None);
-    let feed = node.feed();
+    let feed = reopen(&node, feed);
     feed.start(later(1000 * HOUR));
     assert_eq!(node.active_serial(), None);
     assert_eq!(feed.poll(later(1)), FeedOutcome::Activated(5));
@@ -390,10 +362,8 @@ fn stores_recent_bundles_by_revision() {
     assert!(feed.by_revision("node-1@9", now()).is_none(), "should have been evicted");
     assert!(feed.by_revision("nonsense", now()).is_none());
     for serial in 10..=25 {
-        let policy = feed
-            .by_revision(&format!("node-1@{serial}"), later(1000 * HOUR))
-            .expect("expired bundles stay in the store");
-        assert_eq!(policy.serial(), serial);
+        let policy = feed.by_revision(&format!("node-1@{serial}"), later(1000 * HOUR));
+        assert_eq!(policy.expect("expired bundles stay in the store").serial(), serial);
     }
 }
 
@@ -420,10 +390,8 @@ fn resists_rollback_attack() {
     let (mut node, feed) = node_with_serial_5();
     let old = node.bundle_with_ttl(3, ALSO_B, 10 * HOUR);
     assert_rejected(&node, &feed, &old, "older_serial");
-    drop(feed);
     // The serial high-water mark survives both a restart and the expiry of all stored bundles.
-    node.cell.activate(None);
-    let feed = node.feed();
+    let feed = reopen(&node, feed);
     assert_eq!(feed.start(later(9 * HOUR)), FeedOutcome::Rejected("older_serial"));
     assert_eq!(node.active_serial(), Some(5));
     drop(feed);
@@ -447,20 +415,17 @@ fn resists_rollback_attack() {
     assert_eq!(node.active_serial(), None);
 }
 
-#[test]
-fn detects_atomic_file_replacement() {
+#[tokio::test]
+async fn detects_atomic_file_replacement() {
     let node = BundleFixture::with_clock(SystemTime::now());
     node.publish(&node.bundle(5, ONLY_A));
     let feed = node.feed();
     assert_eq!(feed.start(SystemTime::now()), FeedOutcome::Activated(5));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
-        let watch = tokio::spawn(Arc::new(feed).watch());
-        let mut changes = node.cell.watch();
-        changes.mark_unchanged();
-        node.publish(&node.bundle(6, ALSO_B));
-        tokio::time::timeout(Duration::from_secs(20), changes.changed()).await.unwrap().unwrap();
-        watch.abort();
-    });
+    let watch = tokio::spawn(Arc::new(feed).watch());
+    let mut changes = node.cell.watch();
+    changes.mark_unchanged();
+    node.publish(&node.bundle(6, ALSO_B));
+    tokio::time::timeout(Duration::from_secs(20), changes.changed()).await.unwrap().unwrap();
+    watch.abort();
     assert_eq!(node.active_serial(), Some(6));
 }

@@ -38,14 +38,14 @@ fn diagnostics(text: &str) -> Vec<String> {
     errors.problems.iter().map(ToString::to_string).collect()
 }
 
-/// Asserts that `text` yields exactly the expected diagnostics, each given as a message prefix and part of its remedy.
-fn assert_diagnostics(text: &str, expected: &[(&str, &str)]) {
+/// Asserts that `text` yields `count` diagnostics, and that each of `messages` occurs in one of them.
+#[track_caller]
+fn assert_reports(text: &str, count: usize, messages: &[&str]) {
     let reported = diagnostics(text);
-    for (prefix, remedy) in expected {
-        let found = reported.iter().any(|line| line.starts_with(prefix) && line.contains(remedy));
-        assert!(found, "no diagnostic starts with {prefix:?} and contains {remedy:?} in:\n{}", reported.join("\n"));
+    assert_eq!(reported.len(), count, "{reported:#?}");
+    for message in messages {
+        assert!(reported.iter().any(|line| line.contains(message)), "{message}: {reported:#?}");
     }
-    assert_eq!(reported.len(), expected.len(), "unexpected extra diagnostics:\n{}", reported.join("\n"));
 }
 
 #[test]
@@ -79,39 +79,37 @@ required = "yes"
 socket = "admin.sock"
 [polcy]
 "#;
-    let file = "/etc/nova/supervisor.toml";
-    let located = |location: &str| format!("{file}:{location}");
     let expected = [
-        (located("1:2: node.id: is missing"), "bundles are signed for"),
-        (located("2:8: node.mode: \"prod\" is not a mode"), "\"production\""),
-        (located("3:8: node.slot: 2 is out of range"), "0 to 1"),
-        (located("4:1: node.uid: is set without gid"), "add gid"),
-        (located("7:1: endpoints.file: conflicts with control"), "exactly one"),
-        (located("8:2: policy.bundle: is missing"), "bundle.tar.gz"),
-        (located("9:1: policy.bundel: unknown key"), "did you mean bundle?"),
-        (located("12:15: policy.stale_grace: \"all day\""), "\"24h\""),
-        (located("13:2: identity.dir: is missing"), "directory"),
-        (located("13:2: identity.trust_domain: is missing"), "without spiffe://"),
-        (located("17:13: guests.host_port: 1025 is out of range"), "15000"),
-        (located("20:10: routes.subnet: \"10.64.3.7/24\" has host bits"), "10.64.3.0/24"),
-        (located("22:24: resolver.servers: \"dns.example.com\""), "10.0.0.2:53"),
-        (located("25:12: audit.required: is not true or false"), "without quotes"),
-        (located("28:2: polcy: unknown section"), "did you mean policy?"),
+        ("1:2: node.id: is missing", "bundles are signed for"),
+        ("2:8: node.mode: \"prod\" is not a mode", "\"production\""),
+        ("3:8: node.slot: 2 is out of range", "0 to 1"),
+        ("4:1: node.uid: is set without gid", "add gid"),
+        ("7:1: endpoints.file: conflicts with control", "exactly one"),
+        ("8:2: policy.bundle: is missing", "bundle.tar.gz"),
+        ("9:1: policy.bundel: unknown key", "did you mean bundle?"),
+        ("12:15: policy.stale_grace: \"all day\"", "\"24h\""),
+        ("13:2: identity.dir: is missing", "directory"),
+        ("13:2: identity.trust_domain: is missing", "without spiffe://"),
+        ("17:13: guests.host_port: 1025 is out of range", "15000"),
+        ("20:10: routes.subnet: \"10.64.3.7/24\" has host bits", "10.64.3.0/24"),
+        ("22:24: resolver.servers: \"dns.example.com\"", "10.0.0.2:53"),
+        ("25:12: audit.required: is not true or false", "without quotes"),
+        ("28:2: polcy: unknown section", "did you mean policy?"),
     ];
-    let expected: Vec<_> = expected.iter().map(|(prefix, remedy)| (prefix.as_str(), *remedy)).collect();
-    assert_diagnostics(text, &expected);
+    let reported = diagnostics(text);
+    for (location, remedy) in expected {
+        let prefix = format!("/etc/nova/supervisor.toml:{location}");
+        let found = reported.iter().any(|line| line.starts_with(&prefix) && line.contains(remedy));
+        assert!(found, "no diagnostic starts with {prefix:?} and contains {remedy:?} in {reported:#?}");
+    }
+    assert_eq!(reported.len(), expected.len(), "unexpected extra diagnostics: {reported:#?}");
 }
 
 #[test]
 fn lists_required_sections_for_empty_file() {
-    let reported = diagnostics("");
     for section in ["node", "endpoints", "policy", "identity", "guests", "audit", "admin"] {
-        assert!(
-            reported.iter().any(|line| line.contains(&format!(" {section}: is missing"))),
-            "{section}: {reported:?}"
-        );
+        assert_reports("", 7, &[&format!(" {section}: is missing")]);
     }
-    assert_eq!(reported.len(), 7, "{reported:?}");
 }
 
 #[test]
@@ -121,10 +119,8 @@ fn recovers_from_toml_syntax_errors() {
     assert!(reported.iter().any(|line| line.contains(":2:") && line.contains("invalid TOML")), "{reported:?}");
     assert!(reported.iter().any(|line| line.contains(":4:") && line.contains("invalid TOML")), "{reported:?}");
     assert!(reported.iter().any(|line| line.contains(":3:8: node.slot: 7 is out of range")), "{reported:?}");
-    assert!(
-        !reported.iter().any(|line| line.contains("is missing")),
-        "syntax errors must not cause missing-key diagnostics: {reported:?}"
-    );
+    // Syntax errors must not cause missing-key diagnostics.
+    assert!(!reported.iter().any(|line| line.contains("is missing")), "{reported:?}");
 }
 
 #[test]
@@ -133,15 +129,10 @@ fn rejects_lab_settings_in_production() {
     for production in [VALID.replace("mode = \"dev\"\n", ""), VALID.replace("\"dev\"\n[end", "\"production\"\n[end")] {
         let reported = diagnostics(&format!("{production}{lab}"));
         assert_eq!(reported.len(), 3, "{reported:?}");
-        assert!(
-            reported
-                .iter()
-                .any(|diagnostic| diagnostic.contains("lifetime") && diagnostic.contains("shorter than an hour")),
-            "{reported:?}"
-        );
-        assert!(
-            reported[0].contains("identity.source: the dev identity source") && reported[0].contains("mode = \"dev\"")
-        );
+        let is_lifetime = |line: &String| line.contains("lifetime") && line.contains("shorter than an hour");
+        assert!(reported.iter().any(is_lifetime), "{reported:?}");
+        assert!(reported[0].contains("identity.source: the dev identity source"), "{reported:?}");
+        assert!(reported[0].contains("mode = \"dev\""), "{reported:?}");
         assert!(reported[1].contains("lab: lab exceptions"), "{reported:?}");
     }
     let config = parse(&format!("{VALID}{lab}")).unwrap();
@@ -152,11 +143,7 @@ fn rejects_lab_settings_in_production() {
 fn rejects_invalid_or_dev_trust_domain() {
     for invalid in ["dev.invalid", "spiffe://prod.example", "Prod.Example", "a/b", ""] {
         let files = format!("source = \"files\"\ndir = \"certs\"\ntrust_domain = \"{invalid}\"");
-        let reported = diagnostics(&VALID.replace("source = \"dev\"", &files));
-        assert!(
-            reported.len() == 1 && reported[0].contains(":14:16: identity.trust_domain:"),
-            "{invalid:?}: {reported:?}"
-        );
+        assert_reports(&VALID.replace("source = \"dev\"", &files), 1, &[":14:16: identity.trust_domain:"]);
     }
 }
 
@@ -166,14 +153,9 @@ fn rejects_ineffective_keys() {
         .replace("file = \"endpoints.yaml\"", "file = \"endpoints.yaml\"\nnovalet_uid = 0")
         .replace("source = \"dev\"", "source = \"dev\"\ndir = \"certs\"")
         + "[routes]\nsubnet = \"10.0.0.0/8\"\n";
-    let reported = diagnostics(&text);
     for key in ["endpoints.novalet_uid", "identity.dir", "routes.subnet"] {
-        assert!(
-            reported.iter().any(|line| line.contains(&format!("{key}: has no effect without"))),
-            "{key}: {reported:?}"
-        );
+        assert_reports(&text, 3, &[&format!("{key}: has no effect without")]);
     }
-    assert_eq!(reported.len(), 3, "{reported:?}");
 }
 
 #[test]
@@ -181,17 +163,14 @@ fn validates_dedicated_workload_id() {
     let dedicated = |workload: &str| VALID.replace("[node]\n", &format!("[node]\ndedicated = \"{workload}\"\n"));
     assert!(parse(&dedicated("service-a")).is_ok() && VALID.contains("[node]\n"));
     for invalid in ["", "Service-A", "127", "service-a.t.nova"] {
-        let reported = diagnostics(&dedicated(invalid));
-        assert!(reported.len() == 1 && reported[0].contains("node.dedicated: "), "{invalid:?}: {reported:?}");
+        assert_reports(&dedicated(invalid), 1, &["node.dedicated: "]);
     }
 }
 
 #[test]
 fn rejects_overlong_socket_path() {
     let long = format!("/run/{}/admin.sock", "x".repeat(100));
-    let reported = diagnostics(&VALID.replace("admin.sock", &long));
-    assert_eq!(reported.len(), 1, "{reported:?}");
-    assert!(reported[0].contains("admin.socket") && reported[0].contains("107"), "{reported:?}");
+    assert_reports(&VALID.replace("admin.sock", &long), 1, &["admin.socket", "107"]);
 }
 
 #[test]
@@ -207,10 +186,8 @@ fn validates_static_hosts() {
     let reported = diagnostics(&text);
     assert!(reported.iter().any(|line| line.contains("\"bad name\" is not a host name")), "{reported:?}");
     assert!(reported.iter().any(|line| line.contains("empty has no address")), "{reported:?}");
-    assert!(
-        reported.iter().any(|line| line.contains("resolver.hosts.a.example: \"b.example\" is not an IP")),
-        "{reported:?}"
-    );
+    let not_an_ip = "resolver.hosts.a.example: \"b.example\" is not an IP";
+    assert!(reported.iter().any(|line| line.contains(not_an_ip)), "{reported:?}");
 }
 
 #[test]
@@ -311,27 +288,17 @@ fn validates_each_table_in_list() {
         format!("{}{sections}", VALID.replace("source = \"dev\"", &format!("source = \"dev\"\n{identity}")))
     };
     for (invalid, expected) in [
+        (r#"{trust_domain = "dev.invalid", bundle = "a.pem"}"#, "is reserved for the dev identity source"),
+        (r#"{trust_domain = "a.test"}"#, "has no bundle"),
+        (r#"{trust_domain = "a.test", bundle = "a.pem", nmae = "a"}"#, "has unknown key \"nmae\""),
+        (r#"{trust_domain = "a.test", bundle = "a.pem", name = "spiffe"}"#, "not a valid external CA name"),
+        (r#""a.test""#, "is not a table"),
         (
-            "federated = [{trust_domain = \"dev.invalid\", bundle = \"a.pem\"}]",
-            "is reserved for the dev identity source",
-        ),
-        ("federated = [{trust_domain = \"a.test\"}]", "has no bundle"),
-        ("federated = [{trust_domain = \"a.test\", bundle = \"a.pem\", nmae = \"a\"}]", "has unknown key \"nmae\""),
-        (
-            "federated = [{trust_domain = \"a.test\", bundle = \"a.pem\", name = \"spiffe\"}]",
-            "not a valid external CA name",
-        ),
-        ("federated = [\"a.test\"]", "is not a table"),
-        (
-            "federated = [{trust_domain = \"a.test\", bundle = \"a\"}, {trust_domain = \"a.test\", bundle = \"b\", name = \"b\"}]",
+            r#"{trust_domain = "a.test", bundle = "a"}, {trust_domain = "a.test", bundle = "b", name = "b"}"#,
             "is listed twice",
         ),
     ] {
-        let reported = diagnostics(&config_with(invalid, ""));
-        assert!(
-            reported.len() == 1 && reported[0].contains("identity.federated") && reported[0].contains(expected),
-            "{invalid}: {reported:?}"
-        );
+        assert_reports(&config_with(&format!("federated = [{invalid}]"), ""), 1, &["identity.federated", expected]);
     }
     for (invalid, expected) in [
         ("[certificates]\nname = \"a\"\n", "must be a list of tables"),
@@ -344,8 +311,7 @@ fn validates_each_table_in_list() {
         ("[interception]\nchain = \"a.pem\"\n", "requires key"),
         ("[interception]\nkey = \"a.key\"\n", "requires chain"),
     ] {
-        let reported = diagnostics(&config_with("", invalid));
-        assert!(reported.len() == 1 && reported[0].contains(expected), "{invalid}: {reported:?}");
+        assert_reports(&config_with("", invalid), 1, &[expected]);
     }
     let valid = config_with(
         "federated = [{trust_domain = \"a.test\", bundle = \"a.pem\"}]\ncrls = \"crls\"\npeer_grace = \"5s\"",
@@ -355,26 +321,14 @@ fn validates_each_table_in_list() {
     assert_eq!(config.trust.federated[0].name, "a-test");
     assert_eq!(config.trust.federated[0].bundle.as_deref(), Some(Path::new("/etc/nova/a.pem")));
     assert_eq!(config.trust.crls, [Path::new("/etc/nova/crls")]);
-    assert_eq!(
-        (config.trust.peer_grace, config.trust.crl_grace),
-        (Duration::from_secs(5), Duration::from_secs(86_400))
-    );
+    assert_eq!(config.trust.peer_grace, Duration::from_secs(5));
+    assert_eq!(config.trust.crl_grace, Duration::from_secs(86_400));
     assert_eq!(config.certificates.iter().map(|c| c.name.as_str()).collect::<Vec<_>>(), ["a", "b"]);
 }
 
 #[test]
 fn validates_token_issuers() {
     let valid = "[[tokens]]\nissuer = \"https://i.test\"\naudiences = [\"a\"]\njwks = \"jwks.json\"\nalgorithms = [\"ES256\"]\n";
-    let diagnostics_with = |text: &str| diagnostics(&format!("{VALID}{text}"));
-    let production = |text: &str| {
-        let text = format!(
-            "{}{text}",
-            VALID
-                .replace("mode = \"dev\"\n", "")
-                .replace("source = \"dev\"", "source = \"files\"\ndir = \"d\"\ntrust_domain = \"a.test\"")
-        );
-        diagnostics(&text)
-    };
     for (from, to, expected) in [
         ("audiences = [\"a\"]\n", "", "tokens.audiences: is missing"),
         ("[\"a\"]", "[]", "no token would be accepted"),
@@ -387,18 +341,16 @@ fn validates_token_issuers() {
         ("algorithms", "leeway = \"6m\"\nalgorithms", "longer than 5 minutes"),
         ("jwks = \"jwks.json\"", "jwks_url = \"http://i.test/k\"", "plaintext to a remote host"),
     ] {
-        let reported = diagnostics_with(&valid.replace(from, to));
-        assert!(reported.len() == 1 && reported[0].contains(expected), "{expected}: {reported:?}");
+        assert_reports(&format!("{VALID}{}", valid.replace(from, to)), 1, &[expected]);
     }
-    let reported = production(&valid.replace("jwks = \"jwks.json\"", "jwks_url = \"http://127.0.0.1/k\""));
-    assert!(reported.len() == 1 && reported[0].contains("is plaintext"), "{reported:?}");
-    let reported = diagnostics_with(&format!("{valid}{valid}"));
-    assert!(reported.len() == 1 && reported[0].contains("is defined twice"), "{reported:?}");
+    let files = "source = \"files\"\ndir = \"d\"\ntrust_domain = \"a.test\"";
+    let production = VALID.replace("mode = \"dev\"\n", "").replace("source = \"dev\"", files);
+    let loopback = valid.replace("jwks = \"jwks.json\"", "jwks_url = \"http://127.0.0.1/k\"");
+    assert_reports(&format!("{production}{loopback}"), 1, &["is plaintext"]);
+    assert_reports(&format!("{VALID}{valid}{valid}"), 1, &["is defined twice"]);
     let config = parse(&format!("{VALID}{valid}")).unwrap();
-    assert_eq!(
-        (config.tokens[0].audiences.as_slice(), config.tokens[0].leeway),
-        (&["a".to_owned()][..], Duration::from_secs(30))
-    );
+    assert_eq!(config.tokens[0].audiences, ["a"]);
+    assert_eq!(config.tokens[0].leeway, Duration::from_secs(30));
 }
 
 #[test]
@@ -470,7 +422,6 @@ fn validates_metrics_address() {
         ("127.0.0.1:65535", "port from"),
         ("localhost:9464", "not an IP address"),
     ] {
-        let reported = diagnostics(&with(listen));
-        assert!(reported.len() == 1 && reported[0].contains(message), "{reported:?}");
+        assert_reports(&with(listen), 1, &[message]);
     }
 }

@@ -11,11 +11,9 @@ use nova_supervisor::control::convert;
 use nova_supervisor::endpoint::EndpointStage;
 use nova_testkit::fake_agent::{ReplayAgent, with_unknown_fields};
 
-use crate::control_support::{FakeNodeAgent, TestNode, endpoint, remove, snapshot, until};
-
-fn current_uid() -> u32 {
-    nix::unistd::getuid().as_raw()
-}
+use crate::control_support::{
+    FakeNodeAgent, TestNode, current_uid, endpoint, remove, snapshot, start_serving, start_with_snapshot, until,
+};
 
 #[tokio::test]
 async fn ignores_truncated_snapshot() {
@@ -58,12 +56,8 @@ async fn ignores_unknown_fields() {
 
 #[tokio::test]
 async fn applies_duplicate_updates_once() {
-    let mut agent = FakeNodeAgent::start();
-    let node = TestNode::start();
-    node.connect(&agent.socket, current_uid());
-    let (mut session, _) = agent.accept().await;
     let a = || endpoint("a", 1, 11, State::Ready);
-    session.send(snapshot(vec![a(), a()])).await;
+    let (node, _agent, mut session) = start_with_snapshot(vec![a(), a()]).await;
     session.wait_for_phase("a", 1, Phase::Serving).await;
     let events = node.events.entries();
     for duplicate in [Op::Upsert(a()), Op::Upsert(a()), snapshot(vec![a(), a(), a()])] {
@@ -92,10 +86,8 @@ async fn keeps_serving_during_long_agent_outage() {
         nova_supervisor::control::Update::Snapshot { epoch: 1, rows: pods.iter().map(row).collect() }
     };
     node.control.apply(snapshot_of(&[("a", 11), ("b", 12)])).await;
-    until("both endpoints are serving", || {
-        ["a", "b"].iter().all(|pod| node.endpoint(pod).stage() == EndpointStage::Serving)
-    })
-    .await;
+    let is_serving = |pod| node.endpoint(pod).stage() == EndpointStage::Serving;
+    until("both endpoints are serving", || is_serving("a") && is_serving("b")).await;
     let (a, events) = (node.endpoint("a"), node.events.entries());
     let connection = a.try_admit().unwrap();
     for _ in 0..60 {
@@ -117,15 +109,10 @@ async fn keeps_serving_during_long_agent_outage() {
 
 #[tokio::test]
 async fn late_removal_spares_new_address_owner() {
-    let mut agent = FakeNodeAgent::start();
-    let node = TestNode::start();
-    node.connect(&agent.socket, current_uid());
-    let (mut session, _) = agent.accept().await;
     let draining = |row: proto::Endpoint| proto::Endpoint { state: State::Draining as i32, ..row };
     let first = endpoint("a", 5, 11, State::Ready);
     let second = proto::Endpoint { workload_ip: first.workload_ip.clone(), ..endpoint("b", 1, 12, State::Pending) };
-    session.send(snapshot(vec![first.clone()])).await;
-    session.wait_for_phase("a", 5, Phase::Serving).await;
+    let (node, _agent, mut session) = start_serving(first.clone()).await;
     session.send(Op::Upsert(draining(first.clone()))).await;
     session.send(snapshot(vec![draining(first), second])).await;
     assert_eq!(session.wait_for_phase("b", 1, Phase::Rejected).await.reason, "ip_in_use");

@@ -1,8 +1,12 @@
 //! The control service with an endpoints file as its source.
 
+use std::path::PathBuf;
+
 use nova_daemon::file_watch::POLL_INTERVAL;
 use nova_supervisor::control::file::FileSource;
 use nova_supervisor::endpoint::EndpointStage;
+use nova_testkit::bundles::write_atomic;
+use tempfile::TempDir;
 
 use crate::control_support::{TestNode, until};
 
@@ -19,43 +23,45 @@ endpoints:
     boot_token: 000102030405060708090a0b0c0d0e0f
 ";
 
-#[tokio::test]
-async fn ignores_invalid_file_and_reloads_valid() {
+/// Starts a node that watches a new endpoints file, and waits until its endpoint is serving.
+async fn start_watching() -> (TestNode, PathBuf, TempDir) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("endpoints.yaml");
     std::fs::write(&path, ONE_ENDPOINT).unwrap();
     let node = TestNode::start();
-    let watcher = tokio::spawn(FileSource::new(path.clone(), "node-1".into()).run(node.control.clone()));
-    until("the endpoint is in the table", || !node.table.load().is_empty()).await;
+    tokio::spawn(FileSource::new(path.clone(), "node-1".into()).run(node.control.clone()));
+    until("the endpoint is serving", || serving_generations(&node) == [1]).await;
+    (node, path, dir)
+}
+
+fn serving_generations(node: &TestNode) -> Vec<u64> {
+    let table = node.table.load();
+    let serving = table.iter().filter(|endpoint| endpoint.stage() == EndpointStage::Serving);
+    serving.map(|endpoint| endpoint.spec().generation).collect()
+}
+
+#[tokio::test]
+async fn ignores_invalid_file_and_reloads_valid() {
+    let (node, path, _dir) = start_watching().await;
     let a = node.endpoint("pod-a");
-    until("the endpoint is serving", || a.stage() == EndpointStage::Serving).await;
 
     // A second endpoint with the same address invalidates the whole file.
     let second = ONE_ENDPOINT.replace("endpoints:", "").replace("service-a", "service-b").replace("pod-a", "pod-b");
     std::fs::write(&path, format!("{ONE_ENDPOINT}{second}")).unwrap();
     assert!(FileSource::new(path.clone(), "node-1".into()).load().is_err(), "duplicate addresses must be rejected");
-    let renamed = dir.path().join("new");
     let second = second.replace("0.21", "0.22");
-    std::fs::write(&renamed, format!("{ONE_ENDPOINT}{second}")).unwrap();
-    std::fs::rename(&renamed, &path).unwrap();
-    until("both endpoints are serving", || {
-        node.table.load().iter().filter(|e| e.stage() == EndpointStage::Serving).count() == 2
-    })
-    .await;
+    write_atomic(&path, format!("{ONE_ENDPOINT}{second}").as_bytes());
+    until("both endpoints are serving", || serving_generations(&node) == [1, 1]).await;
     assert!(std::sync::Arc::ptr_eq(&a, &node.endpoint("pod-a")), "the first endpoint must be unchanged");
 
     std::fs::write(&path, format!("endpoints:{second}")).unwrap();
     until("the first endpoint is removed", || node.table.load().len() == 1).await;
     assert_eq!(a.stage(), EndpointStage::Closed);
-    watcher.abort();
 }
 
 #[tokio::test]
 async fn drain_waits_for_active_acceptors() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("endpoints.yaml");
-    let node = TestNode::start();
-    let watcher = watch_until_serving(&path, &node).await;
+    let (node, path, _dir) = start_watching().await;
     let a = node.endpoint("pod-a");
     let acceptor = a.register_acceptor();
     std::fs::write(&path, ONE_ENDPOINT.replace("state: ready", "state: draining")).unwrap();
@@ -70,30 +76,11 @@ async fn drain_waits_for_active_acceptors() {
     until("the endpoint is closed", || a.stage() == EndpointStage::Closed).await;
     let status = a.status.load_full().unwrap();
     assert!(status.reason != "drain_timeout", "{status:?}");
-    watcher.abort();
-}
-
-/// Writes and watches `path`, and waits until its endpoint is serving.
-async fn watch_until_serving(
-    path: &std::path::Path,
-    node: &TestNode,
-) -> tokio::task::JoinHandle<std::convert::Infallible> {
-    std::fs::write(path, ONE_ENDPOINT).unwrap();
-    let source = FileSource::new(path.to_owned(), "node-1".into());
-    let watcher = tokio::spawn(source.run(node.control.clone()));
-    until("the endpoint is serving", || {
-        node.table.load().iter().any(|endpoint| endpoint.stage() == EndpointStage::Serving)
-    })
-    .await;
-    watcher
 }
 
 #[tokio::test]
 async fn ignores_partially_written_file() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("endpoints.yaml");
-    let node = TestNode::start();
-    let watcher = watch_until_serving(&path, &node).await;
+    let (node, path, _dir) = start_watching().await;
     let a = node.endpoint("pod-a");
     // Simulates a slow in-place write: every poll sees different content that is valid on its own.
     for round in 0..40 {
@@ -104,15 +91,11 @@ async fn ignores_partially_written_file() {
     tokio::time::sleep(POLL_INTERVAL * 5).await;
     assert_eq!(a.stage(), EndpointStage::Serving);
     assert!(std::sync::Arc::ptr_eq(&a, &node.endpoint("pod-a")), "the endpoint must be unchanged");
-    watcher.abort();
 }
 
 #[tokio::test]
 async fn survives_fifo_or_device_as_file() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("endpoints.yaml");
-    let node = TestNode::start();
-    let watcher = watch_until_serving(&path, &node).await;
+    let (node, path, _dir) = start_watching().await;
     std::fs::remove_file(&path).unwrap();
     nix::unistd::mkfifo(&path, nix::sys::stat::Mode::S_IRWXU).unwrap();
     assert!(FileSource::new(path.clone(), "node-1".into()).load().is_err(), "a FIFO must be rejected");
@@ -121,9 +104,5 @@ async fn survives_fifo_or_device_as_file() {
     assert!(FileSource::new(path.clone(), "node-1".into()).load().is_err(), "a device must be rejected");
     std::fs::remove_file(&path).unwrap();
     std::fs::write(&path, ONE_ENDPOINT.replace("generation: 1", "generation: 2")).unwrap();
-    until("the restored file is loaded", || {
-        node.table.load().iter().any(|e| e.spec().generation == 2 && e.stage() == EndpointStage::Serving)
-    })
-    .await;
-    watcher.abort();
+    until("the restored file is loaded", || serving_generations(&node) == [2]).await;
 }

@@ -91,9 +91,8 @@ async fn apply_action(node: &TestNode, action: Action, connections: &mut Vec<Box
         Action::Revoke(pod, is_revoked) => node.identity.set_revoked(PODS[pod], is_revoked),
         Action::Policy(is_known) => node.policy.set_has_workloads(is_known),
         Action::Connect(pod) => {
-            if let Some(endpoint) =
-                node.table.load().get(&uid(pod)).filter(|current| current.stage() == EndpointStage::Serving)
-            {
+            let table = node.table.load();
+            if let Some(endpoint) = table.get(&uid(pod)).filter(|current| current.stage() == EndpointStage::Serving) {
                 connections.extend(endpoint.try_admit().ok().map(|admission| Box::new(admission) as Box<dyn Send>));
             }
         }
@@ -161,9 +160,8 @@ async fn run_scenario(actions: Vec<Action>) {
         apply_action(&node, action, &mut connections).await;
     }
     let steady = node.endpoint("steady");
-    assert!(
-        Arc::ptr_eq(&before, &steady) && steady.stage() == EndpointStage::Serving && steady.open_connections() == 1
-    );
+    assert!(Arc::ptr_eq(&before, &steady));
+    assert_eq!((steady.stage(), steady.open_connections()), (EndpointStage::Serving, 1));
     let lines = node.events.entries();
     let steady_events: Vec<_> = lines.iter().filter(|line| line.contains("steady")).collect();
     assert_eq!(steady_events, ["bind steady:1 443", "acceptor+ steady:1", "listen steady:1 443"]);
@@ -188,9 +186,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn upholds_invariants_under_random_events(
-        actions in prop::collection::vec(arb_action(), 0..40),
-    ) {
+    fn upholds_invariants_under_random_events(actions in prop::collection::vec(arb_action(), 0..40)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build();
         runtime.unwrap().block_on(run_scenario(actions));
     }

@@ -1,7 +1,5 @@
 //! The control service against a fake node agent and a fake data plane.
 
-use std::path::Path;
-
 use futures_util::FutureExt;
 use nova_proto::control as proto;
 use nova_proto::control::endpoint_update::Op;
@@ -10,41 +8,11 @@ use nova_supervisor::control::{self, EndpointKey, Update, convert};
 use nova_supervisor::endpoint::EndpointStage;
 use nova_supervisor::reason::Reason;
 use tokio::io::AsyncReadExt;
-use tokio::net::UnixListener;
 
 use crate::control_support::{
-    FakeNodeAgent, SESSION_TIMEOUT, Session, TestNode, endpoint, port, remove, snapshot, until,
+    FakeNodeAgent, SESSION_TIMEOUT, TestNode, connect_agent, current_uid, endpoint, foreign_socket, port, remove,
+    snapshot, start_serving, start_with_snapshot, until,
 };
-
-fn current_uid() -> u32 {
-    nix::unistd::getuid().as_raw()
-}
-
-/// Starts a node, connects it to a fake agent and sends the first snapshot.
-async fn start_with_snapshot(endpoints: Vec<proto::Endpoint>) -> (TestNode, FakeNodeAgent, Session) {
-    let mut agent = FakeNodeAgent::start();
-    let node = TestNode::start();
-    node.connect(&agent.socket, current_uid());
-    let (mut session, _) = agent.accept().await;
-    session.send(snapshot(endpoints)).await;
-    (node, agent, session)
-}
-
-/// Returns a listener owned by an untrusted user, and the UID to configure for the node agent.
-pub(crate) fn foreign_socket(path: &Path) -> (UnixListener, u32) {
-    if !nix::unistd::getuid().is_root() {
-        return (UnixListener::bind(path).unwrap(), current_uid() + 1);
-    }
-    // Root is always trusted, so bind as a third user. On Linux, a single thread can change its UID.
-    let (path, untrusted_uid) = (path.to_owned(), rustix::thread::Uid::from_raw(65_534));
-    let listener = std::thread::spawn(move || {
-        rustix::thread::set_thread_res_uid(untrusted_uid, untrusted_uid, untrusted_uid).expect("root may");
-        let listener = std::os::unix::net::UnixListener::bind(path).unwrap();
-        listener.set_nonblocking(true).map(|()| listener)
-    });
-    let listener = listener.join().unwrap().unwrap();
-    (UnixListener::from_std(listener).unwrap(), 1)
-}
 
 #[tokio::test]
 async fn sends_nothing_to_untrusted_socket() {
@@ -83,10 +51,8 @@ async fn shared_instance_rejects_dedicated_pods() {
     assert_eq!(session.wait_for_phase("a", 1, Phase::Rejected).await.reason, "dedicated_not_here");
     session.wait_for_phase("b", 1, Phase::Serving).await;
     assert_eq!(node.subscriptions.entries(), ["spiffe://dev.invalid/t/t/w/x of b"]);
-    assert!(
-        node.events.entries().iter().all(|line| !line.contains("a:1") && !line.contains("10.64.3.11")),
-        "a rejected endpoint must hold no resources"
-    );
+    let is_held = |line: &String| line.contains("a:1") || line.contains("10.64.3.11");
+    assert!(!node.events.entries().iter().any(is_held), "a rejected endpoint must hold no resources");
     let before = node.endpoint("b");
     session.send(Op::Upsert(dedicated(b))).await;
     session.wait_for_phase("b", 1, Phase::Drained).await;
@@ -122,10 +88,8 @@ async fn warns_while_disconnected() {
     let source_error = || node.table.rejections().source_error();
     assert_eq!(source_error(), None);
     drop((session, agent));
-    until("the disconnection is reported", || {
-        source_error().is_some_and(|text| text.contains("not connected to the node agent"))
-    })
-    .await;
+    let is_reported = || source_error().is_some_and(|text| text.contains("not connected to the node agent"));
+    until("the disconnection is reported", is_reported).await;
 }
 
 #[tokio::test]
@@ -143,8 +107,7 @@ async fn divides_limits_among_live_instances() {
     let limits =
         proto::Limits { max_connections: 6, max_handshakes: 16, connections_per_second: 2, ..proto::Limits::default() };
     let row = || proto::Endpoint { limits: Some(limits), ..endpoint("a", 1, 11, State::Ready) };
-    let (node, _agent, mut session) = start_with_snapshot(vec![row()]).await;
-    session.wait_for_phase("a", 1, Phase::Serving).await;
+    let (node, _agent, mut session) = start_serving(row()).await;
     let a = node.endpoint("a");
     let source = |number: u8| [10, 64, 9, number].into();
     // Collecting keeps every permit held until all are counted.
@@ -165,10 +128,8 @@ async fn divides_limits_among_live_instances() {
 
 #[tokio::test]
 async fn reconnects_after_protocol_violation() {
-    let mut agent = FakeNodeAgent::start();
     let node = TestNode::start();
-    node.connect(&agent.socket, current_uid());
-    let (mut session, _) = agent.accept().await;
+    let (mut agent, mut session) = connect_agent(&node).await;
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Ready))).await;
     assert!(session.wait_closed().await, "a delta before the snapshot must close the stream");
     let (mut session, _) = agent.accept().await;
@@ -198,12 +159,10 @@ async fn listens_only_once_ready() {
 
 #[tokio::test]
 async fn waits_for_healthy_app_and_policy() {
-    let mut agent = FakeNodeAgent::start();
     let node = TestNode::start();
     node.plane.set_health("a", Err(Reason::GuestRefused));
     node.policy.set_has_workloads(false);
-    node.connect(&agent.socket, current_uid());
-    let (mut session, _) = agent.accept().await;
+    let (_agent, mut session) = connect_agent(&node).await;
     session.send(snapshot(vec![endpoint("a", 1, 11, State::Ready)])).await;
     while session.wait_for_phase("a", 1, Phase::SvidReady).await.reason != "guest_refused" {}
     node.plane.set_health("a", Ok(()));
@@ -215,14 +174,10 @@ async fn waits_for_healthy_app_and_policy() {
 
 #[tokio::test]
 async fn reports_missing_svid_then_timeout() {
-    let mut agent = FakeNodeAgent::start();
-    let node = TestNode::start();
-    node.connect(&agent.socket, current_uid());
-    let (mut session, _) = agent.accept().await;
     // The dev source does not issue SVIDs for other trust domains.
     let foreign =
         proto::Endpoint { spiffe_id: "spiffe://prod.test/t/t/w/x".into(), ..endpoint("a", 1, 11, State::Ready) };
-    session.send(snapshot(vec![foreign, endpoint("b", 1, 12, State::Ready)])).await;
+    let (node, _agent, mut session) = start_with_snapshot(vec![foreign, endpoint("b", 1, 12, State::Ready)]).await;
     let mut reasons = Vec::new();
     while reasons.last().is_none_or(|reason| reason != "svid_timeout") {
         let status = session.wait_for_phase("a", 1, Phase::Waiting).await;
@@ -239,8 +194,7 @@ async fn reports_missing_svid_then_timeout() {
 
 #[tokio::test]
 async fn keeps_listening_while_unhealthy() {
-    let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready)]).await;
-    session.wait_for_phase("a", 1, Phase::Serving).await;
+    let (node, _agent, mut session) = start_serving(endpoint("a", 1, 11, State::Ready)).await;
     node.plane.set_health("a", Err(Reason::GuestRefused));
     let status = session.wait_for_phase("a", 1, Phase::Unhealthy).await;
     assert!(status.message.contains("port 443"), "{}", status.message);
@@ -253,8 +207,7 @@ async fn keeps_listening_while_unhealthy() {
 
 #[tokio::test]
 async fn rejects_older_generation() {
-    let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 7, 11, State::Ready)]).await;
-    session.wait_for_phase("a", 7, Phase::Serving).await;
+    let (node, _agent, mut session) = start_serving(endpoint("a", 7, 11, State::Ready)).await;
     session.send(Op::Upsert(endpoint("a", 6, 12, State::Ready))).await;
     let status = session.wait_for_phase("a", 6, Phase::Rejected).await;
     assert_eq!(status.reason, "older_generation");
@@ -266,8 +219,7 @@ async fn rejects_older_generation() {
 
 #[tokio::test]
 async fn aborts_old_generation_before_starting_new() {
-    let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 7, 11, State::Ready)]).await;
-    session.wait_for_phase("a", 7, Phase::Serving).await;
+    let (node, _agent, mut session) = start_serving(endpoint("a", 7, 11, State::Ready)).await;
     let old = node.endpoint("a");
     let connection = old.try_admit().unwrap();
     let mut stage = old.watch_stage();
@@ -281,10 +233,8 @@ async fn aborts_old_generation_before_starting_new() {
     assert_eq!(session.wait_for_phase("a", 7, Phase::Drained).await.reason, "superseded");
     session.wait_for_phase("a", 8, Phase::Serving).await;
     assert!(node.events.position("abort a:7") < node.events.position("bind a:8 443"));
-    assert!(
-        node.events.position("acceptor- a:7") < node.events.position("acceptor+ a:8"),
-        "both generations use the same socket path"
-    );
+    // Both generations use the same socket path.
+    assert!(node.events.position("acceptor- a:7") < node.events.position("acceptor+ a:8"));
 }
 
 #[tokio::test]
@@ -302,8 +252,7 @@ async fn rejects_address_in_use_until_released() {
 
 #[tokio::test]
 async fn drains_listeners_then_connections_then_route() {
-    let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready)]).await;
-    session.wait_for_phase("a", 1, Phase::Serving).await;
+    let (node, _agent, mut session) = start_serving(endpoint("a", 1, 11, State::Ready)).await;
     let a = node.endpoint("a");
     let connection = a.try_admit().unwrap();
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Draining))).await;
@@ -328,8 +277,7 @@ async fn drains_listeners_then_connections_then_route() {
 
 #[tokio::test]
 async fn keeps_svid_subscription_until_drained() {
-    let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready)]).await;
-    session.wait_for_phase("a", 1, Phase::Serving).await;
+    let (node, _agent, mut session) = start_serving(endpoint("a", 1, 11, State::Ready)).await;
     let connection = node.endpoint("a").try_admit().unwrap();
     session.send(Op::Upsert(endpoint("a", 1, 11, State::Draining))).await;
     session.wait_for_phase("a", 1, Phase::DrainingNow).await;
@@ -345,8 +293,7 @@ async fn keeps_svid_subscription_until_drained() {
 async fn aborts_connections_on_drain_timeout() {
     let mut short_drain = endpoint("a", 1, 11, State::Ready);
     short_drain.drain_timeout_ms = Some(30);
-    let (node, _agent, mut session) = start_with_snapshot(vec![short_drain.clone()]).await;
-    session.wait_for_phase("a", 1, Phase::Serving).await;
+    let (node, _agent, mut session) = start_serving(short_drain.clone()).await;
     let a = node.endpoint("a");
     let connection = a.try_admit().unwrap();
     let mut stage = a.watch_stage();
@@ -364,8 +311,7 @@ async fn remove_aborts_without_draining() {
     for drains_first in [false, true] {
         // One hour, far beyond the test timeout.
         let long_drain = proto::Endpoint { drain_timeout_ms: Some(3_600_000), ..endpoint("a", 1, 11, State::Ready) };
-        let (node, _agent, mut session) = start_with_snapshot(vec![long_drain.clone()]).await;
-        session.wait_for_phase("a", 1, Phase::Serving).await;
+        let (node, _agent, mut session) = start_serving(long_drain.clone()).await;
         let a = node.endpoint("a");
         let connection = a.try_admit().unwrap();
         if drains_first {
@@ -432,8 +378,7 @@ async fn keeps_serving_across_agent_restart() {
 
 #[tokio::test]
 async fn suspends_lost_guest_until_new_generation() {
-    let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready)]).await;
-    session.wait_for_phase("a", 1, Phase::Serving).await;
+    let (node, _agent, mut session) = start_serving(endpoint("a", 1, 11, State::Ready)).await;
     let a = node.endpoint("a");
     node.control.presence_lost(&a.spec().pod_uid, 0);
     node.control.presence_lost(&a.spec().pod_uid, 1);
@@ -471,8 +416,7 @@ async fn detects_silently_vanished_guest() {
 
 #[tokio::test]
 async fn updates_ports_in_place() {
-    let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready)]).await;
-    session.wait_for_phase("a", 1, Phase::Serving).await;
+    let (node, _agent, mut session) = start_serving(endpoint("a", 1, 11, State::Ready)).await;
     let mut changed = endpoint("a", 1, 11, State::Ready);
     changed.ports = vec![port("other", 8443)];
     session.send(Op::Upsert(changed)).await;
@@ -494,8 +438,7 @@ async fn waits_for_backend() {
 
 #[tokio::test]
 async fn releases_resources_on_shutdown() {
-    let (node, _agent, mut session) = start_with_snapshot(vec![endpoint("a", 1, 11, State::Ready)]).await;
-    session.wait_for_phase("a", 1, Phase::Serving).await;
+    let (node, _agent, _session) = start_serving(endpoint("a", 1, 11, State::Ready)).await;
     node.control.shutdown().await;
     assert!(node.events.contains("route- 10.64.3.11") && node.events.contains("acceptor- a:1"));
 }

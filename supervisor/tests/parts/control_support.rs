@@ -1,15 +1,18 @@
 //! Fakes for testing the control service: a recording data plane, routes, an identity source and a policy.
 
 use std::collections::{HashMap, HashSet};
+use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use nova_model::Port;
+use nova_proto::control as proto;
 use nova_proto::ids::WorkloadId;
 use nova_supervisor::control::client::{AgentClient, InstanceInfo};
 use nova_supervisor::control::{ControlHandle, DataPlane, PolicyView, RouteManager, Services, Timing};
@@ -24,7 +27,9 @@ use nova_supervisor::net::routes::RouteError;
 use nova_supervisor::net::run_dir::RunDir;
 use nova_supervisor::reason::Reason;
 pub(crate) use nova_testkit::fake_agent::{FakeNodeAgent, SESSION_TIMEOUT, Session, endpoint, port, remove, snapshot};
+use tokio::net::UnixListener;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 /// A shared, ordered log of events.
 #[derive(Clone, Default)]
@@ -162,13 +167,9 @@ impl RecordingSource {
     /// Revokes a pod's SVIDs, or restores its initial ones.
     pub(crate) fn set_revoked(&self, pod: &str, is_revoked: bool) {
         for subscriber in self.subscribers.lock().unwrap().iter().filter(|subscriber| subscriber.pod == pod) {
-            let state = if is_revoked {
-                SvidState::Revoked("revoked by the test".to_owned())
-            } else {
-                subscriber.initial.clone()
-            };
+            let revoked = SvidState::Revoked("revoked by the test".to_owned());
             if let Some(sender) = subscriber.sender.upgrade() {
-                sender.send_replace(state);
+                sender.send_replace(if is_revoked { revoked } else { subscriber.initial.clone() });
             }
         }
     }
@@ -200,18 +201,18 @@ impl IdentitySource for RecordingSource {
 }
 
 /// A policy that contains either every workload or none.
-pub(crate) struct FakePolicy(watch::Sender<u64>, std::sync::atomic::AtomicBool);
+pub(crate) struct FakePolicy(watch::Sender<u64>, AtomicBool);
 
 impl FakePolicy {
     pub(crate) fn set_has_workloads(&self, has_workloads: bool) {
-        self.1.store(has_workloads, std::sync::atomic::Ordering::SeqCst);
+        self.1.store(has_workloads, Ordering::SeqCst);
         self.0.send_modify(|count| *count += 1);
     }
 }
 
 impl PolicyView for FakePolicy {
     fn has_workload(&self, _: &EndpointSpec) -> bool {
-        self.1.load(std::sync::atomic::Ordering::SeqCst)
+        self.1.load(Ordering::SeqCst)
     }
 
     fn can_authorize(&self) -> bool {
@@ -286,17 +287,12 @@ impl TestNode {
     }
 
     /// Spawns a client for the node agent at `socket`, which must be served by `agent_uid`.
-    pub(crate) fn connect(&self, socket: &Path, agent_uid: u32) -> tokio::task::JoinHandle<std::convert::Infallible> {
+    pub(crate) fn connect(&self, socket: &Path, agent_uid: u32) -> JoinHandle<Infallible> {
         self.connect_as(None, socket, agent_uid)
     }
 
     /// Like `connect`, but optionally as the dedicated instance of one workload.
-    pub(crate) fn connect_as(
-        &self,
-        dedicated: Option<&str>,
-        socket: &Path,
-        agent_uid: u32,
-    ) -> tokio::task::JoinHandle<std::convert::Infallible> {
+    pub(crate) fn connect_as(&self, dedicated: Option<&str>, socket: &Path, agent_uid: u32) -> JoinHandle<Infallible> {
         let dedicated = dedicated.map(|workload| WorkloadId::new(workload).unwrap());
         let client = AgentClient {
             socket: socket.to_owned(),
@@ -315,6 +311,49 @@ impl TestNode {
     }
 }
 
+pub(crate) fn current_uid() -> u32 {
+    nix::unistd::getuid().as_raw()
+}
+
+/// Returns a listener owned by an untrusted user, and the UID to configure for the node agent.
+pub(crate) fn foreign_socket(path: &Path) -> (UnixListener, u32) {
+    if !nix::unistd::getuid().is_root() {
+        return (UnixListener::bind(path).unwrap(), current_uid() + 1);
+    }
+    // Root is always trusted, so bind as a third user. On Linux, a single thread can change its UID.
+    let (path, untrusted_uid) = (path.to_owned(), rustix::thread::Uid::from_raw(65_534));
+    let listener = std::thread::spawn(move || {
+        rustix::thread::set_thread_res_uid(untrusted_uid, untrusted_uid, untrusted_uid).expect("root may");
+        let listener = std::os::unix::net::UnixListener::bind(path).unwrap();
+        listener.set_nonblocking(true).map(|()| listener)
+    });
+    let listener = listener.join().unwrap().unwrap();
+    (UnixListener::from_std(listener).unwrap(), 1)
+}
+
+/// Connects `node` to a new fake agent.
+pub(crate) async fn connect_agent(node: &TestNode) -> (FakeNodeAgent, Session) {
+    let mut agent = FakeNodeAgent::start();
+    node.connect(&agent.socket, current_uid());
+    let (session, _) = agent.accept().await;
+    (agent, session)
+}
+
+/// Starts a node, connects it to a fake agent and sends the first snapshot.
+pub(crate) async fn start_with_snapshot(endpoints: Vec<proto::Endpoint>) -> (TestNode, FakeNodeAgent, Session) {
+    let node = TestNode::start();
+    let (agent, mut session) = connect_agent(&node).await;
+    session.send(snapshot(endpoints)).await;
+    (node, agent, session)
+}
+
+/// Like [`start_with_snapshot`] for one endpoint, and waits until it is serving.
+pub(crate) async fn start_serving(endpoint: proto::Endpoint) -> (TestNode, FakeNodeAgent, Session) {
+    let (node, agent, mut session) = start_with_snapshot(vec![endpoint.clone()]).await;
+    session.wait_for_phase(&endpoint.pod_uid, endpoint.generation, proto::Phase::Serving).await;
+    (node, agent, session)
+}
+
 /// Polls until `condition` holds, and panics on timeout.
 pub(crate) async fn until(description: &str, condition: impl Fn() -> bool) {
     let wait = async {
@@ -322,7 +361,5 @@ pub(crate) async fn until(description: &str, condition: impl Fn() -> bool) {
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(SESSION_TIMEOUT, wait)
-        .await
-        .unwrap_or_else(|_| panic!("timed out waiting until {description}"));
+    assert!(tokio::time::timeout(SESSION_TIMEOUT, wait).await.is_ok(), "timed out waiting until {description}");
 }

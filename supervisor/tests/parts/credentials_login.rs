@@ -3,6 +3,7 @@
 use std::fs::{Permissions, set_permissions};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
@@ -29,7 +30,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
-use crate::control_stream::foreign_socket;
+use crate::control_support::foreign_socket;
 
 /// DER `SubjectPublicKeyInfo` prefix that precedes a P-256 point.
 const P256_SPKI_PREFIX: [u8; 26] = [
@@ -66,6 +67,13 @@ impl IdentitySource for JwtSource {
     }
 }
 
+fn open(url: ServiceUrl, uid: Option<u32>, ca: Option<PathBuf>, login: VaultLogin) -> Arc<Credentials> {
+    let path = "secret/data/nova/{tenant}/{workload}/{name}".to_owned();
+    let (refresh, max_stale) = (Duration::from_millis(300), Duration::from_secs(3600));
+    let config = VaultConfig { url, uid, ca, path, login, refresh, max_stale };
+    Arc::new(Credentials::open(Some(&CredentialConfig::Vault(config))).unwrap())
+}
+
 #[test]
 #[ignore = "interop: needs Vault"]
 fn logs_in_and_renews_with_jwt_svid() {
@@ -97,16 +105,9 @@ fn logs_in_and_renews_with_jwt_svid() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let start_refresh = |role: &str| {
         let transport = ServiceTransport::Tls { host: "localhost".to_owned(), port: address.port() };
-        let config = VaultConfig {
-            url: ServiceUrl { transport, authority: format!("localhost:{}", address.port()), path: "/".to_owned() },
-            uid: None,
-            ca: Some(dir.path().join("ca.pem")),
-            path: "secret/data/nova/{tenant}/{workload}/{name}".to_owned(),
-            login: VaultLogin::Svid { mount: "jwt".to_owned(), role: role.to_owned() },
-            refresh: Duration::from_millis(300),
-            max_stale: Duration::from_secs(3600),
-        };
-        let credentials = Arc::new(Credentials::open(Some(&CredentialConfig::Vault(config))).unwrap());
+        let url = ServiceUrl { transport, authority: format!("localhost:{}", address.port()), path: "/".to_owned() };
+        let login = VaultLogin::Svid { mount: "jwt".to_owned(), role: role.to_owned() };
+        let credentials = open(url, None, Some(dir.path().join("ca.pem")), login);
         runtime.spawn(Arc::clone(&credentials).run_refresh(Arc::clone(&endpoints), Arc::clone(&identity)));
         credentials
     };
@@ -133,20 +134,9 @@ async fn sends_no_token_to_untrusted_socket() {
     set_permissions(&token, Permissions::from_mode(0o600)).unwrap();
     set_permissions(shared.path(), Permissions::from_mode(0o777)).unwrap();
     let (listener, vault_uid) = foreign_socket(&socket);
-    let config = VaultConfig {
-        url: ServiceUrl {
-            transport: ServiceTransport::Unix(socket),
-            authority: "localhost".to_owned(),
-            path: "/".to_owned(),
-        },
-        uid: Some(vault_uid),
-        ca: None,
-        path: "secret/data/nova/{tenant}/{workload}/{name}".to_owned(),
-        login: VaultLogin::Token(token),
-        refresh: Duration::from_millis(300),
-        max_stale: Duration::from_secs(3600),
-    };
-    let credentials = Arc::new(Credentials::open(Some(&CredentialConfig::Vault(config))).unwrap());
+    let transport = ServiceTransport::Unix(socket);
+    let url = ServiceUrl { transport, authority: "localhost".to_owned(), path: "/".to_owned() };
+    let credentials = open(url, Some(vault_uid), None, VaultLogin::Token(token));
     let identity = Arc::new(DevSource::new(true, DevCa::generate().unwrap()).unwrap());
     let refresh_task = tokio::spawn(Arc::clone(&credentials).run_refresh(Arc::new(EndpointTable::default()), identity));
     let (mut stream, _) = timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();

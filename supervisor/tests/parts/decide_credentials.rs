@@ -30,24 +30,16 @@ fn rules(hosts: &Value) -> NodeData {
     serde_json::from_value(data).unwrap()
 }
 
-/// Decides a GET from x to pay.example, and returns the denial reason, if any, and the audit record.
-fn decide_with_hosts(hosts: &Value) -> (Option<Reason>, Value) {
-    decide_with_rules(&rules(hosts), get_input())
-}
-
 fn get_input() -> Input {
     let path = CanonicalPath::parse(b"/v1").unwrap();
     Input::egress_request("x", &Host::parse("pay.example").unwrap(), 443, "GET", &path)
 }
 
+/// Decides `input` for x, and returns the denial reason, if any, and the audit record.
 fn decide_with_rules(rules: &NodeData, input: Input) -> (Option<Reason>, Value) {
     let node = BundleFixture::start();
     let feed = node.feed();
-    assert_eq!(
-        feed.offer(&node.sign(1, rules), now()),
-        FeedOutcome::Activated(1),
-        "a validly signed bundle should activate"
-    );
+    assert_eq!(feed.offer(&node.sign(1, rules), now()), FeedOutcome::Activated(1));
     let file = node.dir.path().join("audit.jsonl");
     let (decider, sink) = new_decider(&node, &file);
     let x = EndpointSpec { credentials: ["pay-key".to_owned()].into(), ..spec("x", "prod.example") };
@@ -62,34 +54,26 @@ fn decide_with_rules(rules: &NodeData, input: Input) -> (Option<Reason>, Value) 
 #[test]
 fn denies_credential_for_undeclared_host() {
     for hosts in [json!(["other.example"]), json!([]), json!(["*.example"]), json!(["example"])] {
-        let (denial, record) = decide_with_hosts(&hosts);
+        let (denial, record) = decide_with_rules(&rules(&hosts), get_input());
         assert_eq!(denial, Some(Reason::CredentialUnavailable), "{hosts}");
-        assert_eq!(
-            (&record["verdict"], &record["detail"]),
-            (&json!("deny"), &json!("credential_host")),
-            "{hosts}: {record}"
-        );
+        assert_eq!([&record["verdict"], &record["detail"]], ["deny", "credential_host"], "{hosts}: {record}");
         assert_eq!((&record["rule"], &record["credential"]), (&json!("x-to-pay"), &json!("pay-key")), "{record}");
     }
-    let (_, record) = decide_with_hosts(&json!(["other.example", "pay.example"]));
+    let (_, record) = decide_with_rules(&rules(&json!(["other.example", "pay.example"])), get_input());
     assert_eq!(record["detail"], "credential_missing", "a declared host must pass the host check: {record}");
 }
 
 #[test]
 fn denies_credential_without_originated_tls() {
     let valid = rules(&json!(["pay.example"]));
-    let edited = |edit: fn(&mut Value)| {
+    let edited = |edit: &dyn Fn(&mut Value)| {
         let mut data = serde_json::to_value(&valid).unwrap();
         edit(&mut data);
         serde_json::from_value::<NodeData>(data).unwrap()
     };
-    let with_tls_mode = |mode: &str| {
-        let mut data = serde_json::to_value(&valid).unwrap();
-        data["targets"]["x"]["x-to-pay"][0]["tls"] = json!(mode);
-        serde_json::from_value::<NodeData>(data).unwrap()
-    };
-    let opaque = edited(|data| data["egress"]["x"]["exact"]["pay.example:443"][0]["l4"] = json!(true));
-    let without_target = edited(|data| data["targets"]["x"]["x-to-pay"] = json!([]));
+    let with_tls_mode = |mode: &str| edited(&|data| data["targets"]["x"]["x-to-pay"][0]["tls"] = json!(mode));
+    let opaque = edited(&|data| data["egress"]["x"]["exact"]["pay.example:443"][0]["l4"] = json!(true));
+    let without_target = edited(&|data| data["targets"]["x"]["x-to-pay"] = json!([]));
     for (rules, input) in [
         (with_tls_mode("none"), get_input()),
         (with_tls_mode("passthrough"), get_input()),
@@ -98,10 +82,6 @@ fn denies_credential_without_originated_tls() {
     ] {
         let (denial, record) = decide_with_rules(&rules, input);
         assert_eq!(denial, Some(Reason::CredentialUnavailable), "{record}");
-        assert_eq!(
-            (&record["verdict"], &record["detail"]),
-            (&json!("deny"), &json!("credential_plaintext")),
-            "{record}"
-        );
+        assert_eq!([&record["verdict"], &record["detail"]], ["deny", "credential_plaintext"], "{record}");
     }
 }

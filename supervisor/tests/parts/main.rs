@@ -25,3 +25,10 @@ mod tls_peers;
 mod tls_support;
 mod tokens_keys;
 mod tokens_verify;
+
+/// Runs `task` in the background of a synchronous test, until the returned runtime is dropped.
+fn spawn_on_new_runtime(task: impl Future<Output: Send> + Send + 'static) -> tokio::runtime::Runtime {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    runtime.spawn(task);
+    runtime
+}

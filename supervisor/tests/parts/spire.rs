@@ -3,17 +3,20 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nova_proto::ids::{PodUid, SpiffeId, TenantId, WorkloadId};
+use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{
-    DevCa, IdentityRequest, IdentitySource, IssuedCertificate, SelectorTemplate, SpireConfig, SpireSource, SpireTiming,
-    Subscription, Svid, SvidState, TokenKeys, TrustBundles,
+    DevCa, IdentitySource, IssuedCertificate, SelectorTemplate, SpireConfig, SpireSource, SpireTiming, Subscription,
+    Svid, SvidState, TokenKeys, TrustBundles,
 };
 use nova_testkit::fake_spire::{FakeSpireAgent, SvidResponse, ca_der, svid_message};
 use nova_testkit::pki::Ca;
-use nova_testkit::{TIMEOUT, issue_cert};
+use nova_testkit::{TIMEOUT, issue_cert, wait_until};
 use rcgen::{CertificateParams, CustomExtension, SanType};
 use tokio::sync::watch;
 use tonic::Code;
+
+use crate::control_support::until;
+use crate::tls_support::identity_request;
 
 const DOMAIN: &str = "nova.test";
 const A: &str = "spiffe://nova.test/t/t/w/a";
@@ -24,8 +27,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 struct Fixture {
     agent: FakeSpireAgent,
     source: Arc<SpireSource>,
-    #[allow(dead_code, reason = "keeps the socket directory alive")]
-    dir: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Fixture {
@@ -57,22 +59,36 @@ impl Fixture {
         };
         let source = Arc::new(SpireSource::new(config, timing).unwrap());
         tokio::spawn(Arc::clone(&source).run());
-        Self { agent, source, dir }
+        Self { agent, source, _dir: dir }
     }
 
     fn subscribe(&self, workload: &str) -> Subscription {
-        self.source.subscribe(IdentityRequest {
-            spiffe_id: SpiffeId::new(format!("spiffe://{DOMAIN}/t/t/w/{workload}")).unwrap(),
-            workload: WorkloadId::new(workload).unwrap(),
-            tenant: TenantId::new("t").unwrap(),
-            pod_uid: PodUid::new(format!("pod-{workload}")).unwrap(),
-        })
+        self.source.subscribe(identity_request(&format!("spiffe://{DOMAIN}/t/t/w/{workload}"), workload))
     }
 
     /// Registers a valid SVID for `workload`.
     fn register(&self, workload: &str) {
         let id = format!("spiffe://{DOMAIN}/t/t/w/{workload}");
         self.agent.set_svids(&selector(workload), &[(&id, &self.agent.issue(&id))]);
+    }
+
+    /// Registers a valid SVID for `workload` that federates with `partner.example`.
+    fn register_federated(&self, workload: &str) {
+        let id = format!("spiffe://{DOMAIN}/t/t/w/{workload}");
+        let svids = vec![svid_message(&id, &self.agent.issue(&id))];
+        self.agent.set_response(&selector(workload), SvidResponse::Svids(svids, vec!["partner.example".to_owned()]));
+    }
+
+    /// Registers `workload`, subscribes and waits for its SVID.
+    async fn subscribe_ready(&self, workload: &str) -> Subscription {
+        self.register(workload);
+        let mut svids = self.subscribe(workload);
+        wait_ready(&mut svids).await;
+        svids
+    }
+
+    fn issue_between(&self, not_before: SystemTime, not_after: SystemTime) -> IssuedCertificate {
+        self.agent.ca.issue_between(&SpiffeId::new(A).unwrap(), "a.nova", not_before, not_after).unwrap()
     }
 
     async fn wait_for_bundles(&self, predicate: impl FnMut(&Arc<TrustBundles>) -> bool) -> Arc<TrustBundles> {
@@ -87,6 +103,10 @@ fn selector(workload: &str) -> String {
 async fn wait_for<T: Clone>(receiver: &mut watch::Receiver<T>, predicate: impl FnMut(&T) -> bool) -> T {
     let wait = tokio::time::timeout(TIMEOUT, receiver.wait_for(predicate));
     wait.await.unwrap().unwrap().clone()
+}
+
+fn is_ready_with(state: &SvidState, issued: &IssuedCertificate) -> bool {
+    matches!(state, SvidState::Ready { svid, .. } if svid.certified_key.cert == issued.chain)
 }
 
 async fn wait_ready(svids: &mut Subscription) -> Svid {
@@ -109,10 +129,7 @@ async fn selects_own_svid_across_rotations() {
     let fixture = Fixture::new();
     let mut svids = fixture.subscribe("a");
     let reason = wait_pending(&mut svids, "no entry").await;
-    assert!(
-        reason.contains("nova:pod_uid:pod-a") && reason.contains(A),
-        "reason should name the selector and SPIFFE ID to register: {reason}"
-    );
+    assert!(reason.contains("nova:pod_uid:pod-a") && reason.contains(A), "{reason}");
     // Another workload's SVID and a malformed one precede the matching SVID.
     let (own, other) = (fixture.agent.issue(A), fixture.agent.issue(B));
     let mut malformed = svid_message(A, &fixture.agent.issue(A));
@@ -124,9 +141,7 @@ async fn selects_own_svid_across_rotations() {
     for _ in 0..20 {
         let next = fixture.agent.issue(A);
         fixture.agent.set_svids(&selector("a"), &[(B, &other), (A, &next)]);
-        let is_next =
-            |state: &SvidState| matches!(state, SvidState::Ready { svid, .. } if svid.certified_key.cert == next.chain);
-        wait_for(&mut svids, is_next).await;
+        wait_for(&mut svids, |state| is_ready_with(state, &next)).await;
     }
     assert_eq!(fixture.agent.request_count(), 1, "all rotations should arrive on one stream");
 }
@@ -136,9 +151,8 @@ async fn rejects_svid_of_other_workload() {
     let fixture = Fixture::new();
     let mut svids = fixture.subscribe("a");
     // The message names A, but the certificate is for B.
-    fixture
-        .agent
-        .set_response(&selector("a"), SvidResponse::Svids(vec![svid_message(A, &fixture.agent.issue(B))], vec![]));
+    let mislabelled = svid_message(A, &fixture.agent.issue(B));
+    fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![mislabelled], vec![]));
     wait_pending(&mut svids, "spiffe://nova.test/t/t/w/b").await;
     fixture.agent.set_svids(&selector("a"), &[(B, &fixture.agent.issue(B))]);
     let reason = wait_pending(&mut svids, "are for").await;
@@ -160,12 +174,7 @@ async fn rejects_svid_of_other_workload() {
     fixture.register("a");
     wait_ready(&mut svids).await;
     // An ID in another trust domain is rejected without querying the agent.
-    let foreign = fixture.source.subscribe(IdentityRequest {
-        spiffe_id: SpiffeId::new("spiffe://other.test/t/t/w/a").unwrap(),
-        workload: WorkloadId::new("a").unwrap(),
-        tenant: TenantId::new("t").unwrap(),
-        pod_uid: PodUid::new("pod-a").unwrap(),
-    });
+    let foreign = fixture.source.subscribe(identity_request("spiffe://other.test/t/t/w/a", "a"));
     assert!(matches!(&*foreign.borrow(), SvidState::Pending(reason) if reason.contains("other.test")));
 }
 
@@ -173,11 +182,7 @@ async fn rejects_svid_of_other_workload() {
 async fn deleted_entry_revokes_only_its_svid() {
     // The grace period applies only after a reconnect, so it does not delay this revocation.
     let fixture = Fixture::with_grace(HOUR);
-    fixture.register("a");
-    fixture.register("b");
-    let (mut a, mut b) = (fixture.subscribe("a"), fixture.subscribe("b"));
-    wait_ready(&mut a).await;
-    wait_ready(&mut b).await;
+    let (mut a, mut b) = (fixture.subscribe_ready("a").await, fixture.subscribe_ready("b").await);
     b.mark_unchanged();
     fixture.agent.set_svids(&selector("a"), &[]);
     wait_for(&mut a, |state| matches!(state, SvidState::Revoked(reason) if reason.contains("no entry"))).await;
@@ -203,15 +208,13 @@ async fn keeps_svid_and_federation_during_reissue() {
         let calls = fixture.agent.request_count();
         let has_update = |svids: &Subscription| svids.has_changed().unwrap();
         fixture.agent.set_response(&selector("a"), SvidResponse::Signing);
-        nova_testkit::wait_until("a second call to the agent", || {
-            fixture.agent.request_count() > calls || has_update(&svids)
-        });
+        wait_until("a second call to the agent", || fixture.agent.request_count() > calls || has_update(&svids));
         assert!(!has_update(&svids), "{:?}", *svids.borrow());
         let next = fixture.agent.issue(A);
         publish(&next);
         tokio::time::timeout(TIMEOUT, svids.changed()).await.unwrap().unwrap();
         let state = svids.borrow_and_update().clone();
-        assert!(matches!(&state, SvidState::Ready { svid, .. } if svid.certified_key.cert == next.chain), "{state:?}");
+        assert!(is_ready_with(&state, &next), "{state:?}");
     }
     assert!(!trusted.has_changed().unwrap());
 }
@@ -219,9 +222,7 @@ async fn keeps_svid_and_federation_during_reissue() {
 #[tokio::test]
 async fn revokes_after_grace_while_agent_signs() {
     let fixture = Fixture::with_grace(Duration::from_millis(50));
-    fixture.register("a");
-    let mut svids = fixture.subscribe("a");
-    wait_ready(&mut svids).await;
+    let mut svids = fixture.subscribe_ready("a").await;
     fixture.agent.set_response(&selector("a"), SvidResponse::Signing);
     wait_for(&mut svids, |state| matches!(state, SvidState::Revoked(_))).await;
     fixture.register("a");
@@ -232,11 +233,9 @@ async fn revokes_after_grace_while_agent_signs() {
 async fn withdrawal_survives_failing_calls() {
     for failure in 0..3 {
         let fixture = Fixture::with_grace(Duration::from_millis(500));
-        fixture.register("a");
-        let mut svids = fixture.subscribe("a");
-        wait_ready(&mut svids).await;
+        let mut svids = fixture.subscribe_ready("a").await;
         fixture.agent.set_response(&selector("a"), SvidResponse::Signing);
-        nova_testkit::wait_until("the confirming call", || fixture.agent.request_count() > 1);
+        wait_until("the confirming call", || fixture.agent.request_count() > 1);
         match failure {
             0 => fixture.agent.set_response(&selector("a"), SvidResponse::Error(Code::PermissionDenied)),
             1 => fixture.agent.stop(),
@@ -254,8 +253,7 @@ async fn withdrawal_survives_failing_calls() {
 async fn unusable_root_does_not_keep_withdrawn_roots() {
     let fixture = Fixture::new();
     let (own, old, new) = (ca_der(&fixture.agent.ca), Ca::new("old"), Ca::new("new"));
-    let svid = svid_message(A, &fixture.agent.issue(A));
-    fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![svid], vec!["partner.example".to_owned()]));
+    fixture.register_federated("a");
     let _subscription = fixture.subscribe("a");
     let leaf = new.issue(B).chain[0].to_vec();
     for (bundle, expected) in [
@@ -277,14 +275,11 @@ async fn unusable_root_does_not_keep_withdrawn_roots() {
 async fn deleted_entry_revokes_expired_svid() {
     let fixture = Fixture::new();
     let mut svids = fixture.subscribe("a");
-    let issue_between = |not_before, not_after| {
-        fixture.agent.ca.issue_between(&SpiffeId::new(A).unwrap(), "a.nova", not_before, not_after).unwrap()
-    };
     let now = SystemTime::now();
-    fixture.agent.set_svids(&selector("a"), &[(A, &issue_between(now - HOUR, now + Duration::from_secs(10)))]);
+    fixture.agent.set_svids(&selector("a"), &[(A, &fixture.issue_between(now - HOUR, now + Duration::from_secs(10)))]);
     wait_ready(&mut svids).await;
     // The replacement is unusable, so the workload has no SVID once the first one expires.
-    fixture.agent.set_svids(&selector("a"), &[(A, &issue_between(now - 2 * HOUR, now - HOUR))]);
+    fixture.agent.set_svids(&selector("a"), &[(A, &fixture.issue_between(now - 2 * HOUR, now - HOUR))]);
     wait_pending(&mut svids, "expired").await;
     fixture.agent.set_svids(&selector("a"), &[]);
     wait_for(&mut svids, |state| matches!(state, SvidState::Revoked(_))).await;
@@ -294,19 +289,16 @@ async fn deleted_entry_revokes_expired_svid() {
 async fn defers_not_yet_valid_svid() {
     let fixture = Fixture::new();
     let mut svids = fixture.subscribe("a");
-    let issue_between = |not_before, not_after| {
-        fixture.agent.ca.issue_between(&SpiffeId::new(A).unwrap(), "a.nova", not_before, not_after).unwrap()
-    };
     let now = SystemTime::now();
-    fixture.agent.set_svids(&selector("a"), &[(A, &issue_between(now - 2 * HOUR, now - HOUR))]);
+    fixture.agent.set_svids(&selector("a"), &[(A, &fixture.issue_between(now - 2 * HOUR, now - HOUR))]);
     wait_pending(&mut svids, "expired").await;
     // This SVID becomes valid in a few seconds, and the agent does not resend it.
     let soon = SystemTime::now() + Duration::from_secs(10);
-    fixture.agent.set_svids(&selector("a"), &[(A, &issue_between(soon, soon + HOUR))]);
+    fixture.agent.set_svids(&selector("a"), &[(A, &fixture.issue_between(soon, soon + HOUR))]);
     wait_pending(&mut svids, "not valid yet").await;
     let valid = wait_ready(&mut svids).await;
     assert_eq!(valid.lifetime.as_secs().div_ceil(60), 60);
-    fixture.agent.set_svids(&selector("a"), &[(A, &issue_between(now + HOUR, now + 2 * HOUR))]);
+    fixture.agent.set_svids(&selector("a"), &[(A, &fixture.issue_between(now + HOUR, now + 2 * HOUR))]);
     let state = wait_for(&mut svids, |state| matches!(state, SvidState::Ready { update_error: Some(_), .. })).await;
     assert!(matches!(state, SvidState::Ready { svid, .. } if svid.serial == valid.serial));
 }
@@ -321,15 +313,12 @@ async fn retries_rejected_svid_on_local_root_change() {
     // Add a federated trust domain, which must not trigger a retry.
     let (own, partner) = (ca_der(&fixture.agent.ca), ca_der(&DevCa::generate().unwrap()));
     fixture.agent.set_bundles(&[(DOMAIN, own.clone()), ("partner.example", partner.clone())]);
-    let with_partner =
-        SvidResponse::Svids(vec![svid_message(B, &fixture.agent.issue(B))], vec!["partner.example".to_owned()]);
-    fixture.agent.set_response(&selector("b"), with_partner);
+    fixture.register_federated("b");
     // The federated domain is trusted only while this subscription lives.
     let mut federated = fixture.subscribe("b");
     wait_ready(&mut federated).await;
     fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_some()).await;
-    fixture.register("c");
-    wait_ready(&mut fixture.subscribe("c")).await;
+    fixture.subscribe_ready("c").await;
     fixture.agent.set_bundles(&[(DOMAIN, [own, ca_der(&next)].concat()), ("partner.example", partner)]);
     wait_ready(&mut rejected).await;
     let requests = fixture.agent.requests();
@@ -340,11 +329,8 @@ async fn retries_rejected_svid_on_local_root_change() {
 async fn prefers_longest_lived_svid() {
     let fixture = Fixture::new();
     let mut svids = fixture.subscribe("a");
-    let issue_for_hours = |hours| {
-        let now = SystemTime::now();
-        fixture.agent.ca.issue_between(&SpiffeId::new(A).unwrap(), "a.nova", now - HOUR, now + hours * HOUR).unwrap()
-    };
-    let (short, long) = (issue_for_hours(1), issue_for_hours(3));
+    let now = SystemTime::now();
+    let [short, long] = [1, 3].map(|hours| fixture.issue_between(now - HOUR, now + hours * HOUR));
     fixture.agent.set_svids(&selector("a"), &[(A, &short), (A, &long), (A, &short)]);
     assert_eq!(wait_ready(&mut svids).await.certified_key.cert, long.chain);
 }
@@ -396,7 +382,7 @@ async fn survives_agent_outage() {
     // A timeout may be reported first.
     let has_warning =
         || fixture.source.warnings().first().is_some_and(|warning| warning.contains("start the SPIRE agent"));
-    nova_testkit::wait_until("the agent outage warning", has_warning);
+    wait_until("the agent outage warning", has_warning);
     assert!(fixture.source.readiness_error().is_none(), "cached roots should keep the source ready");
     assert!(!svids.has_changed().unwrap());
     // A subscription created during the outage stays pending and reports the cause.
@@ -407,23 +393,17 @@ async fn survives_agent_outage() {
     wait_ready(&mut late).await;
     let next = fixture.agent.issue(A);
     fixture.agent.set_svids(&selector("a"), &[(A, &next)]);
-    wait_for(
-        &mut svids,
-        |state| matches!(state, SvidState::Ready { svid, .. } if svid.certified_key.cert == next.chain),
-    )
-    .await;
+    wait_for(&mut svids, |state| is_ready_with(state, &next)).await;
     assert!(trusted.same_as(&fixture.source.trust_bundles().borrow()));
     assert_ne!(before.certified_key.cert, next.chain);
-    nova_testkit::wait_until("warnings to clear", || fixture.source.warnings().is_empty());
+    wait_until("warnings to clear", || fixture.source.warnings().is_empty());
 }
 
 #[tokio::test]
 async fn delays_revocation_after_agent_restart() {
     let fixture = Fixture::with_grace(Duration::from_secs(3600));
     let other = fixture.agent.issue(B);
-    fixture.register("a");
-    let mut svids = fixture.subscribe("a");
-    wait_ready(&mut svids).await;
+    let mut svids = fixture.subscribe_ready("a").await;
     // The restarted agent has no entries, or only a different entry for the same selectors.
     for entries in [vec![], vec![(B, &other)]] {
         svids.mark_unchanged();
@@ -431,22 +411,17 @@ async fn delays_revocation_after_agent_restart() {
         fixture.agent.set_svids(&selector("a"), &entries);
         let calls = fixture.agent.request_count();
         fixture.agent.resume();
-        nova_testkit::wait_until("a new call to the agent", || fixture.agent.request_count() > calls);
+        wait_until("a new call to the agent", || fixture.agent.request_count() > calls);
         // A new subscription learns that there is no entry.
         wait_pending(&mut fixture.subscribe("b"), "no entry").await;
         assert!(!svids.has_changed().unwrap(), "an existing subscription should keep its SVID");
         fixture.register("a");
         tokio::time::timeout(TIMEOUT, svids.changed()).await.unwrap().unwrap();
-        assert!(
-            matches!(&*svids.borrow(), SvidState::Ready { update_error: None, .. }),
-            "the SVID should not have been revoked"
-        );
+        assert!(matches!(&*svids.borrow(), SvidState::Ready { update_error: None, .. }), "the SVID was revoked");
     }
     // If the entry is still missing after the grace period, the SVID is revoked.
     let fixture = Fixture::with_grace(Duration::from_millis(50));
-    fixture.register("a");
-    let mut svids = fixture.subscribe("a");
-    wait_ready(&mut svids).await;
+    let mut svids = fixture.subscribe_ready("a").await;
     fixture.agent.stop();
     fixture.agent.set_svids(&selector("a"), &[]);
     fixture.agent.resume();
@@ -487,12 +462,8 @@ async fn retries_after_response_timeout() {
     fixture.agent.set_response(&selector("a"), SvidResponse::Silent);
     let mut stalled = fixture.subscribe("a");
     wait_pending(&mut stalled, "no SVIDs received within 50ms").await;
-    let retried = async {
-        while fixture.agent.requests().iter().filter(|selectors| **selectors == selector("a")).count() < 2 {
-            tokio::time::sleep(min_backoff).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, retried).await.unwrap();
+    let calls = || fixture.agent.requests().iter().filter(|selectors| **selectors == selector("a")).count();
+    until("the call is retried", || calls() >= 2).await;
 }
 
 #[tokio::test]
@@ -511,8 +482,7 @@ async fn shares_one_agent_connection() {
     }
     assert_eq!((fixture.agent.request_count(), fixture.agent.connection_count()), (WORKLOADS, 1));
     drop(subscriptions);
-    fixture.register("a");
-    wait_ready(&mut fixture.subscribe("a")).await;
+    fixture.subscribe_ready("a").await;
 }
 
 #[tokio::test]
@@ -524,23 +494,18 @@ async fn tracks_local_and_federated_roots() {
     let mut svids = fixture.subscribe("a");
     fixture.register("a");
     wait_ready(&mut svids).await;
-    assert!(
-        fixture
-            .wait_for_bundles(|trusted| !trusted.local_roots().is_empty())
-            .await
-            .federated("partner.example")
-            .is_none()
-    );
+    let trusted = fixture.wait_for_bundles(|trusted| !trusted.local_roots().is_empty()).await;
+    assert!(trusted.federated("partner.example").is_none());
     let svid = svid_message(A, &fixture.agent.issue(A));
-    fixture
-        .agent
-        .set_response(&selector("a"), SvidResponse::Svids(vec![svid.clone()], vec!["partner.example".to_owned()]));
+    let federate_with =
+        |domains| fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![svid.clone()], domains));
+    federate_with(vec!["partner.example".to_owned()]);
     let trusted = fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_some()).await;
     assert_eq!(trusted.federated("partner.example").unwrap().name, "partner-example");
     // The bundle stream still lists the domain, but no workload federates with it.
-    fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![svid.clone()], vec![]));
+    federate_with(vec![]);
     fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_none()).await;
-    fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![svid], vec!["partner.example".to_owned()]));
+    federate_with(vec!["partner.example".to_owned()]);
     fixture.wait_for_bundles(|trusted| trusted.federated("partner.example").is_some()).await;
     // The partner withdraws all of its roots.
     fixture.agent.set_bundles(&[(DOMAIN, own.clone()), ("partner.example", vec![])]);
@@ -555,7 +520,7 @@ async fn tracks_local_and_federated_roots() {
     fixture.agent.set_bundles(&[(DOMAIN, [own.clone(), ca_der(&next)].concat())]);
     fixture.wait_for_bundles(|trusted| trusted.local_roots().to_pem().matches("BEGIN").count() == 2).await;
     fixture.agent.set_bundles(&[(DOMAIN, b"no certificate".to_vec())]);
-    nova_testkit::wait_until("the malformed bundle warning", || {
+    wait_until("the malformed bundle warning", || {
         fixture.source.warnings().iter().any(|warning| warning.contains("ignoring part of the bundle"))
     });
     assert_eq!(fixture.source.trust_bundles().borrow().local_roots().to_pem().matches("BEGIN").count(), 2);

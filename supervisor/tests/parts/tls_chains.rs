@@ -9,12 +9,12 @@ use std::time::{Duration, SystemTime};
 use nova_supervisor::identity::{CertUsage, RootSet, TrustBundles, TrustDomain, identify};
 use nova_supervisor::tls::{Callee, ExternalRoots, HandshakeError, PeerVerifier};
 use nova_testkit::pki::{Ca, LeafCert, expired, set_validity};
-use rcgen::{CertificateParams, SanType};
+use rcgen::CertificateParams;
 use rustls::pki_types::{CertificateDer, UnixTime};
 
-use crate::tls_names::{DAY, authenticate, in_one_hour, with_crls};
-use crate::tls_peers::handshake_external;
-use crate::tls_support::{PARTNER, WORKLOAD_X, bundles, trust};
+use crate::tls_support::{
+    DAY, PARTNER, WORKLOAD_X, authenticate, bundles, dns, handshake_external, in_one_hour, trust, with_crls,
+};
 
 /// Returns labelled sets of decoy certificates that an attacker can build from the public certificate of `ca`, whose
 /// subject is `name`.
@@ -23,10 +23,7 @@ fn decoy_sets(ca: &Ca, name: &str) -> [(&'static str, Vec<CertificateDer<'static
     [
         ("expired CA with the same name", vec![Ca::with(name, expired).der()]),
         ("expired cross-certificate from an unrelated CA", vec![ca.cross_signed(name, &Ca::new("unrelated"), expired)]),
-        (
-            "expired cross-certificate from a CA with the same name",
-            vec![ca.cross_signed(name, &Ca::new(name), expired)],
-        ),
+        ("expired cross-certificate from a same-name CA", vec![ca.cross_signed(name, &Ca::new(name), expired)]),
         ("many CAs with the same name", same_name.collect()),
     ]
 }
@@ -101,7 +98,7 @@ fn issue_with_decoys(root: &Ca, id: &str) -> LeafCert {
     let lower = upper.intermediate("ca", with_key_id);
     let mut leaf = lower.issue_with(id, |params| {
         with_key_id(params);
-        params.subject_alt_names.push(SanType::DnsName("api.stripe.com".try_into().unwrap()));
+        params.subject_alt_names.push(dns("api.stripe.com"));
     });
     let decoys = |count| (0..count).map(|_| Ca::with("ca", with_key_id).der());
     leaf.chain.extend(decoys(7).chain([upper.der()]).chain(decoys(6)).chain([lower.der(), root.der()]));
@@ -115,10 +112,8 @@ async fn finds_path_among_same_name_cas() {
     assert_eq!(authenticate(&own, trusted(), issue_with_decoys(&own, WORKLOAD_X)).await.unwrap().ca, None);
     let peer = authenticate(&own, trusted(), issue_with_decoys(&partner, PARTNER)).await.unwrap();
     assert_eq!(peer.ca.as_deref(), Some("partner-ca"));
-    assert_eq!(
-        handshake_external(&ExternalRoots::Custom(own.roots()), issue_with_decoys(&own, WORKLOAD_X)).await,
-        Ok(())
-    );
+    let roots = ExternalRoots::Custom(own.roots());
+    assert_eq!(handshake_external(&roots, issue_with_decoys(&own, WORKLOAD_X)).await, Ok(()));
 }
 
 #[tokio::test]

@@ -11,9 +11,10 @@ use rcgen::{
     KeyUsagePurpose, NameConstraints,
 };
 
-use crate::tls_names::{DAY, authenticate, bundles_with_named_peers, in_one_hour, issue_named, with_crls};
-use crate::tls_peers::handshake_external;
-use crate::tls_support::{PARTNER, WORKLOAD_X, bundles};
+use crate::tls_support::{
+    DAY, PARTNER, WORKLOAD_X, authenticate, bundles, bundles_with_named_peers, handshake_external, in_one_hour,
+    issue_named, with_chain, with_crls,
+};
 
 const VIOLATION: Result<(), HandshakeError> = Err(HandshakeError::CaConstraint);
 
@@ -33,11 +34,6 @@ fn critical(oid: &[u64], der: Vec<u8>) -> CustomExtension {
     let mut extension = CustomExtension::from_oid_content(oid, der);
     extension.set_criticality(true);
     extension
-}
-
-fn with_chain(mut leaf: LeafCert, cas: &[&Ca]) -> LeafCert {
-    leaf.chain.extend(cas.iter().map(|ca| ca.der()));
-    leaf
 }
 
 /// Verifies a client whose external CA is `root`.

@@ -1,6 +1,5 @@
 //! Tests the dev CA and file-based identity sources.
 
-use std::error::Error;
 use std::fs;
 use std::io::Write;
 use std::os::fd::OwnedFd;
@@ -9,8 +8,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use nova_daemon::error_chain::format_error_chain;
 use nova_daemon::file_watch::ReloadReason;
-use nova_proto::ids::{PodUid, TenantId, WorkloadId};
 use nova_supervisor::identity::{
     DevCa, DevSource, FilesSource, IdentityError, IdentityRequest, IdentitySource, RootSet, Subscription, Svid,
     SvidState, TrustBundles, TrustDomain,
@@ -20,30 +21,10 @@ use nova_testkit::pki::{Ca, LeafCert, expired, uri};
 use rcgen::KeyUsagePurpose;
 use x509_parser::prelude::ParsedExtension;
 
-use crate::tls_support::{MtlsServer, WORKLOAD_X, connect, id, workload_client};
-
-fn request(spiffe_id: &str, workload: &str) -> IdentityRequest {
-    IdentityRequest {
-        spiffe_id: id(spiffe_id),
-        workload: WorkloadId::new(workload).unwrap(),
-        tenant: TenantId::new("t").unwrap(),
-        pod_uid: PodUid::new(format!("pod-{workload}")).unwrap(),
-    }
-}
+use crate::tls_support::{MtlsServer, WORKLOAD_X, connect, id, identity_request, raw_client, workload_client};
 
 fn dev_request(workload: &str) -> IdentityRequest {
-    request(&format!("spiffe://dev.invalid/t/t/w/{workload}"), workload)
-}
-
-/// Formats `error` and its sources as they appear in the log.
-fn error_chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(next) = cause {
-        text.push_str(&format!(": {next}"));
-        cause = next.source();
-    }
-    text
+    identity_request(&format!("spiffe://dev.invalid/t/t/w/{workload}"), workload)
 }
 
 #[test]
@@ -62,7 +43,7 @@ fn dev_source_rejects_other_identities() {
         ("spiffe://dev.invalid/t/t/w/service-a", "x"),
         ("spiffe://dev.invalid/t/other/w/x", "x"),
     ] {
-        let error = source.issue(&request(spiffe_id, workload)).unwrap_err();
+        let error = source.issue(&identity_request(spiffe_id, workload)).unwrap_err();
         assert!(matches!(error, IdentityError::NotDevIdentity { .. }), "{spiffe_id}: {error}");
     }
 }
@@ -91,10 +72,8 @@ fn authority_key_id_matches_ca() {
             ParsedExtension::AuthorityKeyIdentifier(issuer) => issuer.key_identifier.as_ref().map(|key_id| key_id.0),
             _ => None,
         });
-        assert!(
-            subject_key_id.is_some() && subject_key_id == authority_key_id,
-            "{subject_key_id:?} {authority_key_id:?}"
-        );
+        assert!(subject_key_id.is_some());
+        assert_eq!(subject_key_id, authority_key_id);
     }
 }
 
@@ -115,11 +94,9 @@ fn rejects_invalid_ca_from_fd() {
         ("too long", "x".repeat(100_000)),
     ] {
         let error = DevCa::from_fd(pipe_with(&input)).err().expect(case);
-        let text = error_chain(&error);
-        assert!(
-            text.contains("provide a P-256 CA") || text.contains("use PEM") || text.contains("list CA"),
-            "{case}: {text}"
-        );
+        let text = format_error_chain(&error);
+        let remedies = ["provide a P-256 CA", "use PEM", "list CA"];
+        assert!(remedies.iter().any(|remedy| text.contains(remedy)), "{case}: {text}");
         assert!(!text.contains("MI"), "{case}: error leaks part of the input: {text}");
     }
 }
@@ -146,7 +123,7 @@ async fn ca_from_fd_issues_valid_svids() {
     // An SVID issued outside the supervisor by the same CA, as used by the raw client in demo scenario 4.
     let issued = lab_ca.issue(&id("spiffe://dev.invalid/t/t/w/x"), "x.t.nova", Duration::from_secs(60)).unwrap();
     let key = rcgen::KeyPair::from_pem(&issued.key_pem()).unwrap();
-    let raw = crate::tls_support::raw_client(Some(LeafCert { chain: issued.chain.clone(), key }));
+    let raw = raw_client(Some(LeafCert { chain: issued.chain.clone(), key }));
     assert!(connect(&server, &raw).await.server.is_ok());
 }
 
@@ -180,8 +157,7 @@ fn debug_output_omits_private_key() {
     let roots = ca.roots().expect("roots");
     let spiffe_id = id("spiffe://dev.invalid/t/t/w/x");
     let issued = ca.issue(&spiffe_id, "x.t.nova", Duration::from_secs(60)).unwrap();
-    let svid =
-        nova_supervisor::identity::Svid::load("t", issued.chain.clone(), issued.key_der(), &spiffe_id, &roots).unwrap();
+    let svid = Svid::load("t", issued.chain.clone(), issued.key_der(), &spiffe_id, &roots).unwrap();
     let cell = SvidCell::empty();
     cell.replace(svid.clone());
     let debug_output = format!("{svid:?} {svid:#?} {cell:?}");
@@ -197,9 +173,7 @@ fn debug_output_omits_private_key() {
 
 #[test]
 fn files_source_rejects_dev_identities() {
-    let dir = tempfile::tempdir().unwrap();
-    let ca = Ca::new("own");
-    write_bundle(dir.path(), &ca);
+    let (dir, _) = dir_with_bundle();
     let dev = TrustDomain::new("dev.invalid").unwrap();
     assert!(matches!(FilesSource::open(dir.path(), dev), Err(IdentityError::DevDomain)));
     let source = open(dir.path());
@@ -217,89 +191,71 @@ fn rejects_invalid_svid_at_load() {
         ("expired", ca.issue_with(WORKLOAD_X, expired), "renew it"),
         ("two URIs", ca.issue_with(WORKLOAD_X, |p| p.subject_alt_names.push(uri(WORKLOAD_X))), "one URI SAN"),
         ("signing", ca.issue_with(WORKLOAD_X, |p| p.key_usages.push(KeyUsagePurpose::KeyCertSign)), "keyUsage"),
-        (
-            "clients only",
-            ca.issue_with(WORKLOAD_X, |p| {
-                p.extended_key_usages.remove(0);
-            }),
-            "extendedKeyUsage",
-        ),
+        ("clients only", ca.issue_with(WORKLOAD_X, |p| _ = p.extended_key_usages.remove(0)), "extendedKeyUsage"),
     ];
     for (case, credential, remedy) in cases {
         let dir = tempfile::tempdir().unwrap();
         write_bundle(dir.path(), &ca);
-        write_pair(dir.path(), &credential, &credential);
-        let error = open(dir.path()).read(&request(WORKLOAD_X, "x")).expect_err(case);
-        assert!(error_chain(&error).contains(remedy), "{case}: {}", error_chain(&error));
-        assert!(error_chain(&error).contains("x.t.crt"), "{case}: {}", error_chain(&error));
+        write_pair(dir.path(), &credential);
+        let error = format_error_chain(&read_svid(dir.path()).expect_err(case));
+        assert!(error.contains(remedy) && error.contains("x.t.crt"), "{case}: {error}");
     }
 }
 
 #[test]
 fn rejects_mismatched_key() {
-    let dir = tempfile::tempdir().unwrap();
-    let ca = Ca::new("own");
-    write_bundle(dir.path(), &ca);
-    write_pair(dir.path(), &ca.issue(WORKLOAD_X), &ca.issue(WORKLOAD_X));
-    let error = open(dir.path()).read(&request(WORKLOAD_X, "x")).unwrap_err();
+    let (dir, ca) = dir_with_bundle();
+    write_pair(dir.path(), &LeafCert { key: ca.issue(WORKLOAD_X).key, ..ca.issue(WORKLOAD_X) });
+    let error = read_svid(dir.path()).unwrap_err();
     assert!(matches!(error, IdentityError::KeyMismatch { .. }), "{error}");
     assert!(error.to_string().contains("replace both files together"), "{error}");
 }
 
 #[test]
 fn rejects_permissive_key_file_mode() {
-    let dir = tempfile::tempdir().unwrap();
-    let ca = Ca::new("own");
-    write_bundle(dir.path(), &ca);
-    let pair = ca.issue(WORKLOAD_X);
-    write_pair(dir.path(), &pair, &pair);
+    let (dir, ca) = dir_with_bundle();
+    write_pair(dir.path(), &ca.issue(WORKLOAD_X));
     let (key, real) = (dir.path().join("x.t.key"), dir.path().join("real.key"));
     for mode in [0o640, 0o604, 0o620, 0o666] {
         fs::set_permissions(&key, fs::Permissions::from_mode(mode)).unwrap();
-        let error = open(dir.path()).read(&request(WORKLOAD_X, "x")).unwrap_err();
+        let error = read_svid(dir.path()).unwrap_err();
         assert!(error.to_string().contains(&format!("mode {mode:04o}")), "{error}");
         assert!(error.to_string().contains("chmod 0400"), "{error}");
     }
     fs::rename(&key, &real).unwrap();
     symlink("real.key", &key).unwrap();
-    assert!(matches!(open(dir.path()).read(&request(WORKLOAD_X, "x")), Err(IdentityError::KeyExposed { .. })));
+    assert!(matches!(read_svid(dir.path()), Err(IdentityError::KeyExposed { .. })));
     fs::set_permissions(&real, fs::Permissions::from_mode(0o400)).unwrap();
-    open(dir.path()).read(&request(WORKLOAD_X, "x")).unwrap();
+    read_svid(dir.path()).unwrap();
 }
 
 #[test]
 fn rejects_fifo_oversized_and_missing_files() {
-    let dir = tempfile::tempdir().unwrap();
-    let ca = Ca::new("own");
-    write_bundle(dir.path(), &ca);
-    let pair = ca.issue(WORKLOAD_X);
-    write_pair(dir.path(), &pair, &pair);
+    let (dir, ca) = dir_with_bundle();
+    write_pair(dir.path(), &ca.issue(WORKLOAD_X));
     let certificate = dir.path().join("x.t.crt");
     fs::remove_file(&certificate).unwrap();
     nix::unistd::mkfifo(&certificate, nix::sys::stat::Mode::S_IRWXU).unwrap();
-    assert!(matches!(open(dir.path()).read(&request(WORKLOAD_X, "x")), Err(IdentityError::NotAFile { .. })));
+    assert!(matches!(read_svid(dir.path()), Err(IdentityError::NotAFile { .. })));
     fs::remove_file(&certificate).unwrap();
     fs::write(&certificate, vec![b'-'; 2 * 1024 * 1024]).unwrap();
-    assert!(matches!(open(dir.path()).read(&request(WORKLOAD_X, "x")), Err(IdentityError::NotAFile { .. })));
+    assert!(matches!(read_svid(dir.path()), Err(IdentityError::NotAFile { .. })));
     fs::remove_file(&certificate).unwrap();
-    let missing = open(dir.path()).read(&request(WORKLOAD_X, "x")).unwrap_err();
-    assert!(error_chain(&missing).contains("check that it exists"), "{}", error_chain(&missing));
+    let error = format_error_chain(&read_svid(dir.path()).unwrap_err());
+    assert!(error.contains("check that it exists"), "{error}");
 }
 
 #[test]
 fn failed_reload_keeps_previous_state() {
-    let dir = tempfile::tempdir().unwrap();
-    let ca = Ca::new("own");
-    write_bundle(dir.path(), &ca);
-    let pair = ca.issue(WORKLOAD_X);
-    write_pair(dir.path(), &pair, &pair);
+    let (dir, ca) = dir_with_bundle();
+    write_pair(dir.path(), &ca.issue(WORKLOAD_X));
     let source = open(dir.path());
-    let svids = source.subscribe(request(WORKLOAD_X, "x"));
+    let svids = source.subscribe(identity_request(WORKLOAD_X, "x"));
     let before = current_svid(&svids);
     let roots = source.trust_bundles().borrow().local_roots().fingerprint().to_owned();
 
     fs::write(dir.path().join("bundle.pem"), "half a fi").unwrap();
-    write_pair(dir.path(), &ca.issue(WORKLOAD_X), &ca.issue(WORKLOAD_X));
+    write_pair(dir.path(), &LeafCert { key: ca.issue(WORKLOAD_X).key, ..ca.issue(WORKLOAD_X) });
     assert!(!source.reload(ReloadReason::Changed), "reload should fail with an invalid bundle and key pair");
     assert!(source.warnings().join("").contains("bundle.pem"), "{:?}", source.warnings());
     let SvidState::Ready { svid, update_error: Some(error) } = svids.borrow().clone() else {
@@ -311,15 +267,12 @@ fn failed_reload_keeps_previous_state() {
 
 #[test]
 fn reloads_workloads_independently() {
-    let dir = tempfile::tempdir().unwrap();
-    let ca = Ca::new("own");
-    write_bundle(dir.path(), &ca);
+    let (dir, ca) = dir_with_bundle();
     let source = open(dir.path());
-    let (mut own, mut other) = (source.subscribe(request(WORKLOAD_X, "x")), source.subscribe(request(WORKLOAD_X, "y")));
+    let [mut own, mut other] = ["x", "y"].map(|workload| source.subscribe(identity_request(WORKLOAD_X, workload)));
     assert!(matches!(&*own.borrow_and_update(), SvidState::Pending(reason) if reason.contains("x.t.crt")));
     other.mark_unchanged();
-    let pair = ca.issue(WORKLOAD_X);
-    write_pair(dir.path(), &pair, &pair);
+    write_pair(dir.path(), &ca.issue(WORKLOAD_X));
     assert!(!source.reload(ReloadReason::Changed), "reload should fail while one key pair is missing");
     assert!(own.has_changed().unwrap() && !other.has_changed().unwrap());
     current_svid(&own);
@@ -329,17 +282,15 @@ fn reloads_workloads_independently() {
 
 #[tokio::test]
 async fn activates_svid_at_not_before() {
-    let dir = tempfile::tempdir().unwrap();
-    let ca = Ca::new("own");
-    write_bundle(dir.path(), &ca);
+    let (dir, ca) = dir_with_bundle();
     let soon = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap() + Duration::from_secs(4);
     let pair = ca.issue_with(WORKLOAD_X, |p| p.not_before = rcgen::date_time_ymd(1970, 1, 1) + soon);
-    write_pair(dir.path(), &pair, &pair);
+    write_pair(dir.path(), &pair);
     let source = Arc::new(open(dir.path()));
     let task = tokio::spawn(Arc::clone(&source).run());
     // The runtime is single-threaded, so yielding lets the source finish its first poll before the subscription exists.
     tokio::task::yield_now().await;
-    let mut svids = source.subscribe(request(WORKLOAD_X, "x"));
+    let mut svids = source.subscribe(identity_request(WORKLOAD_X, "x"));
     let is_ready = svids.wait_for(|state| matches!(state, SvidState::Ready { update_error: None, .. }));
     let is_ready = tokio::time::timeout(Duration::from_secs(60), is_ready).await;
     assert!(is_ready.is_ok_and(|result| result.is_ok()), "the key pair should be reloaded once it is valid");
@@ -354,15 +305,14 @@ fn reloads_after_kubernetes_symlink_swap() {
         let version = dir.path().join(name);
         fs::create_dir(&version).unwrap();
         write_bundle(&version, ca);
-        let pair = ca.issue(WORKLOAD_X);
-        write_pair(&version, &pair, &pair);
+        write_pair(&version, &ca.issue(WORKLOAD_X));
     }
     symlink("..1", dir.path().join("..data")).unwrap();
     for name in ["bundle.pem", "x.t.crt", "x.t.key"] {
         symlink(Path::new("..data").join(name), dir.path().join(name)).unwrap();
     }
     let source = open(dir.path());
-    let svids = source.subscribe(request(WORKLOAD_X, "x"));
+    let svids = source.subscribe(identity_request(WORKLOAD_X, "x"));
     let before = current_svid(&svids);
 
     symlink("..2", dir.path().join("..data_tmp")).unwrap();
@@ -396,6 +346,10 @@ fn open(dir: &Path) -> FilesSource {
     FilesSource::open(dir, TrustDomain::new("nova.test").unwrap()).unwrap()
 }
 
+fn read_svid(dir: &Path) -> Result<Svid, IdentityError> {
+    open(dir).read(&identity_request(WORKLOAD_X, "x"))
+}
+
 /// Returns the current SVID. Panics if there is none or the last update failed.
 fn current_svid(svids: &Subscription) -> Svid {
     match &*svids.borrow() {
@@ -408,19 +362,20 @@ fn write_bundle(dir: &Path, ca: &Ca) {
     fs::write(dir.join("bundle.pem"), ca.pem()).unwrap();
 }
 
-/// Writes `x.t.crt` from `certificate` and `x.t.key` from `key`.
-fn write_pair(dir: &Path, certificate: &LeafCert, key: &LeafCert) {
-    let pem: String = certificate.chain.iter().map(|der| pem("CERTIFICATE", der)).collect();
-    fs::write(dir.join("x.t.crt"), pem).unwrap();
+/// Writes `x.t.crt` and `x.t.key`.
+fn write_pair(dir: &Path, leaf: &LeafCert) {
+    let pem = |der| format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", STANDARD.encode(der));
+    fs::write(dir.join("x.t.crt"), leaf.chain.iter().map(pem).collect::<String>()).unwrap();
     let path = dir.join("x.t.key");
-    fs::write(&path, key.key.serialize_pem()).unwrap();
+    fs::write(&path, leaf.key.serialize_pem()).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
 }
 
-fn pem(label: &str, der: &[u8]) -> String {
-    use base64::Engine;
-    let text = base64::engine::general_purpose::STANDARD.encode(der);
-    format!("-----BEGIN {label}-----\n{text}\n-----END {label}-----\n")
+/// Returns a directory that contains only the bundle of a new CA.
+fn dir_with_bundle() -> (tempfile::TempDir, Ca) {
+    let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("own"));
+    write_bundle(dir.path(), &ca);
+    (dir, ca)
 }
 
 /// Returns the read end of a pipe that another thread fills with `text`, like a descriptor inherited from a parent

@@ -5,43 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nova_supervisor::identity::{CrlSet, FederatedBundle, PeerIdentity, TrustBundles};
+use nova_supervisor::identity::{CertUsage, CrlSet, FederatedBundle, TrustBundles, identify};
 use nova_supervisor::reason::Reason;
 use nova_supervisor::tls::{HandshakeError, PeerVerifier, TrustCell};
 use nova_testkit::pki::{Ca, LeafCert, set_validity, uri};
-use rcgen::{DnType, KeyUsagePurpose, SanType};
+use rcgen::{BasicConstraints, IsCa, KeyUsagePurpose};
 use rustls::pki_types::UnixTime;
 
-use crate::tls_support::{MtlsServer, PARTNER, SERVICE_A, WORKLOAD_X, bundles, connect, id, raw_client};
-
-pub(crate) const DAY: Duration = Duration::from_secs(24 * 3600);
-
-pub(crate) async fn authenticate(
-    own: &Ca,
-    bundles: TrustBundles,
-    credential: LeafCert,
-) -> Result<PeerIdentity, HandshakeError> {
-    let trust = Arc::new(TrustCell::from_pointee(bundles));
-    connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &raw_client(Some(credential))).await.server
-}
-
-fn dns(name: &str) -> SanType {
-    SanType::DnsName(name.try_into().unwrap())
-}
-
-/// Issues a certificate with DNS SANs and a common name but no SPIFFE ID.
-pub(crate) fn issue_named(ca: &Ca, names: &[&str], cn: &str) -> LeafCert {
-    ca.issue_with(WORKLOAD_X, |p| {
-        p.subject_alt_names = names.iter().map(|name| dns(name)).collect();
-        p.distinguished_name = rcgen::DistinguishedName::new();
-        p.distinguished_name.push(DnType::OrganizationName, "Partner, Inc.");
-        p.distinguished_name.push(DnType::CommonName, cn);
-    })
-}
-
-pub(crate) fn bundles_with_named_peers(own: &Ca, partner: &Ca) -> TrustBundles {
-    bundles(own, &[("partner-ca", partner)]).with_named_peer_cas(BTreeSet::from(["partner-ca".to_owned()]))
-}
+use crate::tls_support::{
+    DAY, PARTNER, WORKLOAD_X, authenticate, bundles, bundles_with_named_peers, dns, id, in_one_hour, issue_named,
+    with_chain, with_crls,
+};
 
 #[tokio::test]
 async fn requires_spiffe_id_unless_ca_allows_names() {
@@ -53,16 +27,11 @@ async fn requires_spiffe_id_unless_ca_allows_names() {
     let two_cas = bundles(&own, &[("other-ca", &other), ("partner-ca", &partner)]);
     let two_cas = two_cas.with_named_peer_cas(BTreeSet::from(["other-ca".to_owned()]));
     assert_eq!(authenticate(&own, two_cas, gateway()).await, Err(HandshakeError::UnknownIssuer));
-    let untrusted = issue_named(&Ca::new("untrusted"), &["gw.partner.example"], "gw");
-    assert_eq!(
-        authenticate(&own, bundles_with_named_peers(&own, &partner), untrusted).await,
-        Err(HandshakeError::UnknownIssuer)
-    );
-    let local = issue_named(&own, &["gw.partner.example"], "gw");
-    assert_eq!(
-        authenticate(&own, bundles_with_named_peers(&own, &partner), local).await,
-        Err(HandshakeError::UnknownIssuer)
-    );
+    for ca in [&Ca::new("untrusted"), &own] {
+        let trusted = bundles_with_named_peers(&own, &partner);
+        let peer = issue_named(ca, &["gw.partner.example"], "gw");
+        assert_eq!(authenticate(&own, trusted, peer).await, Err(HandshakeError::UnknownIssuer));
+    }
 }
 
 #[tokio::test]
@@ -75,10 +44,7 @@ async fn applies_leaf_checks_to_named_peers() {
         })
     };
     let cases = [
-        (
-            issue_modified(|p| p.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained)),
-            HandshakeError::CaAsLeaf,
-        ),
+        (issue_modified(|p| p.is_ca = IsCa::Ca(BasicConstraints::Unconstrained)), HandshakeError::CaAsLeaf),
         (issue_modified(|p| p.key_usages = vec![KeyUsagePurpose::KeyEncipherment]), HandshakeError::KeyUsage),
         (issue_modified(|p| p.subject_alt_names.push(uri("https://partner.example/"))), HandshakeError::BadSan),
         (issue_modified(|p| p.subject_alt_names.extend([uri(PARTNER), uri(WORKLOAD_X)])), HandshakeError::BadSan),
@@ -95,9 +61,8 @@ async fn applies_leaf_checks_to_named_peers() {
         ),
     ];
     for (index, (credential, expected)) in cases.into_iter().enumerate() {
-        let describe = |p: &PeerIdentity| format!("case {index}: {p:?}");
         let result = authenticate(&own, bundles_with_named_peers(&own, &partner), credential).await;
-        assert_eq!(result.as_ref().map_err(|failure| *failure).map(describe), Err(expected), "case {index}");
+        assert_eq!(result, Err(expected), "case {index}");
     }
 }
 
@@ -145,19 +110,6 @@ async fn binds_federated_id_to_its_bundle() {
     assert_eq!(authenticate(&own, same_name, with_id_and_dns).await.unwrap().names, None);
 }
 
-pub(crate) fn with_crls(own: &Ca, partner: &Ca, crl_ders: &[Vec<u8>], grace: Duration) -> TrustBundles {
-    let dir = tempfile::tempdir().unwrap();
-    for (index, crl) in crl_ders.iter().enumerate() {
-        std::fs::write(dir.path().join(format!("{index}.crl")), crl).unwrap();
-    }
-    let crls = CrlSet::read(&[dir.path()], grace).unwrap();
-    bundles(own, &[("partner-ca", partner)]).with_crls(Arc::new(crls))
-}
-
-pub(crate) fn in_one_hour() -> SystemTime {
-    SystemTime::now() + Duration::from_secs(3600)
-}
-
 #[tokio::test]
 async fn rejects_only_revoked_certificate() {
     let (own, partner) = (Ca::new("own"), Ca::new("partner"));
@@ -177,8 +129,7 @@ async fn rejects_leaf_of_revoked_intermediate() {
     let intermediate = own.intermediate("middle", |_| {});
     let revoked = LeafCert { chain: vec![intermediate.der()], key: rcgen::KeyPair::generate().unwrap() };
     let crl = own.crl(&[&revoked], in_one_hour());
-    let mut leaf = intermediate.issue(WORKLOAD_X);
-    leaf.chain.push(intermediate.der());
+    let leaf = with_chain(intermediate.issue(WORKLOAD_X), &[&intermediate]);
     let bundles = with_crls(&own, &partner, &[crl], DAY);
     assert_eq!(authenticate(&own, bundles, leaf).await, Err(HandshakeError::PeerRevoked));
 }
@@ -230,10 +181,8 @@ async fn checks_every_crl_of_ca() {
     let last = own.issue(WORKLOAD_X);
     let many_crls: Vec<_> =
         (0..100).map(|_| own.crl(&[], in_one_hour())).chain([own.crl(&[&last], in_one_hour())]).collect();
-    assert_eq!(
-        authenticate(&own, with_crls(&own, &partner, &many_crls, DAY), last).await,
-        Err(HandshakeError::PeerRevoked)
-    );
+    let bundles = with_crls(&own, &partner, &many_crls, DAY);
+    assert_eq!(authenticate(&own, bundles, last).await, Err(HandshakeError::PeerRevoked));
 }
 
 #[tokio::test]
@@ -340,10 +289,8 @@ fn reverifies_issuer_outside_leaf_validity() {
         let handshake_time = (not_before + hour / 8).duration_since(SystemTime::UNIX_EPOCH).unwrap();
         let trust = Arc::new(TrustCell::from_pointee(bundles(&own, &cas)));
         let verifier = PeerVerifier::new(Arc::clone(&trust));
-        let (handshake_time, usage) =
-            (UnixTime::since_unix_epoch(handshake_time), nova_supervisor::identity::CertUsage::Client);
-        let peer = nova_supervisor::identity::identify(&leaf.chain[0], &[], &trust.load_full(), usage, handshake_time);
-        let peer = peer.unwrap();
+        let handshake_time = UnixTime::since_unix_epoch(handshake_time);
+        let peer = identify(&leaf.chain[0], &[], &trust.load_full(), CertUsage::Client, handshake_time).unwrap();
         assert_eq!(verifier.reverify(&peer), Ok(()));
         trust.store(Arc::new(bundles(&own, &[("other-ca", &other)])));
         assert_eq!(verifier.reverify(&peer), Err(HandshakeError::UnknownIssuer));
@@ -356,15 +303,7 @@ fn reverifies_peer_on_trust_change() {
     let trust = Arc::new(TrustCell::from_pointee(bundles(&own, &[("partner-ca", &partner)])));
     let verifier = PeerVerifier::new(Arc::clone(&trust));
     let leaf = partner.issue(PARTNER);
-    let now = UnixTime::now();
-    let peer = nova_supervisor::identity::identify(
-        &leaf.chain[0],
-        &[],
-        &trust.load_full(),
-        nova_supervisor::identity::CertUsage::Client,
-        now,
-    )
-    .unwrap();
+    let peer = identify(&leaf.chain[0], &[], &trust.load_full(), CertUsage::Client, UnixTime::now()).unwrap();
     assert_eq!(verifier.reverify(&peer), Ok(()));
     // Storing identical bundles does not notify watchers.
     let mut changes = trust.watch();

@@ -8,21 +8,21 @@ use nova_supervisor::reason::Reason;
 use nova_supervisor::tls::{
     ExternalRoots, HandshakeError, SvidCell, TlsVersions, client_config_for_external, quickack,
 };
-use nova_testkit::pki::{Ca, LeafCert, expired, set_validity, uri};
+use nova_testkit::pki::{Ca, LeafCert, expired, server_tls_config_with_versions, set_validity, uri};
 use rcgen::{ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use tokio::io::AsyncReadExt;
 
 use crate::tls_support::{
-    MtlsServer, PARTNER, SERVICE_A, WORKLOAD_X, bundles, connect, id, raw_client, trust, workload_client,
+    MtlsServer, PARTNER, SERVICE_A, WORKLOAD_X, bundles, connect, connect_external, dns, handshake_external, id,
+    raw_client, trust, with_chain, workload_client,
 };
 
 /// Returns the error with which a server that trusts `own` and `partner` rejects a client presenting `credential`.
 async fn rejection_for(own: &Ca, partner: &Ca, credential: Option<LeafCert>) -> HandshakeError {
     let trust = trust(own, &[("partner-ca", partner)]);
     let outcome = connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &raw_client(credential)).await;
-    let client = outcome.client.expect_err("the client must not receive any data");
-    assert_eq!(client, HandshakeError::RejectedByPeer);
+    assert_eq!(outcome.client, Err(HandshakeError::RejectedByPeer), "the client must not receive any data");
     outcome.server.expect_err("the server must reject the client")
 }
 
@@ -55,10 +55,8 @@ async fn rejects_impostor_ca_with_same_name() {
 #[tokio::test]
 async fn rejects_local_id_from_partner_ca() {
     let (own, partner) = two_cas();
-    assert_eq!(
-        rejection_for(&own, &partner, Some(partner.issue(WORKLOAD_X))).await,
-        HandshakeError::OwnDomainFromForeignCa
-    );
+    let leaf = partner.issue(WORKLOAD_X);
+    assert_eq!(rejection_for(&own, &partner, Some(leaf)).await, HandshakeError::OwnDomainFromForeignCa);
 }
 
 #[tokio::test]
@@ -90,9 +88,7 @@ async fn rejects_expired_root() {
 #[tokio::test]
 async fn rejects_ca_as_leaf() {
     let (own, partner) = two_cas();
-    let ca = own.issue_with(WORKLOAD_X, |p| {
-        p.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    });
+    let ca = own.issue_with(WORKLOAD_X, |p| p.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained));
     assert_eq!(rejection_for(&own, &partner, Some(ca)).await, HandshakeError::CaAsLeaf);
 }
 
@@ -118,7 +114,7 @@ async fn requires_one_canonical_spiffe_id() {
         names(vec![uri(WORKLOAD_X), uri(SERVICE_A)]),
         names(vec![uri(WORKLOAD_X), uri(WORKLOAD_X)]),
         names(vec![uri(WORKLOAD_X), uri("https://example.com/")]),
-        names(vec![SanType::DnsName("x.t.nova".try_into().unwrap())]),
+        names(vec![dns("x.t.nova")]),
         names(vec![]),
         names(vec![uri("spiffe://nova.test/t/t/w/../w/x")]),
         names(vec![uri("spiffe://nova.test/t/t/./w/x")]),
@@ -150,8 +146,7 @@ async fn rejects_svid_as_intermediate() {
         p.is_ca = IsCa::ExplicitNoCa;
         p.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     });
-    let mut forged = intermediate.issue(SERVICE_A);
-    forged.chain.push(intermediate.der());
+    let forged = with_chain(intermediate.issue(SERVICE_A), &[&intermediate]);
     assert_eq!(rejection_for(&own, &partner, Some(forged)).await, HandshakeError::PeerUntrusted);
 }
 
@@ -159,8 +154,7 @@ async fn rejects_svid_as_intermediate() {
 async fn rejects_intermediate_without_cert_sign() {
     let (own, partner) = two_cas();
     let intermediate = own.intermediate("middle", |p| p.key_usages = vec![KeyUsagePurpose::DigitalSignature]);
-    let mut leaf = intermediate.issue(WORKLOAD_X);
-    leaf.chain.push(intermediate.der());
+    let leaf = with_chain(intermediate.issue(WORKLOAD_X), &[&intermediate]);
     assert_eq!(rejection_for(&own, &partner, Some(leaf)).await, HandshakeError::PeerUntrusted);
 }
 
@@ -168,16 +162,12 @@ async fn rejects_intermediate_without_cert_sign() {
 async fn requires_matching_intermediate_in_chain() {
     let (own, partner) = two_cas();
     let intermediate = own.intermediate("middle", |_| {});
-    assert_eq!(
-        rejection_for(&own, &partner, Some(intermediate.issue(WORKLOAD_X))).await,
-        HandshakeError::UnknownIssuer
-    );
+    let leaf_only = intermediate.issue(WORKLOAD_X);
+    assert_eq!(rejection_for(&own, &partner, Some(leaf_only)).await, HandshakeError::UnknownIssuer);
     let foreign_intermediate = Ca::new("elsewhere").intermediate("middle", |_| {});
-    let mut foreign = foreign_intermediate.issue(WORKLOAD_X);
-    foreign.chain.push(foreign_intermediate.der());
+    let foreign = with_chain(foreign_intermediate.issue(WORKLOAD_X), &[&foreign_intermediate]);
     assert_eq!(rejection_for(&own, &partner, Some(foreign)).await, HandshakeError::UnknownIssuer);
-    let mut with_decoys = intermediate.issue(WORKLOAD_X);
-    with_decoys.chain.push(intermediate.der());
+    let mut with_decoys = with_chain(intermediate.issue(WORKLOAD_X), &[&intermediate]);
     with_decoys.chain.extend((0..8).map(|n| Ca::new(&format!("unrelated {n}")).der()));
     let trust = trust(&own, &[("partner-ca", &partner)]);
     let outcome = connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &raw_client(Some(with_decoys))).await;
@@ -246,11 +236,8 @@ async fn fails_handshake_without_svid() {
 async fn identifies_local_workload() {
     let (own, partner) = two_cas();
     let trust = trust(&own, &[("partner-ca", &partner)]);
-    let outcome = connect(
-        &MtlsServer::new(own.cell(SERVICE_A), &trust),
-        &workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A),
-    )
-    .await;
+    let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
+    let outcome = connect(&server, &workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A)).await;
     assert_eq!(outcome.client, Ok(()));
     assert_eq!(outcome.alpn.as_deref(), Some(b"http/1.1".as_slice()));
     let peer = outcome.server.unwrap();
@@ -266,8 +253,7 @@ async fn identifies_partner_with_its_ca() {
     let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
     for _attempt in 0..2 {
         let intermediate = partner.intermediate("partner issuing", |_| {});
-        let mut leaf = intermediate.issue(PARTNER);
-        leaf.chain.push(intermediate.der());
+        let leaf = with_chain(intermediate.issue(PARTNER), &[&intermediate]);
         let peer = connect(&server, &raw_client(Some(leaf))).await.server.unwrap();
         assert_eq!((peer.spiffe_id, peer.ca.as_deref()), (Some(id(PARTNER)), Some("partner-ca")));
     }
@@ -322,69 +308,31 @@ async fn disables_session_resumption() {
 #[tokio::test]
 async fn verifies_external_host_ca_and_name() {
     let (web, other) = (Ca::new("stub web CA"), Ca::new("other"));
-    let dns = |ca: &Ca, name: &str| {
-        ca.issue_with(WORKLOAD_X, |p| p.subject_alt_names = vec![SanType::DnsName(name.try_into().unwrap())])
-    };
+    let issue = |ca: &Ca, name| ca.issue_with(WORKLOAD_X, |p| p.subject_alt_names = vec![dns(name)]);
     let custom = ExternalRoots::Custom(web.roots());
-    let valid = handshake_external(&custom, dns(&web, "api.stripe.com")).await;
+    let valid = handshake_external(&custom, issue(&web, "api.stripe.com")).await;
     assert_eq!(valid, Ok(()));
-    let wrong_name = handshake_external(&custom, dns(&web, "api.example.com")).await;
+    let wrong_name = handshake_external(&custom, issue(&web, "api.example.com")).await;
     assert_eq!(wrong_name, Err(HandshakeError::WrongIdentity));
-    let wrong_ca = handshake_external(&custom, dns(&other, "api.stripe.com")).await;
+    let wrong_ca = handshake_external(&custom, issue(&other, "api.stripe.com")).await;
     assert_eq!(wrong_ca, Err(HandshakeError::UnknownIssuer));
-    let public = handshake_external(&ExternalRoots::Web, dns(&web, "api.stripe.com")).await;
+    let public = handshake_external(&ExternalRoots::Web, issue(&web, "api.stripe.com")).await;
     assert_eq!(public, Err(HandshakeError::UnknownIssuer));
     let from_pem = RootSet::from_pem("rule", web.pem().as_bytes()).unwrap();
     assert_eq!(from_pem.fingerprint(), web.roots().fingerprint());
-}
-
-pub(crate) async fn handshake_external(roots: &ExternalRoots, server: LeafCert) -> Result<(), HandshakeError> {
-    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(server.key.serialize_der()).into();
-    let config = rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(server.chain, key)
-        .unwrap();
-    let client = client_config_for_external(roots, &[b"http/1.1"], TlsVersions::Tls12And13).unwrap();
-    let (server_io, client_io) = tokio::io::duplex(64 * 1024);
-    let accept = tokio_rustls::TlsAcceptor::from(Arc::new(config)).accept(server_io);
-    let name = ServerName::try_from("api.stripe.com").unwrap();
-    let dial = tokio_rustls::TlsConnector::from(client).connect(name, client_io);
-    let (accepted, connected) = tokio::join!(accept, dial);
-    if let Ok(stream) = &accepted {
-        assert_eq!(stream.get_ref().1.server_name(), Some("api.stripe.com"), "SNI is sent");
-        assert!(stream.get_ref().1.peer_certificates().is_none(), "the SVID must not be sent to external hosts");
-    }
-    connected.map(|_| ()).map_err(|e| HandshakeError::from_io(&e))
 }
 
 #[tokio::test]
 async fn allows_tls12_only_for_external_hosts() {
     let own = Ca::new("own");
     let trust = trust(&own, &[]);
-    let dns = |p: &mut rcgen::CertificateParams| {
-        p.subject_alt_names.push(SanType::DnsName("api.stripe.com".try_into().unwrap()));
-    };
     let roots = ExternalRoots::Custom(own.roots());
     let external = client_config_for_external(&roots, &[b"http/1.1"], TlsVersions::Tls12And13).unwrap();
     let workload = workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A);
     for (client, expected) in [(external, Ok(())), (workload, Err(HandshakeError::Protocol))] {
-        let server = own.issue_with(SERVICE_A, dns);
-        let key = rustls::pki_types::PrivatePkcs8KeyDer::from(server.key.serialize_der()).into();
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let config = rustls::ServerConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&rustls::version::TLS12])
-            .unwrap()
-            .with_no_client_auth()
-            .with_single_cert(server.chain, key)
-            .unwrap();
-        let (server_io, client_io) = tokio::io::duplex(64 * 1024);
-        let accept = tokio_rustls::TlsAcceptor::from(Arc::new(config)).accept(server_io);
-        let name = ServerName::try_from("api.stripe.com").unwrap();
-        let dial = tokio_rustls::TlsConnector::from(client).connect(name, client_io);
-        let (_, connected) = tokio::join!(accept, dial);
-        assert_eq!(connected.map(|_| ()).map_err(|error| HandshakeError::from_io(&error)), expected);
+        let LeafCert { chain, key } = own.issue_with(SERVICE_A, |p| p.subject_alt_names.push(dns("api.stripe.com")));
+        let server = server_tls_config_with_versions(chain, key.serialized_der(), &[], &[&rustls::version::TLS12]);
+        assert_eq!(connect_external(server, client).await, expected);
     }
 }
 

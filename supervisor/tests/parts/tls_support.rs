@@ -1,24 +1,38 @@
 //! TLS test helpers: CAs that can issue invalid certificates, and in-memory handshakes using the supervisor's rustls
 //! configurations.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use nova_proto::ids::SpiffeId;
-use nova_supervisor::identity::{PeerIdentity, TrustBundles, TrustDomain};
+use nova_proto::ids::{PodUid, SpiffeId, TenantId, WorkloadId};
+use nova_supervisor::identity::{CrlSet, IdentityRequest, PeerIdentity, TrustBundles, TrustDomain};
 use nova_supervisor::tls::{
-    HandshakeError, PeerVerifier, SvidCell, TrustCell, client_config_for_workload, peer_identity, server_config,
+    ExternalRoots, HandshakeError, PeerVerifier, SvidCell, TlsVersions, TrustCell, client_config_for_external,
+    client_config_for_workload, peer_identity, server_config,
 };
 use nova_testkit::pki::{Ca, LeafCert};
-use rustls::ClientConfig;
+use rcgen::{DnType, SanType};
 use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
+use rustls::{ClientConfig, ServerConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 pub(crate) const WORKLOAD_X: &str = "spiffe://nova.test/t/t/w/x";
 pub(crate) const SERVICE_A: &str = "spiffe://nova.test/t/t/w/service-a";
 pub(crate) const PARTNER: &str = "spiffe://partner.example/billing";
+pub(crate) const DAY: Duration = Duration::from_secs(24 * 3600);
+
+pub(crate) fn identity_request(spiffe_id: &str, workload: &str) -> IdentityRequest {
+    IdentityRequest {
+        spiffe_id: id(spiffe_id),
+        workload: WorkloadId::new(workload).unwrap(),
+        tenant: TenantId::new("t").unwrap(),
+        pod_uid: PodUid::new(format!("pod-{workload}")).unwrap(),
+    }
+}
+
 pub(crate) fn id(text: &str) -> SpiffeId {
     SpiffeId::new(text).unwrap()
 }
@@ -82,13 +96,8 @@ pub(crate) async fn connect(server: &MtlsServer, client: &Arc<ClientConfig>) -> 
     let handshake = async { tokio::join!(accept, dial) };
     let (server, client) = tokio::time::timeout(Duration::from_secs(60), handshake).await.unwrap();
     let (tickets, resumed, alpn) = client.as_ref().map_or((0, false, None), Clone::clone);
-    HandshakeOutcome {
-        server,
-        client: client.map(|_| ()).map_err(|e| HandshakeError::from_io(&e)),
-        tickets,
-        resumed,
-        alpn,
-    }
+    let client = client.map(drop).map_err(|e| HandshakeError::from_io(&e));
+    HandshakeOutcome { server, client, tickets, resumed, alpn }
 }
 
 /// The server side of an mTLS port.
@@ -105,4 +114,70 @@ impl MtlsServer {
 
 pub(crate) fn workload_client(svid: &Arc<SvidCell>, trust: &Arc<TrustCell>, expected: &str) -> Arc<ClientConfig> {
     client_config_for_workload(Arc::clone(svid), Arc::clone(trust), id(expected), &[b"http/1.1"]).unwrap()
+}
+
+/// Returns the verdict of a server that trusts `bundles` on a client that presents `credential`.
+pub(crate) async fn authenticate(
+    own: &Ca,
+    bundles: TrustBundles,
+    credential: LeafCert,
+) -> Result<PeerIdentity, HandshakeError> {
+    let trust = Arc::new(TrustCell::from_pointee(bundles));
+    connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &raw_client(Some(credential))).await.server
+}
+
+pub(crate) fn dns(name: &str) -> SanType {
+    SanType::DnsName(name.try_into().unwrap())
+}
+
+/// Issues a certificate with DNS SANs and a common name but no SPIFFE ID.
+pub(crate) fn issue_named(ca: &Ca, names: &[&str], cn: &str) -> LeafCert {
+    ca.issue_with(WORKLOAD_X, |p| {
+        p.subject_alt_names = names.iter().map(|name| dns(name)).collect();
+        p.distinguished_name = rcgen::DistinguishedName::new();
+        p.distinguished_name.push(DnType::OrganizationName, "Partner, Inc.");
+        p.distinguished_name.push(DnType::CommonName, cn);
+    })
+}
+
+pub(crate) fn bundles_with_named_peers(own: &Ca, partner: &Ca) -> TrustBundles {
+    bundles(own, &[("partner-ca", partner)]).with_named_peer_cas(BTreeSet::from(["partner-ca".to_owned()]))
+}
+
+pub(crate) fn with_crls(own: &Ca, partner: &Ca, crl_ders: &[Vec<u8>], grace: Duration) -> TrustBundles {
+    let dir = tempfile::tempdir().unwrap();
+    for (index, crl) in crl_ders.iter().enumerate() {
+        std::fs::write(dir.path().join(format!("{index}.crl")), crl).unwrap();
+    }
+    let crls = CrlSet::read(&[dir.path()], grace).unwrap();
+    bundles(own, &[("partner-ca", partner)]).with_crls(Arc::new(crls))
+}
+
+pub(crate) fn in_one_hour() -> SystemTime {
+    SystemTime::now() + Duration::from_secs(3600)
+}
+
+pub(crate) fn with_chain(mut leaf: LeafCert, cas: &[&Ca]) -> LeafCert {
+    leaf.chain.extend(cas.iter().map(|ca| ca.der()));
+    leaf
+}
+
+/// Performs a handshake with the external host `api.stripe.com`, which presents `server`.
+pub(crate) async fn handshake_external(roots: &ExternalRoots, server: LeafCert) -> Result<(), HandshakeError> {
+    let client = client_config_for_external(roots, &[b"http/1.1"], TlsVersions::Tls12And13).unwrap();
+    connect_external(server.server_config(&[]), client).await
+}
+
+pub(crate) async fn connect_external(
+    server: Arc<ServerConfig>,
+    client: Arc<ClientConfig>,
+) -> Result<(), HandshakeError> {
+    let (server_io, client_io) = tokio::io::duplex(64 * 1024);
+    let dial = TlsConnector::from(client).connect(ServerName::try_from("api.stripe.com").unwrap(), client_io);
+    let (accepted, connected) = tokio::join!(TlsAcceptor::from(server).accept(server_io), dial);
+    if let Ok(stream) = &accepted {
+        assert_eq!(stream.get_ref().1.server_name(), Some("api.stripe.com"), "SNI is sent");
+        assert!(stream.get_ref().1.peer_certificates().is_none(), "the SVID must not be sent to external hosts");
+    }
+    connected.map(drop).map_err(|e| HandshakeError::from_io(&e))
 }

@@ -13,11 +13,11 @@ use nova_supervisor::jwt::{RefreshTiming, TokenError, TokenIssuers};
 use nova_supervisor::net::ssrf_guard::AddressGuard;
 use nova_testkit::pki::LeafCert;
 use nova_testkit::tokens::{ISSUER, IssuerKey, now, service_a, sign};
-use nova_testkit::{read_raw_head, wait_until};
+use nova_testkit::{TIMEOUT, read_raw_head, wait_until};
 use serde_json::json;
 
-/// Generous enough for a loaded machine.
-const TIMEOUT: Duration = Duration::from_secs(30);
+use crate::spawn_on_new_runtime;
+
 const MIN_FETCH_INTERVAL: Duration = Duration::from_millis(200);
 
 type Handler = Box<dyn FnMut(TcpStream) + Send>;
@@ -101,16 +101,13 @@ impl Fixture {
             max_age,
         };
         let issuers = Arc::new(TokenIssuers::open(&[config], guard).unwrap());
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-        let runtime = runtime.unwrap();
         // Use a long timeout: if the server stalls, a timed-out request arrives together with its retry.
         let timing = RefreshTiming {
             min_interval: MIN_FETCH_INTERVAL,
             initial_backoff: Duration::from_millis(50),
             timeout: Duration::from_secs(5),
         };
-        runtime.spawn(Arc::clone(&issuers).refresh_keys(timing));
-        Self { issuers, _runtime: runtime }
+        Self { _runtime: spawn_on_new_runtime(Arc::clone(&issuers).refresh_keys(timing)), issuers }
     }
 
     fn verify(&self, key: &IssuerKey) -> Option<TokenError> {

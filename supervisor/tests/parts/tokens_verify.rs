@@ -11,9 +11,12 @@ use nova_supervisor::config::{KeySource, TokenConfig};
 use nova_supervisor::identity::TokenKeys;
 use nova_supervisor::jwt::{RefreshTiming, TokenError, TokenIssuers};
 use nova_supervisor::net::ssrf_guard::AddressGuard;
+use nova_testkit::bundles::write_atomic;
 use nova_testkit::tokens::{ISSUER, IssuerKey, SERVICE_A, compact, now, service_a, sign};
 use nova_testkit::wait_until;
 use serde_json::{Value, json};
+
+use crate::spawn_on_new_runtime;
 
 /// An issuer with a single key in a JWKS file, pinned to one algorithm.
 struct Fixture {
@@ -39,6 +42,11 @@ impl Fixture {
     fn verify(&self, token: &str) -> Result<Token, TokenError> {
         let verified = self.issuers.verify(token, &service_a())?;
         Ok(Token::clone(&verified.to_policy_token(["role", "scope", "n", "deep"].into_iter())))
+    }
+
+    /// Signs `claims` with the issuer's key and verifies the token.
+    fn verify_claims(&self, claims: &Value) -> Result<Token, TokenError> {
+        self.verify(&sign(&self.key.header(), claims, &self.key))
     }
 
     /// Applies `modify` to a valid token, signs it and returns the verification error.
@@ -103,10 +111,7 @@ fn rejects_unpinned_algorithm() {
     for algorithm in [Algorithm::RS384, Algorithm::RS512, Algorithm::PS256] {
         assert_eq!(rsa.rejection_for(|header, _| header.alg = algorithm), TokenError::Algorithm, "{algorithm:?}");
     }
-    assert_eq!(
-        rsa.verify(&sign(&rsa.key.header(), &valid_claims(), &rsa.key)).map(|token| token.subject),
-        Ok(Some("alice".into()))
-    );
+    assert_eq!(rsa.verify_claims(&valid_claims()).map(|token| token.subject), Ok(Some("alice".into())));
 }
 
 #[test]
@@ -132,11 +137,8 @@ fn ignores_keys_in_token_header() {
 fn matches_kid_literally() {
     let fixture = Fixture::new();
     for id in ["../../../etc/passwd", "/dev/null", "k1\u{0}", "K1", "k1 ", "' or '1'='1", "", "http://127.0.0.1/k1"] {
-        assert_eq!(
-            fixture.rejection_for(|header, _| header.kid = Some(id.to_owned())),
-            TokenError::UnknownKey,
-            "{id:?}"
-        );
+        let error = fixture.rejection_for(|header, _| header.kid = Some(id.to_owned()));
+        assert_eq!(error, TokenError::UnknownKey, "{id:?}");
     }
 }
 
@@ -149,20 +151,15 @@ fn rejects_critical_extensions() {
 
 #[test]
 fn rejects_oversized_token() {
-    let fixture = Fixture::new();
-    assert_eq!(
-        fixture.rejection_for(|_, claims| claims["padding"] = "x".repeat(8 * 1024).into()),
-        TokenError::Oversized
-    );
+    let error = Fixture::new().rejection_for(|_, claims| claims["padding"] = "x".repeat(8 * 1024).into());
+    assert_eq!(error, TokenError::Oversized);
 }
 
 #[test]
 fn rejects_forged_or_tampered_token() {
     let fixture = Fixture::new();
-    assert_eq!(
-        fixture.verify(&sign(&fixture.key.header(), &valid_claims(), &IssuerKey::ec("k1"))).err(),
-        Some(TokenError::Signature)
-    );
+    let other_key = sign(&fixture.key.header(), &valid_claims(), &IssuerKey::ec("k1"));
+    assert_eq!(fixture.verify(&other_key).err(), Some(TokenError::Signature));
     let token = sign(&fixture.key.header(), &valid_claims(), &fixture.key);
     let (head, signature) = token.rsplit_once('.').unwrap();
     let mut other = valid_claims();
@@ -181,22 +178,15 @@ fn rejects_forged_or_tampered_token() {
 #[test]
 fn rejects_wrong_or_missing_audience() {
     let fixture = Fixture::new();
-    for aud in [
-        Value::Null,
-        json!("invoices"),
-        json!(["invoices", "x"]),
-        json!([]),
-        json!(7),
-        json!({"orders": true}),
-        json!(""),
-    ] {
+    let wrong = json!([null, "invoices", ["invoices", "x"], [], 7, {"orders": true}, ""]);
+    for aud in wrong.as_array().unwrap() {
         assert_eq!(fixture.rejection_for(|_, claims| claims["aud"] = aud.clone()), TokenError::Audience, "{aud}");
     }
     let remove_audience = |_: &mut Header, claims: &mut Value| _ = claims.as_object_mut().unwrap().remove("aud");
     assert_eq!(fixture.rejection_for(remove_audience), TokenError::Audience);
     let mut multiple_audiences = valid_claims();
     multiple_audiences["aud"] = json!(["invoices", "nova"]);
-    assert!(fixture.verify(&sign(&fixture.key.header(), &multiple_audiences, &fixture.key)).is_ok());
+    assert!(fixture.verify_claims(&multiple_audiences).is_ok());
 }
 
 #[test]
@@ -210,19 +200,14 @@ fn validates_exp_and_nbf() {
     // Within the configured leeway of 30 seconds.
     let mut skewed = valid_claims();
     (skewed["exp"], skewed["nbf"]) = ((now() - 2).into(), (now() + 2).into());
-    assert!(fixture.verify(&sign(&fixture.key.header(), &skewed, &fixture.key)).is_ok());
+    assert!(fixture.verify_claims(&skewed).is_ok());
 }
 
 #[test]
 fn rejects_wrong_issuer() {
     let fixture = Fixture::new();
-    for iss in [
-        json!("https://evil.test"),
-        json!("https://issuer.test/"),
-        json!("HTTPS://issuer.test"),
-        json!(""),
-        Value::Null,
-    ] {
+    let wrong = json!(["https://evil.test", "https://issuer.test/", "HTTPS://issuer.test", "", null]);
+    for iss in wrong.as_array().unwrap() {
         assert_eq!(fixture.rejection_for(|_, claims| claims["iss"] = iss.clone()), TokenError::Issuer, "{iss}");
     }
     assert_eq!(fixture.rejection_for(|_, claims| claims["iss"] = json!([ISSUER])), TokenError::Malformed);
@@ -237,7 +222,7 @@ fn extracts_only_requested_claims() {
     claims["n"] = 5.into();
     claims["deep"] = json!({"role": "admin"});
     claims["secret"] = "not requested".into();
-    let token = fixture.verify(&sign(&fixture.key.header(), &claims, &fixture.key)).unwrap();
+    let token = fixture.verify_claims(&claims).unwrap();
     assert_eq!((&*token.issuer, token.subject.as_deref()), (ISSUER, Some("alice")));
     let values = |name: &str| token.claim(name).iter().map(|value| value.to_string()).collect::<Vec<_>>();
     assert_eq!(values("role"), ["ops", "7", "true", "admin"]);
@@ -307,23 +292,15 @@ fn validates_jwt_svid() {
 #[test]
 fn reloads_jwt_svid_bundle() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, temp_path) = (dir.path().join("bundle.json"), dir.path().join("new"));
-    let write_bundle = |text: &str| {
-        std::fs::write(&temp_path, text).unwrap();
-        std::fs::rename(&temp_path, &path).unwrap();
-    };
+    let path = dir.path().join("bundle.json");
+    let write_bundle = |text: &str| write_atomic(&path, text.as_bytes());
     let issuers = Arc::new(TokenIssuers::default().with_svids(DOMAIN, TokenKeys::File(path.clone())).unwrap());
     let components = ComponentRegistry::new(issuers.iter().map(|issuer| Arc::clone(issuer) as _).collect());
     let warnings = || components.warnings(SystemTime::now());
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    runtime.spawn(Arc::clone(&components).watch());
+    let _runtime = spawn_on_new_runtime(Arc::clone(&components).watch());
     let (first, second) = (IssuerKey::ec("first"), IssuerKey::ec("second"));
     let verify_error = |key: &IssuerKey| issuers.verify(&sign(&key.header(), &svid_claims(), key), &service_a()).err();
-    assert_eq!(
-        (verify_error(&first), warnings()),
-        (Some(TokenError::Issuer), vec![]),
-        "a missing bundle should not cause a warning"
-    );
+    assert_eq!((verify_error(&first), warnings()), (Some(TokenError::Issuer), vec![]), "the bundle is optional");
     write_bundle(&spiffe_bundle(&[(&first, "jwt-svid")]));
     wait_until("the first key", || verify_error(&first).is_none());
     write_bundle(&spiffe_bundle(&[(&second, "jwt-svid")]));
@@ -340,8 +317,7 @@ fn reloads_jwt_svid_bundle() {
 fn drops_withdrawn_or_stale_jwt_svid_keys() {
     let (source, keys) = tokio::sync::watch::channel(Arc::<[u8]>::default());
     let issuers = Arc::new(TokenIssuers::default().with_svids(DOMAIN, TokenKeys::Pushed(keys)).unwrap());
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    runtime.spawn(Arc::clone(&issuers).refresh_keys(RefreshTiming::default()));
+    let _runtime = spawn_on_new_runtime(Arc::clone(&issuers).refresh_keys(RefreshTiming::default()));
     let key = IssuerKey::ec("first");
     let verify_error = || issuers.verify(&sign(&key.header(), &svid_claims(), &key), &service_a()).err();
     let publish = |set: String| drop(source.send_replace(set.into_bytes().into()));

@@ -99,15 +99,11 @@ impl BundleFixture {
 
     /// Opens a feed without starting it.
     pub fn feed(&self) -> BundleFeed {
-        let mut feed = self.open();
         // A child forked by another test can hold the lock of a closed feed until it calls `exec`.
-        crate::wait_until("store is unlocked", || {
-            if matches!(feed, Err(StoreError::InUse { .. })) {
-                feed = self.open();
-            }
-            !matches!(feed, Err(StoreError::InUse { .. }))
-        });
-        feed.unwrap()
+        crate::wait_for("store is unlocked", || match self.open() {
+            Err(StoreError::InUse { .. }) => None,
+            feed => Some(feed.unwrap()),
+        })
     }
 
     fn open(&self) -> Result<BundleFeed, StoreError> {

@@ -5,24 +5,22 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::sync::Arc;
 
 use nova_supervisor::identity::IssuedCertificate;
+use rustls::client::WantsClientCert;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
-use rustls::{ClientConfig, ClientConnection, StreamOwned, SupportedProtocolVersion};
+use rustls::{ClientConfig, ClientConnection, ConfigBuilder, StreamOwned, SupportedProtocolVersion};
 use socket2::{Domain, Socket, Type};
 
 use crate::no_verifier::NoVerifier;
 use crate::{HttpResponse, TIMEOUT, read_response};
 
-/// Error from connecting, or from an established connection.
-pub type TlsError = io::Error;
-
 pub struct TlsClient(StreamOwned<ClientConnection, TcpStream>);
 
 impl TlsClient {
-    pub fn connect(from: &str, to: &str, identity: Option<&IssuedCertificate>) -> Result<Self, TlsError> {
+    pub fn connect(from: &str, to: &str, identity: Option<&IssuedCertificate>) -> io::Result<Self> {
         Self::handshake(dial(from, to)?, client_config(identity), "service-a.t.nova")
     }
 
-    pub fn handshake(tcp: TcpStream, config: Arc<ClientConfig>, name: &str) -> Result<Self, TlsError> {
+    pub fn handshake(tcp: TcpStream, config: Arc<ClientConfig>, name: &str) -> io::Result<Self> {
         let name = ServerName::try_from(name.to_owned()).unwrap();
         let client = ClientConnection::new(config, name).map_err(io::Error::other)?;
         let mut stream = StreamOwned::new(client, tcp);
@@ -62,6 +60,12 @@ impl TlsClient {
     pub fn round_trip(&mut self, request: impl AsRef<[u8]>) -> HttpResponse {
         self.send(request);
         self.read_response().unwrap()
+    }
+
+    /// Like [`Self::round_trip`], for a connection that the server may already have closed.
+    pub fn try_round_trip(&mut self, request: impl AsRef<[u8]>) -> io::Result<HttpResponse> {
+        let _ = self.write_all(request.as_ref());
+        self.read_response()
     }
 
     /// Returns whether the server closes the connection without sending more data.
@@ -135,11 +139,7 @@ pub fn client_config_with_versions(
     identity: Option<&IssuedCertificate>,
     versions: &[&'static SupportedProtocolVersion],
 ) -> Arc<ClientConfig> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-        .with_protocol_versions(versions)
-        .unwrap()
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(NoVerifier));
+    let builder = unverified_builder(versions);
     Arc::new(match identity {
         None => builder.with_no_client_auth(),
         Some(issued) => {
@@ -150,10 +150,18 @@ pub fn client_config_with_versions(
 }
 
 pub fn client_config_with_cert(chain: Vec<CertificateDer<'static>>, key: PrivateKeyDer<'static>) -> Arc<ClientConfig> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .dangerous()
-        .with_custom_certificate_verifier(Arc::new(NoVerifier));
-    Arc::new(builder.with_client_auth_cert(chain, key).unwrap())
+    Arc::new(unverified_builder(rustls::DEFAULT_VERSIONS).with_client_auth_cert(chain, key).unwrap())
+}
+
+fn unverified_builder(versions: &[&'static SupportedProtocolVersion]) -> ConfigBuilder<ClientConfig, WantsClientCert> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
+    builder.with_protocol_versions(versions).unwrap().dangerous().with_custom_certificate_verifier(Arc::new(NoVerifier))
+}
+
+/// Returns a ClientHello record with `name` as its SNI, or without SNI if `name` is an IP address.
+pub fn client_hello(name: &str) -> Vec<u8> {
+    let mut client = ClientConnection::new(client_config(None), name.to_owned().try_into().unwrap()).unwrap();
+    let mut hello = Vec::new();
+    client.write_tls(&mut hello).unwrap();
+    hello
 }

@@ -58,7 +58,7 @@ struct AgentState {
     cas: watch::Sender<BTreeMap<String, Vec<u8>>>,
     keys: watch::Sender<BTreeMap<String, Vec<u8>>>,
     token: Mutex<Option<JwtSvid>>,
-    /// Selectors of each SVID subscription.
+    /// Selectors of each X.509 subscription and JWT-SVID request.
     requests: Mutex<Vec<String>>,
     connections: AtomicUsize,
 }
@@ -136,7 +136,7 @@ impl FakeSpireAgent {
         self.state.keys.send_replace(BTreeMap::from([(format!("spiffe://{domain}"), keys.to_vec())]));
     }
 
-    /// Sets the JWT-SVID, with SPIFFE ID `id`, that a client receives when it asks by PID.
+    /// Sets the JWT-SVID, with SPIFFE ID `id`, that a client receives when it asks by PID or selector.
     pub fn set_jwt_svid(&self, id: &str, token: &str) {
         let svid = JwtSvid { token: token.to_owned(), id: Some(spiffe_id_message(id)), ..JwtSvid::default() };
         *self.state.token.lock().unwrap() = Some(svid);
@@ -147,7 +147,7 @@ impl FakeSpireAgent {
         self.requests().len()
     }
 
-    /// Returns the selectors of each SVID subscription, in order.
+    /// Returns the selectors of each X.509 subscription and JWT-SVID request, in order.
     pub fn requests(&self) -> Vec<String> {
         self.state.requests.lock().unwrap().clone()
     }
@@ -236,6 +236,10 @@ async fn serve(listener: UnixListener, state: Arc<AgentState>) {
     }
 }
 
+fn format_selectors(selectors: &[Selector]) -> String {
+    selectors.iter().map(|Selector { r#type, value }| format!("{type}:{value}")).collect::<Vec<_>>().join(" ")
+}
+
 struct IdentityService(Arc<AgentState>);
 
 type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -278,9 +282,7 @@ impl DelegatedIdentity for IdentityService {
         &self,
         request: Request<SubscribeToX509sviDsRequest>,
     ) -> Result<Response<Self::SubscribeToX509SVIDsStream>, Status> {
-        let format_selector = |Selector { r#type, value }: &Selector| format!("{type}:{value}");
-        let selectors: Vec<String> = request.into_inner().selectors.iter().map(format_selector).collect();
-        let selectors = selectors.join(" ");
+        let selectors = format_selectors(&request.into_inner().selectors);
         let responses = self.0.channel_for(&selectors).subscribe();
         self.0.requests.lock().unwrap().push(selectors);
         let mut is_new = true;
@@ -310,8 +312,11 @@ impl DelegatedIdentity for IdentityService {
         &self,
         request: Request<FetchJwtsviDsRequest>,
     ) -> Result<Response<FetchJwtsviDsResponse>, Status> {
-        let by_pid = request.into_inner().pid > 0;
-        let svid = self.0.token.lock().unwrap().clone().filter(|_| by_pid);
+        let FetchJwtsviDsRequest { selectors, pid, .. } = request.into_inner();
+        if !selectors.is_empty() {
+            self.0.requests.lock().unwrap().push(format_selectors(&selectors));
+        }
+        let svid = self.0.token.lock().unwrap().clone().filter(|_| pid > 0 || !selectors.is_empty());
         let svid = svid.ok_or_else(|| Status::permission_denied("no identity issued"))?;
         Ok(Response::new(FetchJwtsviDsResponse { svids: vec![svid] }))
     }

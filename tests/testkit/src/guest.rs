@@ -13,7 +13,7 @@ use nix::sys::socket::sockopt::PeerCredentials;
 
 use crate::client::indicates_close;
 use crate::http::lowercase_header_names;
-use crate::{Shared, TIMEOUT, read_request, wait_until};
+use crate::{HttpResponse, Shared, TIMEOUT, read_head, read_request, read_response, read_until, wait_until};
 
 type Handler = Arc<dyn Fn(GuestStream, &AppLog) + Send + Sync>;
 
@@ -33,6 +33,11 @@ impl AppLog {
 
     pub fn requests(&self) -> Vec<String> {
         self.requests.lock().unwrap().clone()
+    }
+
+    /// Returns the requests and clears the log.
+    pub fn take_requests(&self) -> Vec<String> {
+        std::mem::take(&mut self.requests.lock().unwrap())
     }
 }
 
@@ -110,6 +115,28 @@ impl FakeGuest {
         sender
     }
 
+    /// Replaces the app with one that withholds the body of `/slow`, which is `done`, until the returned sender fires.
+    /// Other requests get an empty response. On the raw port, the app only reads.
+    pub fn serve_slow_response(&self) -> mpsc::Sender<()> {
+        let (sender, receiver) = mpsc::channel();
+        let receiver = Mutex::new(receiver);
+        self.serve(move |mut link, _| {
+            if link.target == "15432" {
+                return drop(link.read_remaining());
+            }
+            while let Ok(request) = read_request(&mut link) {
+                if request.contains("/slow") {
+                    link.send("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n");
+                    let _ = receiver.lock().unwrap().recv();
+                    link.send("done");
+                } else {
+                    link.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+                }
+            }
+        });
+        sender
+    }
+
     /// Waits until all of the app's connection handlers have finished, so that its log is complete.
     pub fn wait_idle(&self) {
         // The guest and the accept thread hold one reference each. Any others belong to connections.
@@ -156,12 +183,7 @@ pub fn encode_hello(kind: u8, framed: bool, token: [u8; 16], target: &str) -> Ve
 /// Performs the muxer handshake and reads the hello. `None` means that the connection is not for an app.
 fn accept_link(mut stream: UnixStream) -> io::Result<Option<GuestStream>> {
     stream.set_read_timeout(Some(Duration::from_secs(60)))?;
-    let mut line = Vec::new();
-    while line.last() != Some(&b'\n') {
-        let mut byte = [0];
-        stream.read_exact(&mut byte)?;
-        line.push(byte[0]);
-    }
+    read_until(&mut stream, "\n")?;
     stream.write_all(b"OK 1073741824\n")?;
     let mut header = [0; 24];
     stream.read_exact(&mut header)?;
@@ -191,6 +213,24 @@ pub fn serve_ok(mut link: GuestStream, app: &AppLog) {
     }
 }
 
+/// An app that records request heads and never responds.
+pub fn serve_silent(mut link: GuestStream, app: &AppLog) {
+    while let Ok(head) = read_head(&mut link) {
+        app.record(&head);
+    }
+}
+
+/// An app that echoes bytes until end of stream.
+pub fn serve_echo(mut link: GuestStream, _: &AppLog) {
+    let mut buffer = [0; 16 * 1024];
+    while let Ok(read @ 1..) = link.read(&mut buffer) {
+        if link.write_all(&buffer[..read]).is_err() {
+            return;
+        }
+    }
+    link.finish();
+}
+
 /// A connection between a guest and the supervisor, optionally framed.
 pub struct GuestStream {
     pub stream: UnixStream,
@@ -208,6 +248,14 @@ impl GuestStream {
 
     pub fn send(&mut self, bytes: impl AsRef<[u8]>) {
         self.write_all(bytes.as_ref()).unwrap();
+    }
+
+    /// Sends one request and reads its response.
+    #[track_caller]
+    pub fn round_trip(&mut self, request: impl AsRef<[u8]>) -> HttpResponse {
+        // Ignore write errors: the body of a denied request is drained for only one second.
+        let _ = self.write_all(request.as_ref());
+        read_response(self).unwrap()
     }
 
     pub fn duplicate(&self) -> Self {

@@ -64,16 +64,7 @@ pub fn read_head(reader: &mut impl Read) -> io::Result<String> {
 
 /// Reads a message head exactly as it was sent.
 pub fn read_raw_head(reader: &mut impl Read) -> io::Result<String> {
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        let mut byte = [0];
-        reader.read_exact(&mut byte)?;
-        head.push(byte[0]);
-        if head.len() > 128 * 1024 {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
-    }
-    String::from_utf8(head).map_err(io::Error::other)
+    read_until(reader, "\r\n\r\n")
 }
 
 /// Converts the header names in `message` to lower case, since few tests depend on their case.
@@ -90,20 +81,21 @@ fn lowercase_header_name((index, line): (usize, &str)) -> String {
     }
 }
 
-fn read_body(reader: &mut impl Read, head: &str, is_response: bool) -> io::Result<Vec<u8>> {
+/// Reads and decodes the body that follows `head`. Only a response body may be delimited by EOF.
+pub fn read_body(reader: &mut impl Read, head: &str, is_response: bool) -> io::Result<Vec<u8>> {
     let mut body = Vec::new();
     if header(head, "transfer-encoding").is_some() {
         loop {
-            let line = read_line(reader)?;
+            let line = read_until(reader, "\r\n")?;
             let size = usize::from_str_radix(line.trim(), 16).map_err(io::Error::other)?;
             if size == 0 {
-                while read_line(reader)? != "\r\n" {}
+                while read_until(reader, "\r\n")? != "\r\n" {}
                 return Ok(body);
             }
             let start = body.len();
             body.resize(start + size, 0);
             reader.read_exact(&mut body[start..])?;
-            read_line(reader)?;
+            read_until(reader, "\r\n")?;
         }
     }
     match header(head, "content-length").and_then(|length| length.parse().ok()) {
@@ -119,12 +111,16 @@ fn read_body(reader: &mut impl Read, head: &str, is_response: bool) -> io::Resul
     Ok(body)
 }
 
-fn read_line(reader: &mut impl Read) -> io::Result<String> {
-    let mut line = Vec::new();
-    while !line.ends_with(b"\r\n") {
+/// Reads up to and including `delimiter`, one byte at a time so that nothing after it is consumed.
+pub fn read_until(reader: &mut impl Read, delimiter: &str) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    while !bytes.ends_with(delimiter.as_bytes()) {
         let mut byte = [0];
         reader.read_exact(&mut byte)?;
-        line.push(byte[0]);
+        bytes.push(byte[0]);
+        if bytes.len() > 128 * 1024 {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
     }
-    String::from_utf8(line).map_err(io::Error::other)
+    String::from_utf8(bytes).map_err(io::Error::other)
 }

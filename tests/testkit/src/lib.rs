@@ -65,6 +65,8 @@ pub mod tls_upstream;
 #[cfg(feature = "node")]
 pub mod tokens;
 #[cfg(feature = "node")]
+mod traffic;
+#[cfg(feature = "node")]
 mod upstream;
 #[cfg(feature = "node")]
 pub mod vault;
@@ -75,17 +77,20 @@ pub use reserve::{free_net, free_uids, raise_fd_limit};
 pub use wait::{TIMEOUT, wait_for, wait_for_within, wait_until, wait_until_within, with_timeout};
 
 #[cfg(feature = "node")]
-pub use client::{TlsClient, TlsError, client_config, client_config_with_cert, client_config_with_versions, dial};
+pub use client::{TlsClient, client_config, client_config_with_cert, client_config_with_versions, client_hello, dial};
 #[cfg(feature = "node")]
-pub use guest::{AppLog, FakeGuest, GuestStream, encode_hello, serve_ok};
+pub use guest::{AppLog, FakeGuest, GuestStream, encode_hello, serve_echo, serve_ok, serve_silent};
 #[cfg(feature = "node")]
 pub use hpack::encode as hpack_encode;
 #[cfg(feature = "node")]
-pub use http::{HttpResponse, header, read_head, read_raw_head, read_request, read_response, read_response_with};
+pub use http::{
+    HttpResponse, header, read_body, read_head, read_raw_head, read_request, read_response, read_response_with,
+    read_until,
+};
 #[cfg(feature = "node")]
 pub use node::{
-    HTTPS_PORT, Node, POD_A, POD_B, POD_X, RAW_PORT, boot_token, decision_input, guest_socket, has_fields, issue_cert,
-    wait_for_cleanup,
+    HTTPS_PORT, Node, POD_A, POD_B, POD_X, RAW_PORT, assert_all_fields, assert_fields, boot_token, decision_input,
+    guest_socket, has_fields, issue_cert, wait_for_cleanup,
 };
 #[cfg(feature = "node")]
 pub use options::{EndpointSource, NodeOptions, RULES};

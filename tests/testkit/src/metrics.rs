@@ -14,12 +14,7 @@ pub fn get_from(from: &str, address: &str, path: &str) -> io::Result<HttpRespons
 
 /// Requests `path`, waiting for the server to start if necessary.
 pub fn get(address: &str, path: &str) -> HttpResponse {
-    let mut response = None;
-    wait_until("the metrics server responds", || {
-        response = get_from("127.0.0.1", address, path).ok();
-        response.is_some()
-    });
-    response.unwrap()
+    crate::wait_for("the metrics server responds", || get_from("127.0.0.1", address, path).ok())
 }
 
 /// Returns the value of `series`, which is a metric name with its labels.

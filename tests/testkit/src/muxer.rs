@@ -6,14 +6,14 @@
 //! ```
 
 use std::collections::BTreeSet;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 
 use serde_json::{Value, json};
 
 use crate::relay::TestRelay;
-use crate::{POD_A, yaml_patch};
+use crate::{POD_A, read_until, yaml_patch};
 
 /// Replaces the fake guest of pod A in the node's directory.
 pub fn replace_guest(dir: &Path) {
@@ -40,13 +40,7 @@ pub fn target_ports(dir: &Path) -> Vec<Value> {
 }
 
 fn forward(mut outer: UnixStream, inner: &Path) -> io::Result<()> {
-    let mut line = Vec::new();
-    while line.last() != Some(&b'\n') {
-        let mut byte = [0];
-        outer.read_exact(&mut byte)?;
-        line.push(byte[0]);
-    }
-    assert_eq!(line, b"CONNECT 15080\n");
+    assert_eq!(read_until(&mut outer, "\n")?, "CONNECT 15080\n");
     let mut inner = UnixStream::connect(inner)?;
     outer.write_all(b"OK 15080\n")?;
     let (mut from, mut to) = (outer.try_clone()?, inner.try_clone()?);

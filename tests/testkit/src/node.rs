@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -21,8 +21,8 @@ use crate::audit_log::AuditLog;
 use crate::bundles::{KEY_ID, Signer, write_atomic};
 use crate::options::render_config;
 use crate::{
-    EndpointSource, FakeGuest, GuestStream, NodeOptions, TIMEOUT, TlsClient, TlsError, admin, client_config, dial,
-    free_net, h2, supervisor_binary, wait_until, yaml_patch,
+    EndpointSource, FakeGuest, GuestStream, HttpResponse, NodeOptions, TIMEOUT, TlsClient, admin, client_config, dial,
+    free_net, h2, supervisor_binary, wait_for, wait_until, yaml_patch,
 };
 
 pub const POD_X: &str = "pod-x";
@@ -109,6 +109,11 @@ impl Node {
         format!("{}.{n}", self.net)
     }
 
+    /// Returns the socket address `NET.n:port`.
+    pub fn addr(&self, n: u8, port: u16) -> String {
+        format!("{}:{port}", self.ip(n))
+    }
+
     /// Replaces `NET` with the first three octets of this node's subnet.
     pub fn template(&self, text: &str) -> String {
         text.replace("NET", &self.net)
@@ -124,13 +129,23 @@ impl Node {
         self.guest(pod).dial(1, boot_token(pod), "")
     }
 
+    /// Opens a CONNECT tunnel from the guest of `pod`. Panics unless the response is 200.
+    #[track_caller]
+    pub fn open_tunnel(&self, pod: &str, authority: &str) -> GuestStream {
+        let mut link = self.connect_proxy(pod);
+        link.send(format!("CONNECT {authority} HTTP/1.1\r\nHost: {authority}\r\n\r\n"));
+        let head = crate::read_head(&mut link).unwrap();
+        assert!(head.starts_with("HTTP/1.1 200"), "{head}");
+        link
+    }
+
     pub fn svid(&self, workload: &str) -> IssuedCertificate {
         issue_cert(&self.ca, &format!("spiffe://dev.invalid/t/t/w/{workload}"), &format!("{workload}.t.nova"))
     }
 
     /// Opens an mTLS connection from `NET.99` to a port of `service-a`.
-    pub fn connect_mtls(&self, identity: Option<&IssuedCertificate>, port: u16) -> Result<TlsClient, TlsError> {
-        TlsClient::connect(&self.ip(99), &format!("{}:{port}", self.ip(21)), identity)
+    pub fn connect_mtls(&self, identity: Option<&IssuedCertificate>, port: u16) -> io::Result<TlsClient> {
+        TlsClient::connect(&self.ip(99), &self.addr(21, port), identity)
     }
 
     /// Opens an HTTP/2 connection over mTLS from `NET.99` to a port of `service-a`.
@@ -141,15 +156,10 @@ impl Node {
     }
 
     /// Opens an mTLS connection to a port of `service-a`, offering these ALPN protocols.
-    pub fn connect_alpn(
-        &self,
-        identity: &IssuedCertificate,
-        port: u16,
-        protocols: &[&str],
-    ) -> Result<TlsClient, TlsError> {
+    pub fn connect_alpn(&self, identity: &IssuedCertificate, port: u16, protocols: &[&str]) -> io::Result<TlsClient> {
         let mut config = rustls::ClientConfig::clone(&client_config(Some(identity)));
         config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
-        let tcp = dial(&self.ip(99), &format!("{}:{port}", self.ip(21)))?;
+        let tcp = dial(&self.ip(99), &self.addr(21, port))?;
         TlsClient::handshake(tcp, Arc::new(config), "service-a.t.nova")
     }
 
@@ -234,6 +244,22 @@ impl Node {
         self.edit_endpoint(workload, Value::Null);
     }
 
+    /// Returns the result of the `ready` admin request.
+    pub fn ready(&self) -> Value {
+        self.admin(&json!({"op": "ready"})).unwrap()
+    }
+
+    /// Runs a subcommand against the admin socket.
+    pub fn cli(&self, args: &[&str]) -> Output {
+        let socket = self.dir.path().join("admin.sock");
+        Command::new(supervisor_binary()).args(args).arg("--socket").arg(socket).output().unwrap()
+    }
+
+    #[track_caller]
+    pub fn wait_for_warning(&self, text: &str) {
+        wait_until(&format!("the node warns: {text}"), || self.warnings().contains(text));
+    }
+
     /// Returns the warnings from the `ready` admin request.
     pub fn warnings(&self) -> String {
         self.admin(&json!({"op": "ready"})).map(|ready| ready["warnings"].to_string()).unwrap_or_default()
@@ -255,6 +281,19 @@ impl Node {
 
     pub fn stage(&self, workload: &str) -> Option<String> {
         Some(self.endpoint(workload)?["stage"].as_str()?.to_owned())
+    }
+
+    /// Waits until the endpoint list has an entry for `workload` that matches `filter`, and returns it.
+    #[track_caller]
+    pub fn wait_for_endpoint(&self, workload: &str, filter: impl Fn(&Value) -> bool) -> Value {
+        wait_for(&format!("{workload} reaches the expected state"), || self.endpoint(workload).filter(&filter))
+    }
+
+    /// Waits until none of `workloads` has an open connection.
+    #[track_caller]
+    pub fn wait_idle(&self, workloads: &[&str]) {
+        let is_idle = |workload: &&str| self.open_connections(workload) == 0;
+        wait_until("all connections are closed", || workloads.iter().all(is_idle));
     }
 
     pub fn wait_serving(&self, workloads: &[&str]) {
@@ -311,6 +350,21 @@ impl Node {
     /// Waits for exactly one audit record that matches `filter`.
     pub fn wait_for_record(&self, filter: impl Fn(&Value) -> bool) -> Value {
         self.wait_for_records(1, filter).remove(0)
+    }
+
+    /// Waits for exactly one audit record that has all of these field values.
+    pub fn expect_record(&self, fields: &[(&str, &str)]) -> Value {
+        self.expect_records(1, fields).remove(0)
+    }
+
+    /// Waits for exactly `count` audit records that have all of these field values.
+    pub fn expect_records(&self, count: usize, fields: &[(&str, &str)]) -> Vec<Value> {
+        self.wait_for_records(count, |record| has_fields(record, fields))
+    }
+
+    /// Waits for the audit record of the egress request that got `response`.
+    pub fn egress_record(&self, response: &HttpResponse) -> Value {
+        self.expect_record(&[("direction", "egress"), ("kind", "request"), ("decision_id", &response.decision_id())])
     }
 
     /// Counts the supervisor's open file descriptors. Needs root, because the supervisor is not dumpable.
@@ -405,6 +459,17 @@ pub fn wait_for_cleanup(node: &Node, baseline: usize) {
 /// Returns whether an audit record has all of these field values.
 pub fn has_fields(record: &Value, fields: &[(&str, &str)]) -> bool {
     fields.iter().all(|(name, value)| record[*name] == *value)
+}
+
+/// Asserts that an audit record has all of these field values.
+#[track_caller]
+pub fn assert_fields(record: &Value, fields: &[(&str, &str)]) {
+    assert!(has_fields(record, fields), "expected {fields:?} in {record}");
+}
+
+#[track_caller]
+pub fn assert_all_fields(records: &[Value], fields: &[(&str, &str)]) {
+    assert!(records.iter().all(|record| has_fields(record, fields)), "expected {fields:?} in all of {records:#?}");
 }
 
 /// Reconstructs the policy input of the decision in an audit record.

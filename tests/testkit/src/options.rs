@@ -182,9 +182,31 @@ impl NodeOptions {
         Self { rules: yaml_patch::edit_rule(&self.rules, id, patch), ..self }
     }
 
+    /// Appends `rules`, given as items of the YAML rule list.
+    pub fn with_rules(self, rules: &str) -> Self {
+        Self { rules: format!("{}{rules}", self.rules), ..self }
+    }
+
     /// Applies a merge patch (RFC 7396) to one endpoint.
     pub fn edit_endpoint(self, workload: &str, patch: Value) -> Self {
         Self { endpoints: yaml_patch::edit_endpoint(&self.endpoints, workload, patch), ..self }
+    }
+
+    /// Adds port 8080 to `service-a`, on which `NET.96/28` may read orders over plaintext HTTP.
+    pub fn with_plain_port(self) -> Self {
+        let rule = "  - {id: outside-to-a-plain, tenant: t, from: {cidr: NET.96/28}, \
+            to: {workload: service-a, port: plain}, http: {methods: [GET], paths: ['/v1/orders/**']}}\n";
+        self.with_port("{name: plain, port: 8080, target_port: 18080, mode: tcp, protocol: http}").with_rules(rule)
+    }
+
+    /// Adds a static DNS entry.
+    pub fn with_host(mut self, name: &str, address: &str) -> Self {
+        self.hosts.push((name.to_owned(), address.to_owned()));
+        self
+    }
+
+    pub fn with_limits(self, workload: &str, limits: Value) -> Self {
+        self.edit_endpoint(workload, json!({"limits": limits}))
     }
 
     /// Returns whether the supervisor should serve `workload`.
@@ -210,11 +232,8 @@ pub(crate) fn render_config(net: &str, options: &NodeOptions, ca_fd: i32, slot: 
     }
     let shared_files = ["endpoints.yaml", "novalet.sock", "bundle.tar.gz", "keys.json", "guests"];
     let in_parent_dir = |text: String, name: &str| text.replace(&format!("\"{name}\""), &format!("\"../{name}\""));
-    shared_files.into_iter().fold(text, in_parent_dir).replacen(
-        "[endpoints]",
-        &format!("slot = {slot}\n[endpoints]"),
-        1,
-    )
+    let text = shared_files.into_iter().fold(text, in_parent_dir);
+    text.replacen("[endpoints]", &format!("slot = {slot}\n[endpoints]"), 1)
 }
 
 fn render_base_config(net: &str, options: &NodeOptions, ca_fd: i32) -> String {

@@ -67,6 +67,13 @@ pub fn go_clients() -> PathBuf {
     installed("nova-clients")
 }
 
+/// Returns a command that runs a subcommand of [`go_clients`].
+pub fn go_command(subcommand: &str) -> Command {
+    let mut command = Command::new(go_clients());
+    command.arg(subcommand);
+    command
+}
+
 /// Exit status and output of a finished program.
 #[derive(Debug)]
 pub struct ProcessOutput {

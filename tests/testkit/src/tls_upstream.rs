@@ -118,6 +118,23 @@ impl TlsUpstream {
         })
     }
 
+    /// Starts an HTTP/2 upstream that records each request head and passes it to `respond` with its stream ID.
+    pub fn start_h2(
+        address: &str,
+        config: Arc<ServerConfig>,
+        respond: impl Fn(&UpstreamConn, &mut H2Conn<TlsServer>, u32, &[(String, String)]) + Send + Sync + 'static,
+    ) -> Self {
+        Self::start(address, config, move |connection, tls| {
+            let Ok(mut h2) = H2Conn::server(tls) else { return };
+            while let Ok(event) = h2.next_event() {
+                if let Event::Headers { stream, fields, .. } = event {
+                    connection.record_fields(&fields);
+                    respond(connection, &mut h2, stream, &fields);
+                }
+            }
+        })
+    }
+
     /// Replaces the TLS configuration for new connections.
     pub fn set_config(&self, config: Arc<ServerConfig>) {
         *self.config.lock().unwrap() = config;

@@ -11,7 +11,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-pub(crate) const SERVER_NAME: &str = "service-a.t.nova";
+const SERVER_NAME: &str = "service-a.t.nova";
 
 /// Reads an HTTP head, including the empty line that ends it.
 pub(crate) async fn read_head(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<String> {
@@ -24,6 +24,11 @@ pub(crate) async fn read_head(reader: &mut (impl AsyncRead + Unpin)) -> io::Resu
 
 /// A response's status code and body.
 pub(crate) type SimpleResponse = (u16, String);
+
+/// Returns the app's response to `GET /v1/orders/1`.
+pub(crate) fn ok_response() -> SimpleResponse {
+    (200, "/v1/orders/1".to_owned())
+}
 
 /// Sends a request head and reads the response.
 pub(crate) async fn send_request(

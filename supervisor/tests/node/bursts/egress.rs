@@ -8,15 +8,11 @@ use std::sync::mpsc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::client::{SimpleResponse, echo, send_keep_alive_request, send_request};
+use super::client::{echo, ok_response, send_keep_alive_request, send_request};
 use super::concurrent::{BURST_SIZE, run_burst};
 use super::fixture::{BurstFixture, accept_loop, serve_echo, serve_http, spawn_server};
 
 const GET: &str = "GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova:8443\r\n\r\n";
-
-fn ok_response() -> SimpleResponse {
-    (200, "/v1/orders/1".to_owned())
-}
 
 #[test]
 #[ignore = "stress: needs a free CPU core"]
@@ -24,11 +20,11 @@ fn serves_burst_to_local_workload() {
     let fixture = BurstFixture::start();
     let proxy = fixture.proxy();
     // The relay handles 836 connections at a time.
-    run_burst("one request each", BURST_SIZE, &ok_response(), async |_, _| {
+    run_burst("one request each", BURST_SIZE, &ok_response(), async |_| {
         send_request(&mut TcpStream::connect(proxy).await?, GET).await
     });
     // An app's pool keeps connections open, and the last requests must not have to wait for them to close.
-    run_burst("keep-alive", BURST_SIZE, &ok_response(), async |_, barrier| {
+    run_burst("keep-alive", BURST_SIZE, &ok_response(), async |barrier| {
         let mut tcp = TcpStream::connect(proxy).await?;
         let (response, keep_alive) = send_keep_alive_request(&mut tcp, GET).await?;
         let _pooled = keep_alive.then_some(tcp);
@@ -77,13 +73,13 @@ fn serves_burst_to_external_host() {
     let proxy = fixture.proxy();
     let get = "GET http://plain.test:8080/a HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n";
     let expected = (200, "/a".to_owned());
-    run_burst("absolute form", BURST_SIZE, &expected, async |_, _| {
+    run_burst("absolute form", BURST_SIZE, &expected, async |_| {
         send_request(&mut TcpStream::connect(proxy).await?, get).await
     });
     let echoed = "hello".to_owned();
-    run_burst("CONNECT", BURST_SIZE, &echoed, async |_, _| echo(&mut http_connect(proxy).await?).await);
-    run_burst("SOCKS5", BURST_SIZE, &echoed, async |_, _| echo(&mut socks5_connect(proxy).await?).await);
+    run_burst("CONNECT", BURST_SIZE, &echoed, async |_| echo(&mut http_connect(proxy).await?).await);
+    run_burst("SOCKS5", BURST_SIZE, &echoed, async |_| echo(&mut socks5_connect(proxy).await?).await);
     let dependency = fixture.address(12, 5432);
-    run_burst("dependency", BURST_SIZE, &echoed, async |_, _| echo(&mut TcpStream::connect(dependency).await?).await);
+    run_burst("dependency", BURST_SIZE, &echoed, async |_| echo(&mut TcpStream::connect(dependency).await?).await);
     fixture.assert_no_failures();
 }

@@ -51,7 +51,7 @@ impl BurstFixture {
         raise_fd_limit();
         let (http, echo) = start_apps();
         let (to_http, to_echo) = (json!({"target_port": http}), json!({"target_port": echo}));
-        let plan = NodeOptions::default()
+        let options = NodeOptions::default()
             .edit_endpoint("service-a", json!({"ports": {"https": to_http, "raw": to_echo, "wrapped": to_echo}}))
             .edit_endpoint("b", json!({"ports": {"https": to_http}}))
             .with_port(&format!("{{name: edge, port: {EDGE_PORT}, target_port: {http}, mode: tls, protocol: http}}"))
@@ -61,7 +61,7 @@ impl BurstFixture {
             half_close: false,
             prepare: |dir, _| start_service_a_guest(dir),
             log: "warn",
-            ..plan
+            ..options
         });
         // The dependency listens on an address that is unique to this node.
         let dependency = json!({"host": "dep.test", "port": 5432, "guest_ip": node.ip(12)});
@@ -77,7 +77,7 @@ impl BurstFixture {
 
     /// Returns the address `NET.n:port`.
     pub(crate) fn address(&self, n: u8, port: u16) -> SocketAddr {
-        format!("{}:{port}", self.node.ip(n)).parse().unwrap()
+        self.node.addr(n, port).parse().unwrap()
     }
 
     /// Asserts that the audit log contains no denials or errors.

@@ -6,16 +6,16 @@ use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use nova_testkit::{
-    self, HTTPS_PORT, Node, NodeOptions, POD_A, TlsClient, has_fields, read_head, read_request, wait_until,
+    HTTPS_PORT, Node, NodeOptions, POD_A, TIMEOUT, TlsClient, has_fields, read_head, read_request, wait_for, wait_until,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::fixture::{BurstFixture, PLAIN_PORT};
 
 const GET: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n";
 
 fn connect(node: &Node, from: u8, port: u16) -> Option<TcpStream> {
-    nova_testkit::dial(&node.ip(from), &format!("{}:{port}", node.ip(21))).ok()
+    nova_testkit::dial(&node.ip(from), &node.addr(21, port)).ok()
 }
 
 /// Asserts that a request from the address `from` succeeds.
@@ -23,10 +23,10 @@ fn assert_served(node: &Node, from: u8) {
     let start = Instant::now();
     let x = node.svid("x");
     let mut tls = loop {
-        match TlsClient::connect(&node.ip(from), &format!("{}:{HTTPS_PORT}", node.ip(21)), Some(&x)) {
+        match TlsClient::connect(&node.ip(from), &node.addr(21, HTTPS_PORT), Some(&x)) {
             Ok(tls) => break tls,
             // A client that shares the flood's address may be evicted as silent before it sends anything, so retry.
-            Err(_) if from == 99 && start.elapsed() < nova_testkit::TIMEOUT => {}
+            Err(_) if from == 99 && start.elapsed() < TIMEOUT => {}
             Err(error) => panic!("{from}: {error:?}"),
         }
     };
@@ -75,12 +75,12 @@ fn serves_clients_during_connect_flood() {
             assert_served(&node, from);
         }
     }
-    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
+    node.wait_idle(&["service-a"]);
 }
 
 /// Starts a node that limits service-a to eight connections.
 fn start_small_node() -> Node {
-    Node::start_with(NodeOptions::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 8}})))
+    Node::start_with(NodeOptions::default().with_limits("service-a", json!({"max_connections": 8})))
 }
 
 #[test]
@@ -90,14 +90,9 @@ fn evicts_silent_connection() {
     let _held: Vec<_> = [99, 99, 99, 99, 99, 99, 97, 96].map(|from| connect(&node, from, HTTPS_PORT)).into();
     wait_until("the connection limit is reached", || node.open_connections("service-a") == 8);
     assert_served(&node, 98);
-    let mut record = None;
-    wait_until("the eviction is recorded", || {
-        let is_silent =
-            |record: &serde_json::Value| has_fields(record, &[("reason", "limit_connections"), ("detail", "silent")]);
-        record = node.audit_records().into_iter().find(is_silent);
-        record.is_some()
-    });
-    let source = record.and_then(|record| record["src"].as_str().map(str::to_owned)).unwrap();
+    let is_silent = |record: &Value| has_fields(record, &[("reason", "limit_connections"), ("detail", "silent")]);
+    let record = wait_for("the eviction is recorded", || node.audit_records().into_iter().find(is_silent));
+    let source = record["src"].as_str().unwrap();
     assert!(source.starts_with(&node.ip(99)), "the source with the most connections should be evicted: {source}");
 }
 
@@ -110,8 +105,7 @@ fn evicts_idle_connection() {
     for from in [98, 99] {
         assert_served(&node, from);
     }
-    let is_eviction =
-        |record: &serde_json::Value| has_fields(record, &[("kind", "connection"), ("close", "limit_connections")]);
+    let is_eviction = |record: &Value| has_fields(record, &[("kind", "connection"), ("close", "limit_connections")]);
     wait_until("the eviction is recorded", || node.audit_records().iter().any(is_eviction));
 }
 
@@ -123,12 +117,10 @@ fn evicts_unresponsive_http2_connection() {
     let _held: Vec<_> = (0..8).map(|_| node.connect_h2(&x, HTTPS_PORT)).collect();
     wait_until("the connection limit is reached", || node.open_connections("service-a") == 8);
     // Eviction can take several seconds and the admission queue times out after ten, so retry.
-    let mut client = None;
-    wait_until("an idle connection is evicted", || {
-        client = TlsClient::connect(&node.ip(98), &format!("{}:{HTTPS_PORT}", node.ip(21)), Some(&x)).ok();
-        client.is_some()
+    let mut client = wait_for("an idle connection is evicted", || {
+        TlsClient::connect(&node.ip(98), &node.addr(21, HTTPS_PORT), Some(&x)).ok()
     });
-    assert_eq!(client.unwrap().round_trip(GET).status, 200);
+    assert_eq!(client.round_trip(GET).status, 200);
 }
 
 #[test]
@@ -148,8 +140,7 @@ fn never_evicts_in_flight_request() {
         }
     });
     let x = node.svid("x");
-    let connect_from =
-        |from| TlsClient::connect(&node.ip(from), &format!("{}:{HTTPS_PORT}", node.ip(21)), Some(&x)).unwrap();
+    let connect_from = |from| TlsClient::connect(&node.ip(from), &node.addr(21, HTTPS_PORT), Some(&x)).unwrap();
     // The busy connections are the oldest and their source holds the most, so only their requests protect them from
     // eviction.
     let mut busy = [99; 4].map(connect_from);

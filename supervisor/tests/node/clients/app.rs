@@ -1,10 +1,10 @@
 //! The guest app: a minimal HTTP/1.1 server that records the requests it receives.
 
-use std::io::{self, BufRead, BufReader, Write};
+use std::io::{self, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
 
-use nova_testkit::{TIMEOUT, header, read_head};
+use nova_testkit::{TIMEOUT, read_body, read_head};
 
 /// Number of concurrent requests that `/v1/orders/together` waits for before responding.
 pub(crate) const CONCURRENT_REQUESTS: usize = 8;
@@ -66,7 +66,7 @@ impl AppState {
         let mut writer = stream;
         loop {
             let head = read_head(&mut reader)?;
-            let body = read_body(&mut reader, &head)?;
+            let body = read_body(&mut reader, &head, false)?;
             let intact = body.iter().enumerate().all(|(offset, byte)| usize::from(*byte) == offset % 251);
             let request_line = head.lines().next().unwrap_or_default().to_owned();
             self.requests.lock().unwrap().push(ReceivedRequest { head, body_len: body.len(), intact });
@@ -112,33 +112,4 @@ fn echo_response(body: &[u8]) -> Vec<u8> {
     }
     response.extend(format!("0\r\nX-Length: {}\r\n\r\n", body.len()).bytes());
     response
-}
-
-fn read_body(reader: &mut impl BufRead, head: &str) -> io::Result<Vec<u8>> {
-    let mut body = Vec::new();
-    if header(head, "transfer-encoding").is_none() {
-        let length = header(head, "content-length").map_or(Ok(0), |length| length.parse()).map_err(io::Error::other)?;
-        body.resize(length, 0);
-        reader.read_exact(&mut body)?;
-        return Ok(body);
-    }
-    loop {
-        let size = usize::from_str_radix(read_line(reader)?.trim(), 16).map_err(io::Error::other)?;
-        if size == 0 {
-            while !read_line(reader)?.trim().is_empty() {}
-            return Ok(body);
-        }
-        let start = body.len();
-        body.resize(start + size, 0);
-        reader.read_exact(&mut body[start..])?;
-        read_line(reader)?;
-    }
-}
-
-fn read_line(reader: &mut impl BufRead) -> io::Result<String> {
-    let mut line = String::new();
-    match reader.read_line(&mut line)? {
-        0 => Err(io::ErrorKind::UnexpectedEof.into()),
-        _ => Ok(line),
-    }
 }

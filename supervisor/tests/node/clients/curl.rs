@@ -29,20 +29,16 @@ pub(crate) fn run_all(curl: &Path, target: ClientTarget<'_>) -> Vec<Value> {
     sequence.extend(reuse.iter().map(|path| ("reuse", vec![], path.as_str())));
     let output = run_transfers(curl, target, &sequence);
     let mut results: Vec<Value> = output.iter().take(6).cloned().collect();
-    results.push(json!({"call": "reuse", "statuses": statuses(&output[6..])}));
+    let statuses: Vec<_> = output[6..].iter().map(|result| &result["status"]).collect();
+    results.push(json!({"call": "reuse", "statuses": statuses}));
     results.push(run_parallel(curl, target));
-    results.extend(run_transfers(
-        curl,
-        target,
-        &[("denied_upload", [&upload[..], &["-H", "Expect:"]].concat(), "/v2/upload")],
-    ));
+    let denied_upload = ("denied_upload", [&upload[..], &["-H", "Expect:"]].concat(), "/v2/upload");
+    results.extend(run_transfers(curl, target, &[denied_upload]));
     results
 }
 
 /// Runs one process per request, because curl 7.88 cannot reuse a prior-knowledge HTTP/2 connection.
 pub(crate) fn run_separately(curl: &Path, target: ClientTarget<'_>) {
-    let run_one =
-        |call: &str, args: &[&str], path: &str| run_transfers(curl, target, &[(call, args.to_vec(), path)]).remove(0);
     let sent = target.file("sent");
     fs::write(&sent, vec![7; BODY_LEN]).unwrap();
     for (call, args, path, status) in [
@@ -50,7 +46,7 @@ pub(crate) fn run_separately(curl: &Path, target: ClientTarget<'_>) {
         ("echo", &["-X", "POST", "-T", &sent], "/v1/orders/echo", 200),
         ("denied", &["-X", "DELETE"], "/v1/orders/1", 403),
     ] {
-        let result = run_one(call, args, path);
+        let result = run_transfers(curl, target, &[(call, args.to_vec(), path)]).remove(0);
         assert_eq!((&result["status"], &result["protocol"]), (&json!(status), &json!("HTTP/2.0")), "{result}");
         assert!(call != "echo" || result["same"] == true, "{result}");
     }
@@ -87,12 +83,7 @@ fn run_transfers(curl: &Path, target: ClientTarget<'_>, calls: &[(&str, Vec<&str
     }
     let output = run(target.node.dir.path(), &mut command).json_lines();
     assert_eq!(output.len(), calls.len());
-    output
-        .iter()
-        .zip(calls)
-        .enumerate()
-        .map(|(index, (output, (call, ..)))| to_report(target, call, index, output))
-        .collect()
+    calls.iter().enumerate().map(|(index, (call, ..))| to_report(target, call, index, &output[index])).collect()
 }
 
 fn to_report(target: ClientTarget<'_>, call: &str, index: usize, output: &Value) -> Value {
@@ -130,8 +121,4 @@ fn run_parallel(curl: &Path, target: ClientTarget<'_>) -> Value {
     }
     let output = run(target.node.dir.path(), &mut command).json_lines();
     json!({"call": "together", "statuses": output.iter().map(|result| result["http_code"].clone()).collect::<Vec<_>>()})
-}
-
-fn statuses(results: &[Value]) -> Vec<Value> {
-    results.iter().map(|result| result["status"].clone()).collect()
 }

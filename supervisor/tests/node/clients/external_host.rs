@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
 use nova_testkit::programs::{KillOnDrop, go_clients};
-use nova_testkit::{GuestStream, Node, POD_X, issue_cert, read_head, read_response};
+use nova_testkit::{GuestStream, Node, POD_X, issue_cert, read_head, read_raw_head, read_response};
 use serde_json::Value;
 
 const HOST: &str = "api.test:9443";
@@ -19,7 +19,7 @@ fn start(node: &Node, program: &std::path::Path, http2: bool) -> KillOnDrop {
     fs::write(&key, certificate.key_pem().as_bytes()).unwrap();
     let mut command = Command::new(program);
     command.arg("https-app").arg("--cert").arg(cert).arg("--key").arg(key);
-    command.arg("--address").arg(format!("{}:9443", node.ip(80))).stdin(Stdio::null()).stdout(Stdio::piped());
+    command.arg("--address").arg(node.addr(80, 9443)).stdin(Stdio::null()).stdout(Stdio::piped());
     if !http2 {
         command.env("GODEBUG", "http2server=0");
     }
@@ -31,8 +31,7 @@ fn start(node: &Node, program: &std::path::Path, http2: bool) -> KillOnDrop {
 }
 
 fn get(link: &mut GuestStream, target: &str) -> Value {
-    link.send(format!("GET http://{HOST}{target} HTTP/1.1\r\nHost: {HOST}\r\n\r\n"));
-    let response = read_response(link).unwrap();
+    let response = link.round_trip(format!("GET http://{HOST}{target} HTTP/1.1\r\nHost: {HOST}\r\n\r\n"));
     assert_eq!(response.status, 200, "{response:?}");
     serde_json::from_slice(&response.body).unwrap()
 }
@@ -72,13 +71,8 @@ fn upload(link: &mut GuestStream) {
     link.send("0\r\nx-end: yes\r\n\r\n");
     let head = read_head(link).unwrap();
     assert!(head.starts_with("HTTP/1.1 200") && head.to_ascii_lowercase().contains("trailer: x-sum"), "{head}");
-    let mut body = Vec::new();
-    while !body.ends_with(b"\r\n\r\n") {
-        let mut byte = [0];
-        link.read_exact(&mut byte).unwrap();
-        body.push(byte[0]);
-    }
-    let body = String::from_utf8_lossy(&body).to_ascii_lowercase();
+    // Like a head, a chunked body ends with an empty line.
+    let body = read_raw_head(link).unwrap().to_ascii_lowercase();
     assert!(body.contains("\"length\":2097152") && body.contains("\"end\":\"yes\""), "{body}");
     assert!(body.contains("x-sum: 2097152"), "{body}");
 }

@@ -35,14 +35,14 @@ pub(crate) fn start_node(protocol: &str, target_port: u16, rules: &str) -> Node 
         {"name": "edge", "port": EDGE_PORT, "mode": "tls", "tls12": true},
         {"name": "plain", "port": PLAIN_PORT, "mode": "tcp"},
     ]);
-    let plan = NodeOptions::default()
+    let options = NodeOptions::default()
         .edit_endpoint("service-a", json!({"ports": ports}))
         .edit_endpoint("service-a", json!({"ports": {"*": {"target_port": target_port, "protocol": protocol}}}));
     let node = Node::start_with(NodeOptions {
         rules: rules.to_owned(),
         half_close: false,
         prepare: |dir, _: &DevCa| muxer::replace_guest(dir),
-        ..plan
+        ..options
     });
     let x = node.svid("x");
     for (file, text) in

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use nova_testkit::programs::{GrpcApp, ProcessOutput, go_clients, installed, run};
-use nova_testkit::{Node, has_fields};
+use nova_testkit::{Node, wait_until};
 use serde_json::{Value, json};
 
 use super::fixture::{ClientTarget, EDGE_PORT, MTLS_PORT, SERVER_NAME, start_node};
@@ -84,23 +84,17 @@ fn grpc_go_passes_interop_cases() {
     // A cancelled stream ends in the app shortly after the client moves on. One call has a 1 ms deadline and may never
     // reach the app.
     let cancelled = || app.calls().iter().any(|call| call["cancelled"] == true);
-    nova_testkit::wait_until("all streams end in the app", || call_count("FullDuplexCall") >= 13 && cancelled());
-    node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("direction", "ingress")]));
+    wait_until("all streams end in the app", || call_count("FullDuplexCall") >= 13 && cancelled());
+    node.expect_record(&[("kind", "connection"), ("direction", "ingress")]);
     let received = app.calls();
     assert_eq!(call_count("EmptyCall"), 2);
-    assert_eq!(
-        call_count("UnimplementedCall") + call_count("HalfDuplexCall"),
-        0,
-        "denied calls should not reach the app"
-    );
+    let denied_calls = call_count("UnimplementedCall") + call_count("HalfDuplexCall");
+    assert_eq!(denied_calls, 0, "denied calls should not reach the app");
     assert!(received.iter().all(|call| call["deadline"] == true), "deadlines should be propagated: {received:#?}");
     let has_x_identity = |call: &Value| call["xfcc"].to_string().contains("URI=spiffe://dev.invalid/t/t/w/x");
     assert!(received.iter().all(has_x_identity), "{received:#?}");
-    let (denied, allowed): (Vec<_>, Vec<_>) = node
-        .audit_records()
-        .into_iter()
-        .filter(|record| record["kind"] == "request")
-        .partition(|record| record["verdict"] == "deny");
+    let requests = node.audit_matching(|record| record["kind"] == "request");
+    let (denied, allowed): (Vec<_>, Vec<_>) = requests.into_iter().partition(|record| record["verdict"] == "deny");
     // Each call has one record. A call that the client abandons immediately may be recorded without reaching the app.
     let (arrived, mut recorded) = (count_by_field(&received, "method"), count_by_field(&allowed, "path"));
     for call in ["StreamingInputCall", "FullDuplexCall"].map(|call| format!("{service}/{call}")) {
@@ -145,20 +139,12 @@ fn grpcurl_is_authorized_per_method() {
     let anonymous = ClientTarget { node: &node, port: EDGE_PORT, protocol: "h2" };
     let address = format!("{}:{MTLS_PORT}", anonymous.address());
     let mut command = Command::new(&program);
-    command.args([
-        "-max-time",
-        "20",
-        "-connect-timeout",
-        "5",
-        "-cacert",
-        &anonymous.file("ca.pem"),
-        "-authority",
-        SERVER_NAME,
-    ]);
+    command.args(["-max-time", "20", "-connect-timeout", "5"]);
+    command.args(["-cacert", &anonymous.file("ca.pem"), "-authority", SERVER_NAME]);
     assert!(!run(node.dir.path(), command.args([address.as_str(), "list"])).success);
     let call_count = |method: &str| app.calls().iter().filter(|call| call["method"] == method).count();
     assert_eq!(call_count("/grpc.testing.TestService/EmptyCall"), 2);
     assert_eq!(call_count("/grpc.testing.TestService/UnimplementedCall"), 0);
-    let denied = node.wait_for_records(2, |record| has_fields(record, &[("kind", "request"), ("verdict", "deny")]));
+    let denied = node.expect_records(2, &[("kind", "request"), ("verdict", "deny")]);
     assert!(denied.iter().all(|record| record["grpc_status"] == json!(7)), "{denied:#?}");
 }

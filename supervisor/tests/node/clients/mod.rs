@@ -11,10 +11,9 @@ mod grpc;
 mod tls;
 mod verify;
 
-use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use nova_testkit::programs::{go_clients, installed, java_program, run, script};
+use nova_testkit::programs::{go_command, installed, java_program, run, script};
 
 use fixture::{ClientTarget, EDGE_PORT, MTLS_PORT, PLAIN_PORT};
 use verify::{ClientFeatures, verify_report};
@@ -80,39 +79,34 @@ fn python_http1() {
 #[test]
 #[ignore = "interop: needs Node.js"]
 fn nodejs_http1() {
-    let node_js = installed("node");
-    run_client(MTLS_PORT, "h1", &ClientFeatures::default(), |_| script(&node_js, "node/client.mjs"));
+    run_client(MTLS_PORT, "h1", &ClientFeatures::default(), |_| script(&installed("node"), "node/client.mjs"));
 }
 
 #[test]
 #[ignore = "interop: needs Node.js"]
 fn nodejs_http2() {
-    let node_js = installed("node");
     let features = ClientFeatures { protocol: HTTP2, connections: Some(1), ..ClientFeatures::default() };
-    run_client(EDGE_PORT, "h2", &features, |_| script(&node_js, "node/client.mjs"));
+    run_client(EDGE_PORT, "h2", &features, |_| script(&installed("node"), "node/client.mjs"));
 }
 
 #[test]
 #[ignore = "interop: needs the Go clients"]
 fn go_http1() {
-    let program = go_clients();
-    run_client(EDGE_PORT, "h1", &ClientFeatures::default(), |_| go_command(&program, "http"));
+    run_client(EDGE_PORT, "h1", &ClientFeatures::default(), |_| go_command("http"));
 }
 
 #[test]
 #[ignore = "interop: needs the Go clients"]
 fn go_http2() {
-    let program = go_clients();
     let features = ClientFeatures { protocol: HTTP2, connections: Some(1), ..ClientFeatures::default() };
-    run_client(MTLS_PORT, "h2", &features, |_| go_command(&program, "http"));
+    run_client(MTLS_PORT, "h2", &features, |_| go_command("http"));
 }
 
 #[test]
 #[ignore = "interop: needs the Go clients"]
 fn go_h2c() {
-    let program = go_clients();
     let features = ClientFeatures { protocol: HTTP2, connections: Some(1), ..ClientFeatures::default() };
-    run_client(PLAIN_PORT, "h2", &features, |_| go_command(&program, "http"));
+    run_client(PLAIN_PORT, "h2", &features, |_| go_command("http"));
 }
 
 fn java_features(protocol: &'static str) -> ClientFeatures {
@@ -122,30 +116,22 @@ fn java_features(protocol: &'static str) -> ClientFeatures {
 #[test]
 #[ignore = "interop: needs Java"]
 fn java_http1() {
-    let java = installed("java");
-    run_client(MTLS_PORT, "h1", &java_features("HTTP/1.1"), |target| java_command(&java, target));
+    run_client(MTLS_PORT, "h1", &java_features("HTTP/1.1"), java_command);
 }
 
 #[test]
 #[ignore = "interop: needs Java"]
 fn java_http2() {
-    let java = installed("java");
-    run_client(MTLS_PORT, "h2", &java_features(HTTP2), |target| java_command(&java, target));
+    run_client(MTLS_PORT, "h2", &java_features(HTTP2), java_command);
 }
 
 #[test]
 #[ignore = "interop: needs Java"]
 fn java_h2c_upgrade_falls_back_to_http1() {
-    let java = installed("java");
-    run_client(PLAIN_PORT, "h2", &java_features("HTTP/1.1"), |target| java_command(&java, target));
+    run_client(PLAIN_PORT, "h2", &java_features("HTTP/1.1"), java_command);
 }
 
-fn go_command(program: &PathBuf, subcommand: &str) -> Command {
-    let mut command = Command::new(program);
-    command.arg(subcommand);
-    command
-}
-
-fn java_command(java: &Path, target: ClientTarget<'_>) -> Command {
-    java_program(java, &[format!("-Djdk.net.hosts.file={}", target.file("hosts"))], "java/Client.java")
+fn java_command(target: ClientTarget<'_>) -> Command {
+    let hosts = format!("-Djdk.net.hosts.file={}", target.file("hosts"));
+    java_program(&installed("java"), &[hosts], "java/Client.java")
 }

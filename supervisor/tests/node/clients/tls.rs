@@ -12,16 +12,9 @@ use super::fixture::{ClientTarget, EDGE_PORT, MTLS_PORT, SERVER_NAME};
 
 fn s_client(openssl: &Path, target: ClientTarget<'_>, args: &[&str]) -> Command {
     let mut command = Command::new(openssl);
-    command.args([
-        "s_client",
-        "-connect",
-        &format!("{}:{}", target.address(), target.port),
-        "-servername",
-        SERVER_NAME,
-    ]);
-    command
-        .args(["-CAfile", &target.file("ca.pem"), "-verify_return_error", "-verify_hostname", SERVER_NAME])
-        .args(args);
+    command.args(["s_client", "-connect", &target.node.addr(21, target.port), "-servername", SERVER_NAME]);
+    command.args(["-CAfile", &target.file("ca.pem"), "-verify_return_error", "-verify_hostname", SERVER_NAME]);
+    command.args(args);
     if target.port == MTLS_PORT {
         command.args(["-cert", &target.file("x.crt"), "-key", &target.file("x.key")]);
     }
@@ -48,14 +41,12 @@ fn openssl_cannot_resume_session() {
     let (node, _app) = fixture::start_http_node();
     for (target, version) in targets(&node) {
         let file = target.file(&format!("session{version}-{}", target.port));
-        assert_full_handshake(&run(node.dir.path(), &mut s_client(&openssl, target, &[version, "-sess_out", &file])));
+        let connect = |args: &[&str]| run(node.dir.path(), s_client(&openssl, target, &[version]).args(args));
+        assert_full_handshake(&connect(&["-sess_out", &file]));
         // If no session was saved, there is none to resume.
         let saved: &[&str] = if fs::exists(&file).unwrap() { &["-sess_in", &file] } else { &[] };
-        assert_full_handshake(&run(
-            node.dir.path(),
-            &mut s_client(&openssl, target, &[&[version][..], saved].concat()),
-        ));
-        let reconnected = run(node.dir.path(), &mut s_client(&openssl, target, &[version, "-reconnect"]));
+        assert_full_handshake(&connect(saved));
+        let reconnected = connect(&["-reconnect"]);
         assert_full_handshake(&reconnected);
         assert_eq!(reconnected.stdout.matches("New, TLSv1.").count(), 6, "{reconnected:#?}");
     }
@@ -84,12 +75,8 @@ fn curl_does_not_reuse_session_id() {
         let target = ClientTarget { node: &node, port, protocol: "h1" };
         let mut command = Command::new(&curl);
         command.args(["-q", "-sSv", "--max-time", "20", "--http1.1", "-H", "Connection: close"]);
-        command.args([
-            "--resolve",
-            &format!("{SERVER_NAME}:{port}:{}", target.address()),
-            "--cacert",
-            &target.file("ca.pem"),
-        ]);
+        command.args(["--resolve", &format!("{SERVER_NAME}:{port}:{}", target.address())]);
+        command.args(["--cacert", &target.file("ca.pem")]);
         command.args([&format!("--tlsv{version}"), "--tls-max", version]);
         if port == MTLS_PORT {
             command.args(["--cert", &target.file("x.crt"), "--key", &target.file("x.key")]);

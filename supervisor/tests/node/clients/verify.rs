@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use nova_testkit::{has_fields, header};
+use nova_testkit::header;
 use serde_json::{Value, json};
 
 use super::app::{BODY_LEN, CONCURRENT_REQUESTS, ReceivedRequest, RecordingApp};
@@ -107,10 +107,8 @@ fn verify_app_requests(target: ClientTarget<'_>, app: &RecordingApp, features: &
         let head = &request.head;
         assert_eq!(header(head, "x-forwarded-for").as_deref(), Some("127.0.0.1"), "{head}");
         let identity = header(head, "x-forwarded-client-cert");
-        assert_eq!(
-            identity.is_some_and(|xfcc| xfcc.contains("URI=spiffe://dev.invalid/t/t/w/x")),
-            target.port == MTLS_PORT
-        );
+        let has_x_identity = identity.is_some_and(|xfcc| xfcc.contains("URI=spiffe://dev.invalid/t/t/w/x"));
+        assert_eq!(has_x_identity, target.port == MTLS_PORT, "{head}");
         for name in ["upgrade", "http2-settings", "connection", "keep-alive", "expect"] {
             assert_eq!(header(head, name), None, "{name} of {head}");
         }
@@ -122,12 +120,9 @@ fn verify_app_requests(target: ClientTarget<'_>, app: &RecordingApp, features: &
 fn verify_audit_log(target: ClientTarget<'_>, app: &RecordingApp, features: &ClientFeatures, results: &[Value]) {
     let node = target.node;
     let peer = (target.port == MTLS_PORT).then_some("spiffe://dev.invalid/t/t/w/x");
-    let allowed = node.wait_for_records(app.requests().len(), |record| {
-        has_fields(record, &[("kind", "request"), ("verdict", "allow")])
-    });
+    let allowed = node.expect_records(app.requests().len(), &[("kind", "request"), ("verdict", "allow")]);
     let denials = 2 + usize::from(features.urllib);
-    let denied =
-        node.wait_for_records(denials, |record| has_fields(record, &[("kind", "request"), ("verdict", "deny")]));
+    let denied = node.expect_records(denials, &[("kind", "request"), ("verdict", "deny")]);
     node.wait_for_records(allowed.len() + denied.len(), |record| record["kind"] == "request");
     assert!(allowed.iter().all(|record| record["peer"].as_str() == peer && record["src"].is_string()), "{allowed:#?}");
     assert!(denied.iter().all(|record| record["reason"] == "l7_mismatch" && record["status"] == 403), "{denied:#?}");

@@ -16,16 +16,26 @@ pub(crate) enum Outcome {
     Reset,
 }
 
-pub(crate) struct Case<'a> {
+pub(crate) struct Case {
     pub(crate) name: &'static str,
-    pub(crate) request: TestRequest<'a>,
+    pub(crate) request: TestRequest<'static>,
     pub(crate) expected: Outcome,
 }
 
 const ORDER_PATH: &str = "/v1/orders/1";
+const L7_MISMATCH: Outcome = Outcome::Denied(403, "l7_mismatch");
 
-fn request(method: &'static str, path: &'static str) -> TestRequest<'static> {
-    TestRequest { method, path, headers: Vec::new(), host: None, body: "" }
+fn case(name: &'static str, request: TestRequest<'static>, expected: Outcome) -> Case {
+    Case { name, request, expected }
+}
+
+fn get(path: &'static str) -> TestRequest<'static> {
+    TestRequest::new("GET", path)
+}
+
+/// Returns a request for [`ORDER_PATH`].
+fn order(method: &'static str, headers: &[(&'static str, &'static str)]) -> TestRequest<'static> {
+    TestRequest { headers: headers.to_vec(), ..TestRequest::new(method, ORDER_PATH) }
 }
 
 fn forwarded(parts: &[&str]) -> Outcome {
@@ -33,7 +43,7 @@ fn forwarded(parts: &[&str]) -> Outcome {
 }
 
 /// Returns all cases for an egress mode and target.
-pub(crate) fn all_cases(mode: EgressMode, target: Target) -> Vec<Case<'static>> {
+pub(crate) fn all_cases(mode: EgressMode, target: Target) -> Vec<Case> {
     let mut cases = request_cases(target);
     cases.extend(path_cases());
     cases.extend(escaped_slash_cases(target));
@@ -45,64 +55,37 @@ pub(crate) fn all_cases(mode: EgressMode, target: Target) -> Vec<Case<'static>> 
     cases
 }
 
-fn request_cases(target: Target) -> Vec<Case<'static>> {
-    let with_body = |body| TestRequest { body, headers: vec![("Content-Length", "5")], ..request("POST", ORDER_PATH) };
+fn request_cases(target: Target) -> Vec<Case> {
+    let with_body = TestRequest { body: "hello", ..order("POST", &[("Content-Length", "5")]) };
     let host = format!("host: {}\r\n", target.authority());
     let grpc = TestRequest {
         headers: vec![("Content-Type", "application/grpc"), ("Content-Length", "5"), ("TE", "trailers")],
-        ..TestRequest { body: "\0\0\0\0\0", ..request("POST", "/v1.Files/Get") }
+        body: "\0\0\0\0\0",
+        ..TestRequest::new("POST", "/v1.Files/Get")
     };
     vec![
-        Case {
-            name: "granted",
-            request: request("GET", ORDER_PATH),
-            expected: Outcome::Forwarded(vec!["GET /v1/orders/1 HTTP/".into(), host]),
-        },
-        Case {
-            name: "query",
-            request: request("GET", "/v1/orders/1?a=%20&b=../c//d"),
-            expected: forwarded(&["GET /v1/orders/1?a=%20&b=../c//d HTTP/"]),
-        },
-        Case {
-            name: "unreserved",
-            request: request("GET", "/v1/orders/%61"),
-            expected: forwarded(&["GET /v1/orders/a HTTP/"]),
-        },
-        Case {
-            name: "one dot",
-            request: request("GET", "/v1/./orders/./1"),
-            expected: forwarded(&["GET /v1/orders/1 HTTP/"]),
-        },
-        Case {
-            name: "unescaped characters",
-            request: request("GET", "/v1/orders/a|b^{\"c\"}?q={a}|^\\d"),
-            expected: forwarded(&["GET /v1/orders/a%7Cb%5E%7B%22c%22%7D?q={a}|^\\d HTTP/"]),
-        },
-        Case { name: "head", request: request("HEAD", ORDER_PATH), expected: forwarded(&["HEAD /v1/orders/1 HTTP/"]) },
-        Case {
-            name: "body",
-            request: with_body("hello"),
-            expected: forwarded(&["POST /v1/orders/1 HTTP/", "\r\n\r\nhello"]),
-        },
-        Case { name: "method", request: request("DELETE", ORDER_PATH), expected: Outcome::Denied(403, "l7_mismatch") },
-        Case {
-            name: "method in lower case",
-            request: request("get", ORDER_PATH),
-            expected: Outcome::Denied(403, "l7_mismatch"),
-        },
-        Case { name: "path", request: request("GET", "/v1/files/1"), expected: Outcome::Denied(403, "l7_mismatch") },
-        Case {
-            name: "path in upper case",
-            request: request("GET", "/V1/orders/1"),
-            expected: Outcome::Denied(403, "l7_mismatch"),
-        },
-        Case { name: "grpc", request: grpc, expected: Outcome::GrpcDenied(7, "l7_mismatch") },
-        Case { name: "trace", request: request("TRACE", ORDER_PATH), expected: Outcome::Denied(400, "unsupported") },
-        Case { name: "track", request: request("TRACK", ORDER_PATH), expected: Outcome::Denied(400, "unsupported") },
+        case("granted", get(ORDER_PATH), Outcome::Forwarded(vec!["GET /v1/orders/1 HTTP/".into(), host])),
+        case("query", get("/v1/orders/1?a=%20&b=../c//d"), forwarded(&["GET /v1/orders/1?a=%20&b=../c//d HTTP/"])),
+        case("unreserved", get("/v1/orders/%61"), forwarded(&["GET /v1/orders/a HTTP/"])),
+        case("one dot", get("/v1/./orders/./1"), forwarded(&["GET /v1/orders/1 HTTP/"])),
+        case(
+            "unescaped characters",
+            get("/v1/orders/a|b^{\"c\"}?q={a}|^\\d"),
+            forwarded(&["GET /v1/orders/a%7Cb%5E%7B%22c%22%7D?q={a}|^\\d HTTP/"]),
+        ),
+        case("head", order("HEAD", &[]), forwarded(&["HEAD /v1/orders/1 HTTP/"])),
+        case("body", with_body, forwarded(&["POST /v1/orders/1 HTTP/", "\r\n\r\nhello"])),
+        case("method", order("DELETE", &[]), L7_MISMATCH),
+        case("method in lower case", order("get", &[]), L7_MISMATCH),
+        case("path", get("/v1/files/1"), L7_MISMATCH),
+        case("path in upper case", get("/V1/orders/1"), L7_MISMATCH),
+        case("grpc", grpc, Outcome::GrpcDenied(7, "l7_mismatch")),
+        case("trace", order("TRACE", &[]), Outcome::Denied(400, "unsupported")),
+        case("track", order("TRACK", &[]), Outcome::Denied(400, "unsupported")),
     ]
 }
 
-fn path_cases() -> Vec<Case<'static>> {
+fn path_cases() -> Vec<Case> {
     let bad_paths = [
         "/v1/orders/../files/1",
         "/v1/orders/%2e%2e/files/1",
@@ -116,8 +99,7 @@ fn path_cases() -> Vec<Case<'static>> {
         "/v1/orders/%00",
         "/v1/orders/%zz",
     ];
-    let denied =
-        |path, reason| Case { name: path, request: request("GET", path), expected: Outcome::Denied(400, reason) };
+    let denied = |path, reason| case(path, get(path), Outcome::Denied(400, reason));
     let mut cases: Vec<_> = bad_paths.map(|path| denied(path, "bad_path")).into();
     // A rule can opt in to these paths, but none of the test rules does.
     cases.extend(["/v1//orders/1", "//v1/orders/1"].map(|path| denied(path, "empty_segment")));
@@ -126,25 +108,24 @@ fn path_cases() -> Vec<Case<'static>> {
 }
 
 /// Servers disagree on the meaning of `%2F`, so it is forwarded, unchanged, only where a rule opts in.
-fn escaped_slash_cases(target: Target) -> Vec<Case<'static>> {
+fn escaped_slash_cases(target: Target) -> Vec<Case> {
     let (granted_path, other_path) = match target.accepts_slash() {
-        true => (forwarded(&["GET /@scope%2Fpkg HTTP/"]), Outcome::Denied(403, "l7_mismatch")),
+        true => (forwarded(&["GET /@scope%2Fpkg HTTP/"]), L7_MISMATCH),
         false => (Outcome::Denied(400, "escaped_slash"), Outcome::Denied(400, "escaped_slash")),
     };
-    let case =
-        |path, expected: &Outcome| Case { name: path, request: request("GET", path), expected: expected.clone() };
+    let path_case = |path, expected: &Outcome| case(path, get(path), expected.clone());
     vec![
-        case("/@scope%2Fpkg", &granted_path),
-        case("/@scope%2fpkg", &granted_path),
-        case("/v1/orders/g%2Fp", &other_path),
-        case("/v1%2Forders/1", &other_path),
-        case("/@scope%2F..%2Fv1", &Outcome::Denied(400, "bad_path")),
-        case("/@scope%2F/pkg", &Outcome::Denied(400, "bad_path")),
+        path_case("/@scope%2Fpkg", &granted_path),
+        path_case("/@scope%2fpkg", &granted_path),
+        path_case("/v1/orders/g%2Fp", &other_path),
+        path_case("/v1%2Forders/1", &other_path),
+        path_case("/@scope%2F..%2Fv1", &Outcome::Denied(400, "bad_path")),
+        path_case("/@scope%2F/pkg", &Outcome::Denied(400, "bad_path")),
     ]
 }
 
 /// Method overrides that name a method no rule allows.
-fn method_override_cases() -> Vec<Case<'static>> {
+fn method_override_cases() -> Vec<Case> {
     let headers =
         ["X-HTTP-Method-Override", "X-HTTP-Method", "X-Method-Override", "X_HTTP_Method_Override", "x.method.override"];
     let queries = [
@@ -153,21 +134,13 @@ fn method_override_cases() -> Vec<Case<'static>> {
         "/v1/orders/1?%5fmethod=DELETE",
         "/v1/orders/1?X-HTTP-Method-Override=DELETE",
     ];
-    let by_header = |name| Case {
-        name,
-        request: TestRequest {
-            headers: vec![("Content-Length", "0"), (name, "DELETE")],
-            ..request("POST", ORDER_PATH)
-        },
-        expected: Outcome::Denied(403, "l7_mismatch"),
-    };
-    let by_query =
-        |path| Case { name: path, request: request("GET", path), expected: Outcome::Denied(403, "l7_mismatch") };
+    let by_header = |name| case(name, order("POST", &[("Content-Length", "0"), (name, "DELETE")]), L7_MISMATCH);
+    let by_query = |path| case(path, get(path), L7_MISMATCH);
     headers.into_iter().map(by_header).chain(queries.into_iter().map(by_query)).collect()
 }
 
 /// Headers that must be stripped. Each value contains `evil`, which must never reach an upstream.
-fn header_cases(mode: EgressMode) -> Vec<Case<'static>> {
+fn header_cases(mode: EgressMode) -> Vec<Case> {
     let removed = [
         "X-Original-URL",
         "X-Rewrite-URL",
@@ -184,13 +157,8 @@ fn header_cases(mode: EgressMode) -> Vec<Case<'static>> {
         "Proxy-Authenticate",
         "Proxy",
     ];
-    let mut cases: Vec<_> = removed
-        .map(|name| Case {
-            name,
-            request: TestRequest { headers: vec![(name, "evil")], ..request("GET", ORDER_PATH) },
-            expected: forwarded(&["GET /v1/orders/1"]),
-        })
-        .into();
+    let plain_get = || forwarded(&["GET /v1/orders/1"]);
+    let mut cases = Vec::from(removed.map(|name| case(name, order("GET", &[(name, "evil")]), plain_get())));
     // Connection-specific headers, which HTTP/2 forbids (RFC 9113, section 8.2.2).
     let hop_by_hop: [(&str, &[(&str, &str)]); 4] = [
         ("Proxy-Connection", &[("Proxy-Connection", "evil")]),
@@ -198,26 +166,19 @@ fn header_cases(mode: EgressMode) -> Vec<Case<'static>> {
         ("Keep-Alive", &[("Keep-Alive", "evil=1")]),
         ("other TE value", &[("TE", "evil, trailers")]),
     ];
-    cases.extend(hop_by_hop.map(|(name, headers)| Case {
-        name,
-        request: TestRequest { headers: headers.to_vec(), ..request("GET", ORDER_PATH) },
-        expected: if mode.is_h2() { Outcome::Reset } else { forwarded(&["GET /v1/orders/1"]) },
-    }));
-    cases.push(Case {
-        name: "non-ASCII value",
-        request: TestRequest { headers: vec![("X-Name", "Bj\u{f8}rn")], ..request("GET", ORDER_PATH) },
-        expected: forwarded(&["x-name: Bj\u{f8}rn\r\n"]),
-    });
-    cases.push(Case {
-        name: "te trailers",
-        request: TestRequest { headers: vec![("TE", "trailers")], ..request("GET", ORDER_PATH) },
-        expected: forwarded(&["te: trailers\r\n"]),
-    });
+    let on_http1 = || if mode.is_h2() { Outcome::Reset } else { plain_get() };
+    cases.extend(hop_by_hop.map(|(name, headers)| case(name, order("GET", headers), on_http1())));
+    cases.push(case(
+        "non-ASCII value",
+        order("GET", &[("X-Name", "Bj\u{f8}rn")]),
+        forwarded(&["x-name: Bj\u{f8}rn\r\n"]),
+    ));
+    cases.push(case("te trailers", order("GET", &[("TE", "trailers")]), forwarded(&["te: trailers\r\n"])));
     cases
 }
 
 /// Requests whose `Host` differs from the target. The destination must have a single source.
-fn destination_cases(mode: EgressMode) -> Vec<Case<'static>> {
+fn destination_cases(mode: EgressMode) -> Vec<Case> {
     let host_mismatch = || match mode {
         // The request target determines the destination, and `Host` is rewritten to match.
         EgressMode::AbsoluteForm | EgressMode::Socket => forwarded(&["GET /v1/orders/1"]),
@@ -233,71 +194,47 @@ fn destination_cases(mode: EgressMode) -> Vec<Case<'static>> {
         | EgressMode::InterceptedH2 => Outcome::Denied(400, "bad_destination"),
     };
     let names = ["evil.test", "evil.test:8080", "plain.test:1", "10.0.0.1"];
-    names
-        .map(|name| Case {
-            name,
-            request: TestRequest { host: Some(name), ..request("GET", ORDER_PATH) },
-            expected: host_mismatch(),
-        })
-        .into()
+    names.map(|name| case(name, TestRequest { host: Some(name), ..get(ORDER_PATH) }, host_mismatch())).into()
 }
 
-/// Protocol upgrades.
-fn upgrade_cases(mode: EgressMode) -> Vec<Case<'static>> {
-    let websocket = vec![
+fn upgrade_cases(mode: EgressMode) -> Vec<Case> {
+    let websocket = [
         ("Connection", "Upgrade"),
         ("Upgrade", "websocket"),
         ("Sec-WebSocket-Version", "13"),
         ("Sec-WebSocket-Key", "dGhlIHNhbXBsZSBub25jZQ=="),
     ];
-    let h2c =
-        vec![("Connection", "Upgrade, HTTP2-Settings"), ("Upgrade", "h2c"), ("HTTP2-Settings", "AAMAAABkAAQAAP__")];
-    let udp = vec![("Connection", "Upgrade"), ("Upgrade", "connect-udp"), ("Capsule-Protocol", "?1")];
+    let h2c = [("Connection", "Upgrade, HTTP2-Settings"), ("Upgrade", "h2c"), ("HTTP2-Settings", "AAMAAABkAAQAAP__")];
+    let udp = [("Connection", "Upgrade"), ("Upgrade", "connect-udp"), ("Capsule-Protocol", "?1")];
     let on_http1 = |expected| if mode.is_h2() { Outcome::Reset } else { expected };
     vec![
-        Case {
-            name: "websocket without a grant",
-            request: TestRequest { headers: websocket, ..request("GET", ORDER_PATH) },
-            expected: on_http1(Outcome::Denied(403, "l7_mismatch")),
-        },
-        Case {
-            name: "h2c",
-            request: TestRequest { headers: h2c, ..request("GET", ORDER_PATH) },
-            expected: on_http1(forwarded(&["GET /v1/orders/1"])),
-        },
-        Case {
-            name: "connect-udp",
-            request: TestRequest { headers: udp, ..request("GET", ORDER_PATH) },
-            expected: on_http1(Outcome::Denied(400, "unsupported")),
-        },
+        case("websocket without a grant", order("GET", &websocket), on_http1(L7_MISMATCH)),
+        case("h2c", order("GET", &h2c), on_http1(forwarded(&["GET /v1/orders/1"]))),
+        case("connect-udp", order("GET", &udp), on_http1(Outcome::Denied(400, "unsupported"))),
     ]
 }
 
 /// Ambiguous framing that could enable request smuggling. In HTTP/2, the stream delimits the message.
-fn framing_cases(mode: EgressMode) -> Vec<Case<'static>> {
+fn framing_cases(mode: EgressMode) -> Vec<Case> {
     let duplicate_length = vec![("Content-Length", "5"), ("Content-Length", "5")];
     let length_and_chunked = vec![("Content-Length", "5"), ("Transfer-Encoding", "chunked")];
     let signed_length = vec![("Content-Length", "+5")];
-    let post = |headers| TestRequest { headers, body: "hello", ..request("POST", ORDER_PATH) };
+    let post = |headers| TestRequest { headers, body: "hello", ..order("POST", &[]) };
     let malformed = || if mode.is_h2() { Outcome::Reset } else { Outcome::Denied(400, "malformed") };
     vec![
-        Case { name: "duplicate length", request: post(duplicate_length), expected: Outcome::Denied(400, "malformed") },
-        Case { name: "length and chunked", request: post(length_and_chunked), expected: malformed() },
-        Case { name: "signed length", request: post(signed_length), expected: malformed() },
-        Case {
-            name: "body of a GET",
-            request: TestRequest {
-                headers: vec![("Content-Length", "5")],
-                body: "hello",
-                ..request("GET", ORDER_PATH)
-            },
-            expected: forwarded(&["GET /v1/orders/1 HTTP/", "content-length: 5\r\n", "\r\n\r\nhello"]),
-        },
-        Case {
-            name: "quotes in a query",
-            request: request("GET", "/v1/orders/1?q=\"a\"&<b>=`"),
-            // The h2 crate rejects this request target.
-            expected: if mode.is_h2() { Outcome::Reset } else { forwarded(&["GET /v1/orders/1?q=\"a\"&<b>=` HTTP/"]) },
-        },
+        case("duplicate length", post(duplicate_length), Outcome::Denied(400, "malformed")),
+        case("length and chunked", post(length_and_chunked), malformed()),
+        case("signed length", post(signed_length), malformed()),
+        case(
+            "body of a GET",
+            TestRequest { body: "hello", ..order("GET", &[("Content-Length", "5")]) },
+            forwarded(&["GET /v1/orders/1 HTTP/", "content-length: 5\r\n", "\r\n\r\nhello"]),
+        ),
+        // The h2 crate rejects this request target.
+        case(
+            "quotes in a query",
+            get("/v1/orders/1?q=\"a\"&<b>=`"),
+            if mode.is_h2() { Outcome::Reset } else { forwarded(&["GET /v1/orders/1?q=\"a\"&<b>=` HTTP/"]) },
+        ),
     ]
 }

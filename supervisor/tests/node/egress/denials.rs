@@ -3,14 +3,14 @@
 use std::io::Write;
 
 use nova_testkit::{
-    self, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_X, boot_token, has_fields, header, read_head, read_response,
-    wait_until,
+    GuestStream, HTTPS_PORT, Node, NodeOptions, POD_X, assert_fields, boot_token, encode_hello, header, read_head,
+    read_response,
 };
 use rustls::ClientConnection;
 use serde_json::{Value, json};
 
 use super::fixture::{Fixture, Target};
-use super::modes::{EgressMode, connect, socks_domain, socks_request};
+use super::modes::{EgressMode, TestRequest, connect, socks_domain, socks_request};
 
 fn parse_problem(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|_| panic!("no problem details: {text}"))
@@ -20,30 +20,15 @@ fn parse_problem(text: &str) -> Value {
 fn returns_problem_details() {
     let fixture = Fixture::start();
     for mode in EgressMode::all_for(Target::Plain) {
-        let request = super::modes::TestRequest {
-            method: "DELETE",
-            path: "/v1/orders/1?secret=1",
-            headers: Vec::new(),
-            host: None,
-            body: "",
-        };
+        let request = TestRequest::new("DELETE", "/v1/orders/1?secret=1");
         let response = mode.open(&fixture, Target::Plain).request(Target::Plain, &request);
-        assert_eq!(
-            response.header("content-type").as_deref(),
-            Some("application/problem+json"),
-            "{mode:?}: {response:?}"
-        );
+        let content_type = response.header("content-type");
+        assert_eq!(content_type.as_deref(), Some("application/problem+json"), "{mode:?}: {response:?}");
         let problem = parse_problem(&response.text());
         let id = response.header("x-nova-decision-id").unwrap();
-        assert_eq!(
-            (&problem["status"], &problem["decision_id"]),
-            (&Value::from(403), &Value::from(id.clone())),
-            "{problem}"
-        );
-        assert!(
-            problem["call"].as_str().is_some_and(|call| call.starts_with("DELETE ") && call.ends_with("/v1/orders/1")),
-            "{problem}"
-        );
+        assert!(problem["status"] == 403 && problem["decision_id"] == id, "{problem}");
+        let call = problem["call"].as_str().unwrap();
+        assert!(call.starts_with("DELETE ") && call.ends_with("/v1/orders/1"), "{problem}");
         assert_eq!(problem["explain"], format!("nova-supervisor replay {id}"), "{problem}");
         assert!(problem["detail"].as_str().is_some_and(|text| text.contains("ask the policy owner")), "{problem}");
         fixture.node.wait_for_record(|record| record["decision_id"] == *id);
@@ -55,8 +40,7 @@ fn denies_tunnel_without_dialing() {
     let fixture = Fixture::start();
     for host in ["evil.test", "plain.test", "10.0.0.1"] {
         let mut link = fixture.node.connect_proxy(POD_X);
-        link.send(format!("CONNECT {host}:444 HTTP/1.1\r\nHost: {host}:444\r\n\r\n"));
-        let response = read_response(&mut link).unwrap();
+        let response = link.round_trip(format!("CONNECT {host}:444 HTTP/1.1\r\nHost: {host}:444\r\n\r\n"));
         assert_eq!((response.status, response.header("connection").as_deref()), (403, Some("close")), "{response:?}");
         assert_eq!(parse_problem(&response.text())["call"], format!("CONNECT {host}:444"));
         assert_eq!(link.read_remaining().unwrap(), b"");
@@ -64,8 +48,7 @@ fn denies_tunnel_without_dialing() {
         assert_eq!(socks_request(&mut link, 1, 3, &socks_domain(host), 444), [5, 2, 0, 1, 0, 0, 0, 0, 0, 0]);
         assert_eq!(link.read_remaining().unwrap(), b"");
     }
-    let records =
-        fixture.node.wait_for_records(6, |record| has_fields(record, &[("kind", "request"), ("reason", "no_grant")]));
+    let records = fixture.node.expect_records(6, &[("kind", "request"), ("reason", "no_grant")]);
     assert!(records.iter().all(|record| record["dest_addr"].is_null()), "{records:#?}");
     // The detail explains the denial to apps that resolve names themselves.
     fixture.node.wait_for_records(2, |record| record["detail"] == "ip_target_no_cidr_rule");
@@ -80,13 +63,10 @@ fn does_not_resolve_denied_host() {
         ("GET http://unknown.invalid/ HTTP/1.1\r\nHost: unknown.invalid\r\n\r\n", 403),
         ("CONNECT unknown.invalid:443 HTTP/1.1\r\nHost: unknown.invalid\r\n\r\n", 403),
     ] {
-        let mut link = fixture.node.connect_proxy(POD_X);
-        link.send(request);
-        assert_eq!(read_response(&mut link).unwrap().status, status);
+        assert_eq!(fixture.node.connect_proxy(POD_X).round_trip(request).status, status);
     }
     assert!(fixture.node.guest(POD_X).dial(2, boot_token(POD_X), "unknown.invalid:443").is_closed());
-    let records =
-        fixture.node.wait_for_records(3, |record| has_fields(record, &[("kind", "request"), ("verdict", "deny")]));
+    let records = fixture.node.expect_records(3, &[("kind", "request"), ("verdict", "deny")]);
     assert!(
         records.iter().all(|record| record["reason"] == "no_grant" || record["reason"] == "bad_destination"),
         "{records:#?}"
@@ -102,9 +82,7 @@ fn rejects_udp_in_every_form() {
         assert_eq!(socks_request(&mut link, command, 1, &[0; 4], 0), [5, 7, 0, 1, 0, 0, 0, 0, 0, 0]);
         assert_eq!(link.read_remaining().unwrap(), b"");
     }
-    fixture.node.wait_for_records(2, |record| {
-        has_fields(record, &[("kind", "request"), ("reason", "unsupported"), ("method", "SOCKS5")])
-    });
+    fixture.node.expect_records(2, &[("kind", "request"), ("reason", "unsupported"), ("method", "SOCKS5")]);
     // CONNECT-UDP (RFC 9298), addressed to the proxy and forwarded through it.
     for target in ["/.well-known/masque/udp/1.1.1.1/443/", "http://plain.test:8080/.well-known/masque/udp/1.1.1.1/443/"]
     {
@@ -145,31 +123,25 @@ fn rejects_app_tls_to_workload_with_hint() {
         let text = send_client_hello(link);
         assert!(text.starts_with("HTTP/1.1 403 Forbidden\r\n"), "{text}");
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
-        assert!(
-            parse_problem(body)["detail"]
-                .as_str()
-                .is_some_and(|text| text.contains("with http:// instead of https://")),
-            "{body}"
-        );
+        assert!(parse_problem(body)["detail"].to_string().contains("with http:// instead of https://"), "{body}");
         let id = header(head, "x-nova-decision-id").unwrap();
         let record = node.wait_for_record(|record| record["decision_id"] == *id && record["kind"] != "open");
-        assert!(has_fields(&record, &[("reason", "app_tls_to_workload"), ("verdict", "deny")]), "{record}");
+        assert_fields(&record, &[("reason", "app_tls_to_workload"), ("verdict", "deny")]);
     }
-    wait_until("all connections are closed", || node.open_connections("x") == 0);
+    node.wait_idle(&["x"]);
     // For an external host with L7 rules, using TLS may be legitimate, so the app gets a TLS alert instead.
     let fixture = Fixture::start();
     let mut link = connect(&fixture.node, Target::Plain);
     link.send([0x16, 3, 1, 0, 200, 1, 0, 0, 196, 3, 3]);
     assert_eq!(link.read_remaining().unwrap(), [0x15, 3, 3, 0, 2, 2, 49], "expected an access_denied alert");
-    fixture.node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("reason", "needs_opaque_grant")]));
+    fixture.node.expect_record(&[("kind", "request"), ("reason", "needs_opaque_grant")]);
 }
 
 #[test]
 fn audits_undeclared_dependency() {
     let node = Node::start();
     let mut link = node.guest(POD_X).connect();
-    link.write_all(&nova_testkit::encode_hello(2, false, boot_token(POD_X), "db.test:5432")).unwrap();
-    let record =
-        node.wait_for_record(|record| has_fields(record, &[("reason", "bad_destination"), ("detail", "undeclared")]));
+    link.write_all(&encode_hello(2, false, boot_token(POD_X), "db.test:5432")).unwrap();
+    let record = node.expect_record(&[("reason", "bad_destination"), ("detail", "undeclared")]);
     assert_eq!(record["fault"], "the endpoint has no dependency db.test:5432", "{record}");
 }

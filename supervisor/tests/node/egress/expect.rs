@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use nova_testkit::{Node, POD_X, Upstream, read_head, read_response, wait_until};
+use nova_testkit::{Node, POD_X, Upstream, read_head};
 
 const REQUEST: &str = "PUT http://plain.test:8080/k HTTP/1.1\r\nHost: plain.test:8080\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n";
 const OK_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfine";
@@ -14,7 +14,7 @@ const OK_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfine";
 const CONTINUE_TIMEOUT: Duration = Duration::from_millis(900);
 
 fn upstream(node: &Node, serve: impl Fn(TcpStream) + Send + Sync + 'static) -> Upstream {
-    Upstream::start(&format!("{}:8080", node.ip(80)), serve)
+    Upstream::start(&node.addr(80, 8080), serve)
 }
 
 /// Reads the four-byte body and responds with 200.
@@ -50,8 +50,7 @@ fn relays_100_continue() {
         *sent_at.lock().unwrap() = Instant::now();
         link.send(REQUEST);
         assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 100"));
-        link.send("data");
-        let response = read_response(&mut link).unwrap();
+        let response = link.round_trip("data");
         assert_eq!((response.status, response.text().as_str()), (200, "fine"), "{response:?}");
     }
 }
@@ -86,7 +85,7 @@ fn skips_body_when_upstream_rejects() {
     // The app may or may not send the body now, so the connection cannot be reused.
     link.wait_closed();
     assert_eq!(upstream.accepted(), attempts);
-    wait_until("all connections are closed", || node.open_connections("x") == 0);
+    node.wait_idle(&["x"]);
 }
 
 #[test]
@@ -101,8 +100,7 @@ fn sends_body_after_continue_timeout() {
     link.send(REQUEST);
     assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 100"));
     assert!(start.elapsed() >= CONTINUE_TIMEOUT, "{:?}", start.elapsed());
-    link.send("data");
-    assert_eq!(read_response(&mut link).unwrap().status, 200);
+    assert_eq!(link.round_trip("data").status, 200);
 }
 
 #[test]

@@ -1,13 +1,18 @@
 //! Fixture for the egress tests: a node and the destinations that its guest calls.
 
-use std::io::Read;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 
 use nova_testkit::h2::{Event, H2Conn, find_field};
-use nova_testkit::{self, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, Shared, Upstream, boot_token, read_request};
+use nova_testkit::{
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, Shared, Upstream, issue_cert, read_request, server_config,
+};
 use rustls::{ServerConnection, StreamOwned};
 use serde_json::json;
+use strum::{EnumIter, IntoEnumIterator};
+
+use crate::intercept::support::fetch_trust_bundle;
 
 /// The L7 grant shared by all targets. No rule allows `/v1/files/**`.
 const HTTP_GRANT: &str = "http: {methods: [GET, HEAD, POST, PUT], paths: ['/v1/orders/**']}";
@@ -19,7 +24,7 @@ const SLASH_GRANT: &str = "http: {methods: [GET], paths: ['/*'], encoded_slash: 
 const RESPONSE_HEADERS: &str = "Alt-Svc: h3=\":443\"\r\nX-Nova-Decision-Id: evil\r\nX-Kept: 1\r\n";
 
 /// The kind of destination under test.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, EnumIter)]
 pub(crate) enum Target {
     /// A plaintext external host.
     Plain,
@@ -32,16 +37,6 @@ pub(crate) enum Target {
 }
 
 impl Target {
-    /// Returns every target. The exhaustive match turns a missing variant into a compile error.
-    pub(crate) fn all() -> impl Iterator<Item = Self> {
-        std::iter::successors(Some(Self::Plain), |target| match target {
-            Self::Plain => Some(Self::Originate),
-            Self::Originate => Some(Self::Intercept),
-            Self::Intercept => Some(Self::Workload),
-            Self::Workload => None,
-        })
-    }
-
     pub(crate) fn host(self) -> &'static str {
         match self {
             Self::Plain => "plain.test",
@@ -86,26 +81,24 @@ impl Fixture {
 
     /// Starts the fixture with additional rules and host names.
     pub(crate) fn with(extra_rules: &str, hosts: &[(&str, &str)]) -> Self {
-        let dependencies: Vec<_> = Target::all()
+        let dependencies: Vec<_> = Target::iter()
             .map(|target| {
                 let guest_ip = format!("127.0.1.{}", 10 + target as u8);
                 json!({"host": target.host(), "port": target.port(), "guest_ip": guest_ip})
             })
             .collect();
-        let plan = NodeOptions::default().edit_endpoint("x", json!({"dependencies": dependencies}));
-        let hosts = hosts
-            .iter()
-            .chain(&[("look.test", "NET.80")])
-            .map(|(name, address)| ((*name).to_owned(), (*address).to_owned()))
-            .collect();
+        let options = NodeOptions::default().edit_endpoint("x", json!({"dependencies": dependencies}));
+        let hosts = hosts.iter().chain(&[("look.test", "NET.80")]);
+        let hosts = hosts.map(|&(name, address)| (name.to_owned(), address.to_owned())).collect();
         // Tests look up every denial in the audit log, so none may be throttled.
         let audit = "denials_per_second = 1000000";
-        let node = Node::start_with(NodeOptions { rules: format!("{}{extra_rules}", rules()), hosts, audit, ..plan });
+        let node =
+            Node::start_with(NodeOptions { rules: format!("{}{extra_rules}", rules()), hosts, audit, ..options });
         let requests: Shared<Vec<String>> = Arc::default();
         let start_tls = |target| start_tls_upstream(&node, target, &requests);
         let upstreams =
             [start_plain_upstream(&node, &requests), start_tls(Target::Originate), start_tls(Target::Intercept)];
-        let trust_pem = fetch_trust_bundle(&node);
+        let trust_pem = fetch_trust_bundle(&node, POD_X).unwrap();
         let log = Arc::clone(&requests);
         node.guest(POD_A).serve(move |link, _| serve_http1(link, &log));
         Self { node, requests, upstreams, trust_pem }
@@ -142,29 +135,18 @@ rules:
 
 fn start_plain_upstream(node: &Node, requests: &Shared<Vec<String>>) -> Upstream {
     let requests = Arc::clone(requests);
-    Upstream::start(&format!("{}:8080", node.ip(80)), move |stream| {
+    Upstream::start(&node.addr(80, 8080), move |stream| {
         if is_http2(&stream) { serve_http2(stream, &requests) } else { serve_http1(stream, &requests) }
     })
 }
 
 fn start_tls_upstream(node: &Node, target: Target, requests: &Shared<Vec<String>>) -> Upstream {
-    let config =
-        nova_testkit::server_config(&nova_testkit::issue_cert(&node.web_ca, "spiffe://web/host", target.host()));
+    let config = server_config(&issue_cert(&node.web_ca, "spiffe://web/host", target.host()));
     let requests = Arc::clone(requests);
-    Upstream::start(&format!("{}:{}", node.ip(80), target.port()), move |stream| {
+    Upstream::start(&node.addr(80, target.port()), move |stream| {
         let server = ServerConnection::new(Arc::clone(&config)).unwrap();
         serve_http1(StreamOwned::new(server, stream), &requests);
     })
-}
-
-/// Fetches the trust bundle as the guest does at boot.
-fn fetch_trust_bundle(node: &Node) -> String {
-    let mut link = node.guest(POD_X).dial(6, boot_token(POD_X), "");
-    let mut length = [0; 4];
-    link.read_exact(&mut length).unwrap();
-    let mut pem = vec![0; usize::try_from(u32::from_be_bytes(length)).unwrap()];
-    link.read_exact(&mut pem).unwrap();
-    String::from_utf8(pem).unwrap()
 }
 
 fn is_http2(stream: &TcpStream) -> bool {
@@ -181,7 +163,7 @@ fn is_http2(stream: &TcpStream) -> bool {
 }
 
 /// Responds to each request with its request line.
-fn serve_http1(mut stream: impl std::io::Read + std::io::Write, requests: &Mutex<Vec<String>>) {
+fn serve_http1(mut stream: impl Read + Write, requests: &Mutex<Vec<String>>) {
     while let Ok(request) = read_request(&mut stream) {
         let request_line = request.lines().next().unwrap_or_default().to_owned();
         let body = if request_line.starts_with("HEAD ") { "" } else { &request_line };
@@ -224,11 +206,9 @@ fn serve_http2(stream: TcpStream, requests: &Mutex<Vec<String>>) {
             let request_line = request.lines().next().unwrap_or_default().to_owned();
             let is_head = request_line.starts_with("HEAD ");
             requests.lock().unwrap().push(request);
-            h2.headers(
-                stream,
-                &[(":status", "200"), ("alt-svc", "h3=\":443\""), ("x-nova-decision-id", "evil"), ("x-kept", "1")],
-                is_head,
-            );
+            let head =
+                [(":status", "200"), ("alt-svc", "h3=\":443\""), ("x-nova-decision-id", "evil"), ("x-kept", "1")];
+            h2.headers(stream, &head, is_head);
             if !is_head {
                 h2.data(stream, request_line.as_bytes(), true);
             }

@@ -1,7 +1,7 @@
 //! HTTP/2 with prior knowledge inside a tunnel.
 
 use nova_testkit::h2::{self, CANCEL, Event, H2Conn, NO_ERROR};
-use nova_testkit::{GuestStream, Node, RULES, Upstream, has_fields, wait_until, yaml_patch};
+use nova_testkit::{GuestStream, Node, RULES, Upstream, wait_until, yaml_patch};
 use serde_json::json;
 
 use super::fixture::{Fixture, Target};
@@ -35,13 +35,10 @@ fn authorizes_each_stream() {
     let mut requests = fixture.requests();
     requests.sort();
     // The upstream also gets HTTP/2, since prior knowledge means that it supports the protocol.
-    assert!(
-        requests[0].starts_with("GET /v1/orders/1 HTTP/2") && requests[1].starts_with("GET /v1/orders/2 HTTP/2"),
-        "{requests:#?}"
-    );
+    assert!(requests[0].starts_with("GET /v1/orders/1 HTTP/2"), "{requests:#?}");
+    assert!(requests[1].starts_with("GET /v1/orders/2 HTTP/2"), "{requests:#?}");
     assert_eq!(fixture.accepted(), 1, "both requests should share one connection");
-    let records =
-        fixture.node.wait_for_records(3, |record| has_fields(record, &[("kind", "request"), ("phase", "request")]));
+    let records = fixture.node.expect_records(3, &[("kind", "request"), ("phase", "request")]);
     assert_eq!(records.iter().filter(|record| record["verdict"] == "deny").count(), 1, "{records:#?}");
 }
 
@@ -68,7 +65,7 @@ fn new_stream_uses_current_bundle() {
 #[test]
 fn resets_stream_on_revocation() {
     let node = Node::start();
-    let upstream = Upstream::start(&format!("{}:8080", node.ip(80)), |stream| {
+    let upstream = Upstream::start(&node.addr(80, 8080), |stream| {
         let Ok(mut h2) = H2Conn::server(stream) else { return };
         while h2.next_event().is_ok() {}
     });
@@ -79,7 +76,7 @@ fn resets_stream_on_revocation() {
     node.publish(&yaml_patch::edit_rule(RULES, "x-to-plain", narrowed_rule));
     let reply = h2.read_response(1);
     assert_eq!(reply.reset, Some(CANCEL), "{reply:?}");
-    node.wait_for_record(|record| has_fields(record, &[("path", "/slow"), ("close", "policy_revoked")]));
+    node.expect_record(&[("path", "/slow"), ("close", "policy_revoked")]);
 }
 
 #[test]
@@ -88,9 +85,7 @@ fn closes_and_audits_protocol_error() {
     let mut h2 = open_h2_tunnel(&fixture);
     h2.request(2, "GET", "/v1/orders/1");
     assert!(h2.read_goaway().is_some_and(|code| code != NO_ERROR));
-    fixture.node.wait_for_record(|record| {
-        has_fields(record, &[("kind", "request"), ("reason", "malformed"), ("detail", "h2_protocol")])
-    });
+    fixture.node.expect_record(&[("kind", "request"), ("reason", "malformed"), ("detail", "h2_protocol")]);
     assert!(fixture.requests().is_empty());
 }
 
@@ -102,5 +97,5 @@ fn limits_control_frame_floods() {
     // The supervisor may send GOAWAY before all pings are written.
     let _ = h2.try_send_raw(&pings);
     assert_eq!(h2.read_goaway(), Some(h2::ENHANCE_YOUR_CALM));
-    fixture.node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("detail", "control_flood")]));
+    fixture.node.expect_record(&[("kind", "request"), ("detail", "control_flood")]);
 }

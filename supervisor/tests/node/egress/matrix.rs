@@ -1,7 +1,8 @@
 //! Runs every L7 case in every egress mode against every kind of destination, since rules must apply equally in all
 //! modes.
 
-use nova_testkit::{has_fields, wait_until};
+use nova_testkit::has_fields;
+use strum::IntoEnumIterator;
 
 use super::cases::{self, Case, Outcome};
 use super::fixture::{Fixture, Target};
@@ -14,7 +15,7 @@ fn run_matrix(target: Target) {
             check_case(&fixture, mode, target, &case);
         }
     }
-    wait_until("all connections are closed", || fixture.node.open_connections("x") == 0);
+    fixture.node.wait_idle(&["x"]);
 }
 
 #[test]
@@ -39,12 +40,12 @@ fn enforces_rules_for_workload() {
 
 #[test]
 fn covers_every_mode_and_target() {
-    let modes: Vec<_> = EgressMode::all().collect();
+    let modes: Vec<_> = EgressMode::iter().collect();
     assert!(modes.iter().all(|mode| modes.iter().filter(|other| other == &mode).count() == 1), "{modes:?}");
-    assert_eq!((modes.len(), Target::all().count()), (11, 4));
+    assert_eq!((modes.len(), Target::iter().count()), (11, 4));
 }
 
-fn check_case(fixture: &Fixture, mode: EgressMode, target: Target, case: &Case<'_>) {
+fn check_case(fixture: &Fixture, mode: EgressMode, target: Target, case: &Case) {
     let context = format!("{} on {mode:?} to {target:?}", case.name);
     let (before, accepted) = (fixture.requests().len(), fixture.accepted());
     let response = mode.open(fixture, target).request(target, &case.request);

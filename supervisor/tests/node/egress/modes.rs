@@ -1,18 +1,16 @@
 //! The egress modes available to a guest, and a client that sends requests in each.
 
 use std::io::{Read, Write};
-use std::sync::Arc;
 
 use nova_testkit::h2::{H2Conn, H2Response};
-use nova_testkit::{GuestStream, HttpResponse, Node, POD_X, boot_token, read_head, read_response_with};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use nova_testkit::{GuestStream, HttpResponse, Node, POD_X, boot_token, read_response_with};
+use strum::{EnumIter, IntoEnumIterator};
 
 use super::fixture::{Fixture, Target};
+use crate::intercept::support::{TunnelTls, client_config_with_alpn, handshake};
 
 /// A combination of egress entry point and HTTP version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, EnumIter)]
 pub(crate) enum EgressMode {
     /// `GET http://host/path` to the proxy port.
     AbsoluteForm,
@@ -39,41 +37,14 @@ pub(crate) enum EgressMode {
 }
 
 impl EgressMode {
-    /// Returns every mode. The exhaustive match turns a missing variant into a compile error.
-    pub(crate) fn all() -> impl Iterator<Item = Self> {
-        std::iter::successors(Some(Self::AbsoluteForm), |mode| match mode {
-            Self::AbsoluteForm => Some(Self::ConnectPlaintext),
-            Self::ConnectPlaintext => Some(Self::ConnectH2),
-            Self::ConnectH2 => Some(Self::Socks5),
-            Self::Socks5 => Some(Self::Socks5H2),
-            Self::Socks5H2 => Some(Self::Dependency),
-            Self::Dependency => Some(Self::DependencyH2),
-            Self::DependencyH2 => Some(Self::Socket),
-            Self::Socket => Some(Self::SocketH2),
-            Self::SocketH2 => Some(Self::Intercepted),
-            Self::Intercepted => Some(Self::InterceptedH2),
-            Self::InterceptedH2 => None,
-        })
-    }
-
     /// Returns the modes that apply to `target`.
     pub(crate) fn all_for(target: Target) -> impl Iterator<Item = Self> {
-        Self::all().filter(move |mode| match mode {
-            Self::Intercepted | Self::InterceptedH2 => target == Target::Intercept,
-            _ => true,
-        })
+        Self::iter()
+            .filter(move |mode| target == Target::Intercept || !matches!(mode, Self::Intercepted | Self::InterceptedH2))
     }
 
     pub(crate) fn is_h2(self) -> bool {
-        match self {
-            Self::ConnectH2 | Self::Socks5H2 | Self::DependencyH2 | Self::SocketH2 | Self::InterceptedH2 => true,
-            Self::AbsoluteForm
-            | Self::ConnectPlaintext
-            | Self::Socks5
-            | Self::Dependency
-            | Self::Socket
-            | Self::Intercepted => false,
-        }
+        matches!(self, Self::ConnectH2 | Self::Socks5H2 | Self::DependencyH2 | Self::SocketH2 | Self::InterceptedH2)
     }
 
     /// Opens a new connection to `target`.
@@ -91,40 +62,23 @@ impl EgressMode {
             Self::DependencyH2 => Client::http2(dependency()),
             Self::Socket => Client::absolute_form(socket(), target),
             Self::SocketH2 => Client::http2(socket()),
-            Self::Intercepted => Client::origin_form(connect_tls(fixture, target, b"http/1.1")),
-            Self::InterceptedH2 => Client::http2(connect_tls(fixture, target, b"h2")),
+            Self::Intercepted => Client::origin_form(connect_tls(fixture, target, "http/1.1")),
+            Self::InterceptedH2 => Client::http2(connect_tls(fixture, target, "h2")),
         }
     }
 }
 
 /// Opens a TLS connection inside a CONNECT tunnel, using the guest's trust bundle.
-fn connect_tls(fixture: &Fixture, target: Target, alpn: &[u8]) -> StreamOwned<ClientConnection, GuestStream> {
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(fixture.trust_pem.as_bytes()) {
-        roots.add(certificate.unwrap()).expect("a root");
-    }
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().unwrap();
-    let mut config = builder.with_root_certificates(roots).with_no_client_auth();
-    config.alpn_protocols = vec![alpn.to_vec()];
-    let name = target.host().try_into().unwrap();
-    let mut client = ClientConnection::new(Arc::new(config), name).unwrap();
-    let mut link = connect(&fixture.node, target);
-    while client.is_handshaking() {
-        client.complete_io(&mut link).unwrap();
-    }
-    assert_eq!(client.alpn_protocol(), Some(alpn));
-    StreamOwned::new(client, link)
+fn connect_tls(fixture: &Fixture, target: Target, alpn: &str) -> TunnelTls {
+    let config = client_config_with_alpn(&fixture.trust_pem, alpn);
+    let tls = handshake(connect(&fixture.node, target), &config, target.host()).unwrap();
+    assert_eq!(tls.conn.alpn_protocol(), Some(alpn.as_bytes()));
+    tls
 }
 
 /// Opens a CONNECT tunnel and asserts that the response is 200.
 pub(crate) fn connect(node: &Node, target: Target) -> GuestStream {
-    let mut link = node.connect_proxy(POD_X);
-    let authority = target.authority();
-    link.send(format!("CONNECT {authority} HTTP/1.1\r\nHost: {authority}\r\n\r\n"));
-    let head = read_head(&mut link).unwrap();
-    assert!(head.starts_with("HTTP/1.1 200"), "{head}");
-    link
+    node.open_tunnel(POD_X, &target.authority())
 }
 
 fn connect_socks(node: &Node, target: Target) -> GuestStream {
@@ -136,9 +90,7 @@ fn connect_socks(node: &Node, target: Target) -> GuestStream {
 
 /// Encodes a host name as a length-prefixed SOCKS5 domain name.
 pub(crate) fn socks_domain(host: &str) -> Vec<u8> {
-    let mut bytes = vec![u8::try_from(host.len()).unwrap()];
-    bytes.extend(host.bytes());
-    bytes
+    [&[u8::try_from(host.len()).unwrap()], host.as_bytes()].concat()
 }
 
 /// Performs SOCKS5 method negotiation, sends a request and returns the ten-byte reply.
@@ -153,10 +105,7 @@ pub(crate) fn socks_request(
     let mut selected_method = [0; 2];
     link.read_exact(&mut selected_method).unwrap();
     assert_eq!(selected_method, [5, 0]);
-    let mut request = vec![5, command, 0, address_type];
-    request.extend(address);
-    request.extend(port.to_be_bytes());
-    link.send(request);
+    link.send([&[5, command, 0, address_type], address, &port.to_be_bytes()].concat());
     let mut reply = vec![0; 10];
     link.read_exact(&mut reply).unwrap();
     reply
@@ -172,6 +121,12 @@ pub(crate) struct TestRequest<'a> {
     /// Overrides `Host` or `:authority`, which default to the target's authority.
     pub(crate) host: Option<&'a str>,
     pub(crate) body: &'a str,
+}
+
+impl<'a> TestRequest<'a> {
+    pub(crate) fn new(method: &'a str, path: &'a str) -> Self {
+        Self { method, path, headers: Vec::new(), host: None, body: "" }
+    }
 }
 
 /// The response to a [`TestRequest`].
@@ -247,12 +202,8 @@ impl Client {
                 read_response_with(io, request.method == "HEAD").map_or(TestResponse::Closed, TestResponse::Http1)
             }
             Self::Http2(h2) => {
-                let mut fields = vec![
-                    (":method", request.method),
-                    (":scheme", "http"),
-                    (":authority", host),
-                    (":path", request.path),
-                ];
+                let TestRequest { method, path, .. } = *request;
+                let mut fields = vec![(":method", method), (":scheme", "http"), (":authority", host), (":path", path)];
                 let lowercased: Vec<_> =
                     request.headers.iter().map(|(name, value)| (name.to_ascii_lowercase(), *value)).collect();
                 fields.extend(lowercased.iter().map(|(name, value)| (name.as_str(), *value)));

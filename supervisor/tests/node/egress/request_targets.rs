@@ -1,11 +1,10 @@
 //! Normalization of request targets between the client and the upstream.
 
 use std::io::{Read, Write};
-use std::sync::Arc;
 
 use nova_testkit::h2::{Event, H2Conn, find_field};
-use nova_testkit::{self, Node, POD_X, Upstream, read_request, read_response};
-use rustls::{ServerConfig, ServerConnection, StreamOwned};
+use nova_testkit::tls_upstream::{TlsUpstream, server_tls_config};
+use nova_testkit::{Node, POD_X, Upstream, issue_cert, read_request};
 
 /// Responds to each request with its request target.
 fn echo_target_http1(mut stream: impl Read + Write) {
@@ -21,14 +20,13 @@ fn echo_target_http1(mut stream: impl Read + Write) {
 fn forwarded_target(node: &Node, target: &str) -> String {
     let mut link = node.connect_proxy(POD_X);
     let host = target.trim_start_matches("http://").split(['/', '?']).next().unwrap_or_default();
-    link.send(format!("GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n"));
-    read_response(&mut link).unwrap().text()
+    link.round_trip(format!("GET {target} HTTP/1.1\r\nHost: {host}\r\n\r\n")).text()
 }
 
 #[test]
 fn adds_root_path_to_empty_target() {
     let node = Node::start();
-    let _upstream = Upstream::start(&format!("{}:8080", node.ip(80)), echo_target_http1);
+    let _upstream = Upstream::start(&node.addr(80, 8080), echo_target_http1);
     for (sent, expected) in
         [("?q=1", "/?q=1"), ("?", "/?"), ("", "/"), ("?a=/./b|\"c\"", "/?a=/./b|\"c\""), ("/.?a", "/?a")]
     {
@@ -39,23 +37,9 @@ fn adds_root_path_to_empty_target() {
 #[test]
 fn falls_back_to_http1_for_raw_query() {
     let node = Node::start();
-    let mut config = ServerConfig::clone(&nova_testkit::server_config(&nova_testkit::issue_cert(
-        &node.web_ca,
-        "spiffe://web/host",
-        "api.test",
-    )));
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    let config = Arc::new(config);
-    let _upstream = Upstream::start(&format!("{}:9443", node.ip(80)), move |mut stream| {
-        let mut server = ServerConnection::new(Arc::clone(&config)).unwrap();
-        while server.is_handshaking() {
-            if server.complete_io(&mut stream).is_err() {
-                return;
-            }
-        }
-        let is_h2 = server.alpn_protocol() == Some(b"h2");
-        let stream = StreamOwned::new(server, stream);
-        if !is_h2 {
+    let config = server_tls_config(&issue_cert(&node.web_ca, "spiffe://web/host", "api.test"), &["h2", "http/1.1"]);
+    let _upstream = TlsUpstream::start(&node.addr(80, 9443), config, |connection, stream| {
+        if connection.alpn != "h2" {
             return echo_target_http1(stream);
         }
         let Ok(mut h2) = H2Conn::server(stream) else { return };

@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use nova_testkit::{GuestStream, Node, POD_X, Upstream, has_fields};
+use nova_testkit::{GuestStream, Node, POD_X, Upstream};
 
 use super::modes::{socks_domain, socks_request};
 
@@ -27,11 +27,8 @@ fn reply_code(node: &Node, command: u8, address_type: u8, address: &[u8], port: 
 fn maps_failures_to_reply_codes() {
     let node = Node::start();
     assert_eq!(reply_code(&node, 1, 3, &socks_domain("evil.test"), 443), NOT_ALLOWED);
-    assert_eq!(
-        reply_code(&node, 1, 3, &socks_domain("tcp.test"), 5432),
-        CONNECTION_REFUSED,
-        "allowed, but the port has no listener"
-    );
+    // Allowed, but the port has no listener.
+    assert_eq!(reply_code(&node, 1, 3, &socks_domain("tcp.test"), 5432), CONNECTION_REFUSED);
     assert_eq!(reply_code(&node, 2, 1, &[1, 1, 1, 1], 443), COMMAND_UNSUPPORTED);
     assert_eq!(reply_code(&node, 3, 3, &socks_domain("tcp.test"), 5432), COMMAND_UNSUPPORTED);
     assert_eq!(reply_code(&node, 1, 3, &socks_domain("tcp.test"), 0), GENERAL_FAILURE);
@@ -44,7 +41,7 @@ fn maps_failures_to_reply_codes() {
     assert_eq!(reply, [5, ADDRESS_UNSUPPORTED, 0, 1, 0, 0, 0, 0, 0, 0]);
     // Use a fresh node, because the circuit breaker blocks a dial that has just failed.
     let node = Node::start();
-    let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), |_| {});
+    let _upstream = Upstream::start(&node.addr(80, 5432), |_| {});
     assert_eq!(reply_code(&node, 1, 3, &socks_domain("TCP.test"), 5432), SUCCEEDED);
 }
 
@@ -62,13 +59,10 @@ fn recognizes_ip_literals_in_any_form() {
         assert_eq!(reply_code(&node, 1, address_type, &address, 443), NOT_ALLOWED, "{address:?}");
     }
     // Addresses are never mapped back to host names.
-    let records = node.wait_for_records(5, |record| has_fields(record, &[("kind", "request"), ("reason", "no_grant")]));
+    let records = node.expect_records(5, &[("kind", "request"), ("reason", "no_grant")]);
     assert!(records.iter().all(|record| record["detail"] == "ip_target_no_cidr_rule"), "{records:#?}");
-    assert_eq!(
-        records.iter().filter(|record| record["dest_host"] == "2a00:1450:4007:816::200e").count(),
-        2,
-        "{records:#?}"
-    );
+    let v6_records = records.iter().filter(|record| record["dest_host"] == "2a00:1450:4007:816::200e");
+    assert_eq!(v6_records.count(), 2, "{records:#?}");
 }
 
 #[test]
@@ -88,7 +82,7 @@ fn rejects_and_audits_invalid_names() {
     ] {
         assert_eq!(reply_code(&node, 1, 3, &socks_domain(name), 5432), GENERAL_FAILURE, "{name:?}");
     }
-    node.wait_for_records(9, |record| has_fields(record, &[("kind", "request"), ("reason", "bad_destination")]));
+    node.expect_records(9, &[("kind", "request"), ("reason", "bad_destination")]);
 }
 
 #[test]
@@ -109,16 +103,13 @@ fn supports_only_no_auth_method() {
 #[test]
 fn handles_fragmented_and_pipelined_input() {
     let node = Node::start();
-    let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| {
+    let _upstream = Upstream::start(&node.addr(80, 5432), |mut stream| {
         let mut buf = [0; 5];
         if stream.read_exact(&mut buf).is_ok() {
             let _ = stream.write_all(&buf);
         }
     });
-    let mut request = vec![5, 1, 0, 5, 1, 0, 3];
-    request.extend(socks_domain("tcp.test"));
-    request.extend(5432_u16.to_be_bytes());
-    request.extend(b"early");
+    let request = [&[5, 1, 0, 5, 1, 0, 3][..], &socks_domain("tcp.test"), &5432_u16.to_be_bytes(), b"early"].concat();
     let send_bytewise = |link: &mut GuestStream| request.iter().for_each(|byte| link.send([*byte]));
     let send_all = |link: &mut GuestStream| link.send(&request);
     for send in [&send_bytewise as &dyn Fn(&mut GuestStream), &send_all] {

@@ -1,10 +1,11 @@
 //! CONNECT tunnels carrying TLS, server-first protocols and opaque bytes.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
-use nova_testkit::{self, GuestStream, Node, POD_X, Upstream, has_fields, read_head, read_response};
-use rustls::ClientConnection;
+use nova_testkit::{
+    GuestStream, Node, POD_X, Shared, Upstream, assert_fields, client_hello, read_head, read_response, wait_until,
+};
 
 use super::fixture::{Fixture, Target};
 use super::modes::connect;
@@ -19,14 +20,9 @@ fn open_tunnel(node: &Node, head: &str) -> GuestStream {
 
 /// Starts a server that sends a banner and then echoes its input.
 fn start_banner_server(node: &Node) -> Upstream {
-    Upstream::start(&format!("{}:5432", node.ip(80)), |mut stream| {
+    Upstream::start(&node.addr(80, 5432), |mut stream| {
         let _ = stream.write_all(b"220 hi\r\n");
-        let mut buffer = [0; 4096];
-        while let Ok(read @ 1..) = stream.read(&mut buffer) {
-            if stream.write_all(&buffer[..read]).is_err() {
-                return;
-            }
-        }
+        let _ = io::copy(&mut &stream, &mut &stream);
     })
 }
 
@@ -50,7 +46,7 @@ fn ignores_connect_headers() {
         link.read_exact(&mut echo).unwrap();
         assert_eq!(&echo, b"ping");
     }
-    let records = node.wait_for_records(5, |record| has_fields(record, &[("kind", "open"), ("dest_host", "tcp.test")]));
+    let records = node.expect_records(5, &[("kind", "open"), ("dest_host", "tcp.test")]);
     assert_eq!(records.iter().filter(|record| record["detail"] == "host_mismatch").count(), 1, "{records:#?}");
     assert!(!node.audit_records().iter().any(|record| record.to_string().contains("dTpw")));
 }
@@ -76,20 +72,17 @@ fn rejects_ambiguous_connect_target() {
         "127.1:80",
     ] {
         let mut link = node.connect_proxy(POD_X);
-        link.send(format!("CONNECT {target} HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n"));
-        let response = read_response(&mut link).unwrap();
+        let response = link.round_trip(format!("CONNECT {target} HTTP/1.1\r\nHost: tcp.test:5432\r\n\r\n"));
         assert_eq!(response.status, 400, "{target}: {response:?}");
         assert_eq!(link.read_remaining().unwrap(), b"", "{target}");
     }
     for target in ["[::1]:443", "[2001:db8::7]:443"] {
-        let mut link = node.connect_proxy(POD_X);
-        link.send(format!("CONNECT {target} HTTP/1.1\r\nHost: x\r\n\r\n"));
-        assert_eq!(read_response(&mut link).unwrap().status, 403, "{target}");
+        let response = node.connect_proxy(POD_X).round_trip(format!("CONNECT {target} HTTP/1.1\r\nHost: x\r\n\r\n"));
+        assert_eq!(response.status, 403, "{target}");
     }
     // CONNECT cannot have a body, since any bytes after the head belong to the tunnel.
-    let mut link = node.connect_proxy(POD_X);
-    link.send("CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nhello");
-    assert_eq!(read_response(&mut link).unwrap().status, 400);
+    let with_body = "CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nhello";
+    assert_eq!(node.connect_proxy(POD_X).round_trip(with_body).status, 400);
 }
 
 #[test]
@@ -117,25 +110,15 @@ fn rejects_non_proxy_requests_with_hint() {
     let text = String::from_utf8(link.read_remaining().unwrap()).unwrap();
     assert!(text.starts_with("HTTP/1.0 200"), "{text}");
     // The proxy port itself does not accept HTTP/2.
-    let mut link = fixture.node.connect_proxy(POD_X);
-    link.send(nova_testkit::h2::PREFACE);
-    assert_eq!(read_response(&mut link).unwrap().status, 400);
-}
-
-fn client_hello(name: &str) -> Vec<u8> {
-    let name = name.to_owned().try_into().unwrap();
-    let mut client = ClientConnection::new(nova_testkit::client_config(None), name).unwrap();
-    let mut hello = Vec::new();
-    client.write_tls(&mut hello).unwrap();
-    hello
+    assert_eq!(fixture.node.connect_proxy(POD_X).round_trip(nova_testkit::h2::PREFACE).status, 400);
 }
 
 #[test]
 fn closes_tunnel_on_sni_mismatch() {
     let node = Node::start();
-    let received = std::sync::Arc::new(std::sync::Mutex::new(Vec::new()));
-    let sink = std::sync::Arc::clone(&received);
-    let _upstream = Upstream::start(&format!("{}:5432", node.ip(80)), move |mut stream| {
+    let received = Shared::<Vec<u8>>::default();
+    let sink = received.clone();
+    let _upstream = Upstream::start(&node.addr(80, 5432), move |mut stream| {
         let mut buffer = [0; 4096];
         while let Ok(read @ 1..) = stream.read(&mut buffer) {
             sink.lock().unwrap().extend_from_slice(&buffer[..read]);
@@ -151,19 +134,18 @@ fn closes_tunnel_on_sni_mismatch() {
         let _ = link.write_all(&payload);
         link.wait_closed();
     }
-    let closes =
-        node.wait_for_records(4, |record| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]));
+    let closes = node.expect_records(4, &[("kind", "close"), ("reason", "sni_mismatch")]);
     assert!(closes.iter().all(|record| record["bytes_in"] == 0), "{closes:#?}");
     assert!(received.lock().unwrap().is_empty());
     // A matching ClientHello is forwarded intact, whether it is sent along with the CONNECT or byte by byte.
     let hello = client_hello("tcp.test");
     let mut link = node.connect_proxy(POD_X);
     link.send([head.as_bytes(), &hello].concat());
-    nova_testkit::wait_until("the hello arrives", || *received.lock().unwrap() == hello);
+    wait_until("the hello arrives", || *received.lock().unwrap() == hello);
     received.lock().unwrap().clear();
     let mut link = open_tunnel(&node, head);
     hello.iter().for_each(|byte| link.send([*byte]));
-    nova_testkit::wait_until("the hello arrives again", || *received.lock().unwrap() == hello);
+    wait_until("the hello arrives again", || *received.lock().unwrap() == hello);
 }
 
 #[test]
@@ -177,11 +159,10 @@ fn opaque_bytes_need_opaque_grant() {
     assert_eq!(&echo, b"220 hi\r\n\x00\x01random");
     for payload in [&b"\x00\x01\x02random\r\n\r\n"[..], b"SSH-2.0-x\r\n\r\n", b"*1\r\n$4\r\nPING\r\n\r\n"] {
         let mut link = connect(&fixture.node, Target::Plain);
-        link.send(payload);
-        let id = nova_testkit::read_response(&mut link).unwrap().decision_id();
+        let id = link.round_trip(payload).decision_id();
         link.wait_closed();
         let record = fixture.node.wait_for_record(|record| record["decision_id"] == id);
-        assert!(has_fields(&record, &[("reason", "malformed"), ("verdict", "deny")]), "{record}");
+        assert_fields(&record, &[("reason", "malformed"), ("verdict", "deny")]);
     }
     assert_eq!(fixture.accepted(), 0);
     // On an L7 tunnel, an app that waits for the server to speak first hits the idle timeout.
@@ -189,5 +170,5 @@ fn opaque_bytes_need_opaque_grant() {
     let mut link = connect(&fixture.node, Target::Plain);
     link.wait_closed();
     assert!(start.elapsed() > Duration::from_secs(5), "{:?}", start.elapsed());
-    fixture.node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("reason", "idle_timeout")]));
+    fixture.node.expect_record(&[("kind", "request"), ("reason", "idle_timeout")]);
 }

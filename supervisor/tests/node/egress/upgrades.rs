@@ -1,8 +1,8 @@
 //! WebSocket and h2c upgrades on egress.
 
-use std::io::{Read, Write};
+use std::io::{self, Read, Write};
 
-use nova_testkit::{GuestStream, POD_X, has_fields, read_head, wait_until};
+use nova_testkit::{GuestStream, POD_X, Upstream, assert_all_fields, read_head, read_response};
 
 use super::fixture::{Fixture, Target};
 use super::modes::connect;
@@ -11,21 +11,16 @@ const WEBSOCKET_RULE: &str = "  - {id: sockets, tenant: t, from: {workload: x}, 
 const HANDSHAKE: &str = "Connection: keep-alive, Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
     Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n";
 
-fn start_websocket_server() -> (Fixture, nova_testkit::Upstream) {
+fn start_websocket_server() -> (Fixture, Upstream) {
     let fixture = Fixture::with(WEBSOCKET_RULE, &[("ws.test", "NET.80")]);
-    let upstream = nova_testkit::Upstream::start(&format!("{}:8081", fixture.node.ip(80)), |mut stream| {
+    let upstream = Upstream::start(&fixture.node.addr(80, 8081), |mut stream| {
         let Ok(head) = read_head(&mut stream) else { return };
         assert!(head.to_ascii_lowercase().contains("upgrade: websocket\r\n"), "{head}");
         // Send the first frame in the same write as the 101 response.
         let _ = stream.write_all(
             b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Accept: x\r\n\r\nfirst",
         );
-        let mut buffer = [0; 4096];
-        while let Ok(read @ 1..) = stream.read(&mut buffer) {
-            if stream.write_all(&buffer[..read]).is_err() {
-                return;
-            }
-        }
+        let _ = io::copy(&mut &stream, &mut &stream);
     });
     (fixture, upstream)
 }
@@ -47,9 +42,7 @@ fn relays_early_websocket_frames() {
         assert_upgraded(&mut link);
         link
     });
-    let mut tunnel = fixture.node.connect_proxy(POD_X);
-    tunnel.send("CONNECT ws.test:8081 HTTP/1.1\r\nHost: ws.test:8081\r\n\r\n");
-    assert!(read_head(&mut tunnel).unwrap().starts_with("HTTP/1.1 200"));
+    let mut tunnel = fixture.node.open_tunnel(POD_X, "ws.test:8081");
     tunnel.send(format!("GET /chat HTTP/1.1\r\nHost: ws.test:8081\r\n{HANDSHAKE}early"));
     assert_upgraded(&mut tunnel);
     assert_eq!(upstream.accepted(), 3);
@@ -57,12 +50,8 @@ fn relays_early_websocket_frames() {
         link.finish();
         assert_eq!(link.read_remaining().unwrap(), b"");
     }
-    let records =
-        fixture.node.wait_for_records(3, |record| has_fields(record, &[("kind", "close"), ("rule", "sockets")]));
-    assert!(
-        records.iter().all(|record| has_fields(record, &[("close", "done"), ("method", "GET"), ("path", "/chat")])),
-        "{records:#?}"
-    );
+    let records = fixture.node.expect_records(3, &[("kind", "close"), ("rule", "sockets")]);
+    assert_all_fields(&records, &[("close", "done"), ("method", "GET"), ("path", "/chat")]);
     assert!(records.iter().all(|record| record["bytes_in"] == 5 && record["bytes_out"] == 10), "{records:#?}");
     // Revoking the grant closes an open WebSocket.
     let mut link = fixture.node.connect_proxy(POD_X);
@@ -70,8 +59,8 @@ fn relays_early_websocket_frames() {
     assert_upgraded(&mut link);
     fixture.node.publish(nova_testkit::RULES);
     link.wait_closed();
-    fixture.node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("close", "policy_revoked")]));
-    wait_until("all connections are closed", || fixture.node.open_connections("x") == 0);
+    fixture.node.expect_record(&[("kind", "close"), ("close", "policy_revoked")]);
+    fixture.node.wait_idle(&["x"]);
 }
 
 #[test]
@@ -84,9 +73,9 @@ fn ignores_h2c_upgrade_offer() {
         link.send(format!(
             "GET http://plain.test:8080/v1/orders/{number} HTTP/1.1\r\nHost: plain.test:8080\r\n{offer}"
         ));
-        assert_eq!(nova_testkit::read_response(&mut link).unwrap().status, 200);
+        assert_eq!(read_response(&mut link).unwrap().status, 200);
         tunnel.send(format!("GET /v1/orders/{number} HTTP/1.1\r\nHost: plain.test:8080\r\n{offer}"));
-        assert_eq!(nova_testkit::read_response(&mut tunnel).unwrap().status, 200);
+        assert_eq!(read_response(&mut tunnel).unwrap().status, 200);
     }
     let requests = fixture.requests().concat().to_ascii_lowercase();
     assert!(!requests.contains("upgrade") && !requests.contains("http2-settings"), "{requests}");

@@ -6,7 +6,7 @@ use std::io::{Read, Write};
 use std::sync::{Arc, Mutex};
 
 use nova_testkit::relay::TestRelay;
-use nova_testkit::{self, Node, NodeOptions, POD_X, Shared, Upstream, issue_cert, read_request};
+use nova_testkit::{Node, NodeOptions, POD_X, Shared, Upstream, issue_cert, read_request, server_config};
 use rustls::{ServerConnection, StreamOwned};
 use serde_json::json;
 
@@ -40,8 +40,7 @@ pub(crate) struct Fixture {
     pub(crate) proxy: String,
     relay: TestRelay,
     requests: Shared<Vec<String>>,
-    #[allow(dead_code, reason = "the servers stop when dropped")]
-    hosts: [Upstream; 2],
+    _hosts: [Upstream; 2],
 }
 
 impl Fixture {
@@ -54,20 +53,20 @@ impl Fixture {
             half_close: false,
             ..NodeOptions::default()
         });
-        fs::write(node.dir.path().join("web.pem"), node.web_ca.certificate_pem()).unwrap();
+        let ca_file = node.dir.path().join("web.pem");
+        fs::write(&ca_file, node.web_ca.certificate_pem()).unwrap();
         let (files, requests) = (Arc::new(files), Shared::<Vec<String>>::default());
         let (served_files, log) = (Arc::clone(&files), Arc::clone(&requests));
-        let plain = Upstream::start(&format!("{}:8080", node.ip(80)), move |stream| serve(stream, &served_files, &log));
-        let config = nova_testkit::server_config(&issue_cert(&node.web_ca, "spiffe://web/tls", "tls.test"));
+        let plain = Upstream::start(&node.addr(80, 8080), move |stream| serve(stream, &served_files, &log));
+        let config = server_config(&issue_cert(&node.web_ca, "spiffe://web/tls", "tls.test"));
         let log = Arc::clone(&requests);
-        let secure = Upstream::start(&format!("{}:9443", node.ip(80)), move |stream| {
+        let secure = Upstream::start(&node.addr(80, 9443), move |stream| {
             let server = ServerConnection::new(Arc::clone(&config)).unwrap();
             serve(StreamOwned::new(server, stream), &files, &log);
         });
-        let ca_file = node.dir.path().join("web.pem");
         let roots = json!({"SSL_CERT_FILE": ca_file, "REQUESTS_CA_BUNDLE": ca_file});
         let relay = TestRelay::start(node.dir.path(), POD_X, &json!({"env": roots}));
-        Self { proxy: relay.proxy_addr(), node, relay, requests, hosts: [plain, secure] }
+        Self { proxy: relay.proxy_addr(), node, relay, requests, _hosts: [plain, secure] }
     }
 
     /// Returns the environment of the guest's app, as in an image that trusts the hosts' CA.

@@ -2,8 +2,8 @@
 
 use std::process::{Command, Stdio};
 
-use nova_testkit::has_fields;
-use nova_testkit::programs::{GrpcApp, go_clients, installed, java_program, run, run_with_env, script};
+use nova_testkit::assert_fields;
+use nova_testkit::programs::{GrpcApp, go_clients, go_command, installed, java_program, run, run_with_env, script};
 use serde_json::{Value, json};
 
 use super::fixture::{Fixture, GRPC_URL, PLAIN_URL, TLS_URL};
@@ -21,48 +21,36 @@ fn check_client(mut command: Command, user_agent: &str) {
         results.iter().map(|record| (record["call"].as_str().unwrap(), record["status"].clone())).collect();
     assert_eq!(actual, expected.map(|(call, status)| (call, json!(status))), "{results:#?}");
     assert!(fixture.has_received("/files/hello", user_agent), "{:#?}", fixture.requests());
-    let denied =
-        fixture.node.wait_for_record(|record| has_fields(record, &[("verdict", "deny"), ("direction", "egress")]));
-    assert!(has_fields(&denied, &[("reason", "l7_mismatch"), ("path", "/secret")]), "{denied}");
-    fixture.node.wait_for_records(2, |record| {
-        has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("rule", "plain")])
-    });
+    let denied = fixture.node.expect_record(&[("verdict", "deny"), ("direction", "egress")]);
+    assert_fields(&denied, &[("reason", "l7_mismatch"), ("path", "/secret")]);
+    fixture.node.expect_records(2, &[("kind", "request"), ("verdict", "allow"), ("rule", "plain")]);
 }
 
 #[test]
 #[ignore = "interop: needs Python"]
 fn proxies_python_urllib() {
-    let python = installed("python3");
-    check_client(script(&python, "python/proxy.py"), "Python-urllib/");
+    check_client(script(&installed("python3"), "python/proxy.py"), "Python-urllib/");
 }
 
 #[test]
 #[ignore = "interop: needs Node.js"]
 fn proxies_node_http() {
-    let node = installed("node");
-    check_client(script(&node, "node/proxy.mjs"), "node-test");
+    check_client(script(&installed("node"), "node/proxy.mjs"), "node-test");
 }
 
 #[test]
 #[ignore = "interop: needs the Go clients"]
 fn proxies_go_net_http() {
-    let program = go_clients();
-    let mut command = Command::new(program);
-    command.arg("proxy");
-    check_client(command, "Go-http-client/");
+    check_client(go_command("proxy"), "Go-http-client/");
 }
 
 #[test]
 #[ignore = "interop: needs the Go clients"]
 fn passes_grpc_go_interop_suite() {
-    let program = go_clients();
     let fixture = Fixture::start(Vec::new());
-    let app = GrpcApp::start(&program, &format!("{}:50051", fixture.node.ip(80)));
-    let mut command = Command::new(&program);
-    command
-        .args(["grpc", "--url", GRPC_URL])
-        .env("HTTPS_PROXY", format!("http://{}", fixture.proxy))
-        .env_remove("NO_PROXY");
+    let app = GrpcApp::start(&go_clients(), &fixture.node.addr(80, 50051));
+    let mut command = go_command("grpc");
+    command.args(["--url", GRPC_URL]).env("HTTPS_PROXY", format!("http://{}", fixture.proxy)).env_remove("NO_PROXY");
     let results = run_with_env(Stdio::null(), fixture.node.dir.path(), command.env_remove("no_proxy")).json_lines();
     assert!(results.iter().all(|record| record["error"].is_null()), "{results:#?}");
     assert_eq!(results.last().map(|record| record["call"].clone()), Some(json!("after_denied")), "{results:#?}");
@@ -74,14 +62,12 @@ fn passes_grpc_go_interop_suite() {
         "{:#?}",
         app.calls()
     );
-    let denials =
-        fixture.node.wait_for_records(4, |record| has_fields(record, &[("kind", "request"), ("verdict", "deny")]));
+    let denials = fixture.node.expect_records(4, &[("kind", "request"), ("verdict", "deny")]);
     assert!(denials.iter().all(|record| record["grpc_status"] == 7 && record["direction"] == "egress"), "{denials:#?}");
 }
 
 #[test]
 #[ignore = "interop: needs Java"]
 fn proxies_java_client_with_h2c_offer() {
-    let java = installed("java");
-    check_client(java_program(&java, &[], "java/Proxy.java"), "Java-http-client/");
+    check_client(java_program(&installed("java"), &[], "java/Proxy.java"), "Java-http-client/");
 }

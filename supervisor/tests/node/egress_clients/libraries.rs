@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use nova_testkit::programs::{python_with, run_with_env, script};
-use nova_testkit::{Upstream, has_fields};
+use nova_testkit::{Upstream, assert_fields};
 use serde_json::{Value, json};
 
 use super::fixture::{Fixture, PLAIN_URL, REDIRECT_PATH, TLS_URL};
@@ -88,7 +88,7 @@ fn proxies_requests_over_http_and_socks() {
     let record = fixture
         .node
         .wait_for_record(|record| record["detail"] == "ip_target_no_cidr_rule" && record["method"] == "SOCKS5");
-    assert!(has_fields(&record, &[("verdict", "deny"), ("reason", "no_grant")]), "{record}");
+    assert_fields(&record, &[("verdict", "deny"), ("reason", "no_grant")]);
 }
 
 #[test]
@@ -110,6 +110,6 @@ fn proxies_aiohttp_and_websockets() {
             call_with("websocket", &format!("{}/chat", with_scheme("wss:", TLS_URL)), Ok(json!(["welcome", "hello"]))),
         ]
     });
-    let record = fixture.node.wait_for_record(|record| has_fields(record, &[("kind", "close"), ("rule", "chat")]));
+    let record = fixture.node.expect_record(&[("kind", "close"), ("rule", "chat")]);
     assert_eq!(record["close"], "done", "{record}");
 }

@@ -4,7 +4,6 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use nova_testkit::has_fields;
 use nova_testkit::programs::{ProcessOutput, installed, run};
 
 use super::fixture::{Fixture, PLAIN_URL, TLS_URL};
@@ -34,7 +33,8 @@ fn curl_works_in_every_proxy_mode() {
         (&["-x", &http][..], &plain, "200 000"),
         // Plain HTTP through a tunnel, as HTTP/1.1 and HTTP/2, then HTTP/1.0 to the proxy.
         (&["-x", &http, "-p"], &plain, "200 200"),
-        (&["-x", &http, "-p", "--http2-prior-knowledge"], &plain, "200 200"),
+        // The host supports only HTTP/1.1, so this request is allowed but fails upstream.
+        (&["-x", &http, "-p", "--http2-prior-knowledge"], &plain, "502 200"),
         (&["-x", &http, "--proxy1.0", &fixture.proxy], &secure, "200 200"),
         (&["-x", &http, "--cacert", &ca], &secure, "200 200"),
         (&["-x", &http, "-U", "user:hunter2", "--cacert", &ca], &secure, "200 200"),
@@ -43,11 +43,6 @@ fn curl_works_in_every_proxy_mode() {
         (&["-x", &http, "-X", "POST", "-d", "hello", "-H", "Expect: 100-continue"], &plain, "200 000"),
     ] {
         let args = [args, &["--cacert", &ca]].concat();
-        if args.contains(&"--http2-prior-knowledge") {
-            // The host supports only HTTP/1.1, so the request is allowed but fails upstream. This is not a denial.
-            assert!(get(&args, url).starts_with("502 200"), "{args:?}");
-            continue;
-        }
         let output = get(&args, url);
         assert!(output.starts_with(expected), "{args:?} {url}: {output}");
     }
@@ -55,7 +50,7 @@ fn curl_works_in_every_proxy_mode() {
     assert!(get(&["-x", &http], &format!("{PLAIN_URL}/secret")).starts_with("403 000"));
     assert!(get(&["-x", &http], "https://evil.test/").starts_with("000 403"));
     assert!(get(&["-x", &socks], "https://evil.test/").contains("000 000"));
-    fixture.node.wait_for_records(3, |record| has_fields(record, &[("direction", "egress"), ("verdict", "deny")]));
+    fixture.node.expect_records(3, &[("direction", "egress"), ("verdict", "deny")]);
     let log = format!("{:?}", fixture.node.audit_records());
     assert!(!log.contains("hunter2") && !log.contains("dXNlcjpodW50ZXIy"), "{log}");
 }
@@ -137,16 +132,10 @@ fn npm_scoped_package_needs_encoded_slash() {
     assert!(!denied.success && denied.stderr.contains("E403"), "{denied:#?}");
     assert!(fixture.requests().is_empty(), "{:#?}", fixture.requests());
     let output = install(&format!("{PLAIN_URL}/npm/"));
-    assert!(
-        output.success && app.join("node_modules/@nova/thing/index.js").is_file(),
-        "{output:#?}\n{:#?}",
-        fixture.requests()
-    );
+    let is_installed = output.success && app.join("node_modules/@nova/thing/index.js").is_file();
+    assert!(is_installed, "{output:#?}\n{:#?}", fixture.requests());
     assert!(fixture.has_received("/npm/@nova%2Fthing", "npm/"), "{:#?}", fixture.requests());
-    let is_allowed_fetch = |record: &serde_json::Value| {
-        has_fields(record, &[("path", "/npm/@nova%2Fthing"), ("verdict", "allow"), ("rule", "scoped")])
-    };
-    fixture.node.wait_for_record(is_allowed_fetch);
+    fixture.node.expect_record(&[("path", "/npm/@nova%2Fthing"), ("verdict", "allow"), ("rule", "scoped")]);
 }
 
 #[test]
@@ -161,12 +150,8 @@ fn git_lists_remote_branches() {
         let mut command = Command::new(&git);
         command.env("GIT_CONFIG_NOSYSTEM", "1").env("HOME", fixture.node.dir.path());
         command.env("GIT_SSL_CAINFO", fixture.file_path("web.pem"));
-        command.args([
-            "-c",
-            &format!("http.proxy=http://{}", fixture.proxy),
-            "-c",
-            &format!("http.sslCAInfo={}", fixture.file_path("web.pem")),
-        ]);
+        command.args(["-c", &format!("http.proxy=http://{}", fixture.proxy)]);
+        command.args(["-c", &format!("http.sslCAInfo={}", fixture.file_path("web.pem"))]);
         command.args(["ls-remote", &format!("{host}/files/r.git"), "main"]);
         let output = run_and_assert_fetch(&fixture, &mut command, "/files/r.git/info/refs", "git/");
         assert!(output.stdout.contains(commit), "{output:#?}");

@@ -3,7 +3,7 @@
 use nova_testkit::h2::{ACK, DATA, Event, H2Conn, PING, encode_frame};
 use nova_testkit::{Node, POD_A, wait_until};
 
-use super::support::{GET, WATCH, connect_as_x, head, plan, received_heads, serve};
+use super::support::{GET, OK_HEAD, WATCH, connect_as_x, head, options, received_heads, serve};
 
 const SETTINGS_INITIAL_WINDOW_SIZE: u16 = 4;
 /// More than h2 buffers by default, and less than the initial window of 65,535 bytes.
@@ -18,7 +18,7 @@ fn survives_burst(h2: &mut H2Conn<impl std::io::Read + std::io::Write>, stream: 
 
 #[test]
 fn buffers_small_frames_for_slow_app() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     node.guest(POD_A).serve(|link, app| {
         let Ok(mut h2) = H2Conn::server(link) else { return };
         h2.auto_window_update = false;
@@ -35,10 +35,10 @@ fn buffers_small_frames_for_slow_app() {
 
 #[test]
 fn buffers_small_frames_for_slow_client() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     serve(&node, |h2, event, app| {
         let Event::Headers { stream, .. } = event else { return };
-        h2.headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], false);
+        h2.headers(stream, OK_HEAD, false);
         app.record(if survives_burst(h2, stream) { "open" } else { "closed" });
     });
     let mut h2 = connect_as_x(&node);

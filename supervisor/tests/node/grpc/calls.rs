@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use nova_testkit::h2::{CANCEL, Event, PROTOCOL_ERROR, find_field};
-use nova_testkit::{Node, POD_A, TIMEOUT, has_fields, wait_until, yaml_patch};
+use nova_testkit::{Node, POD_A, TIMEOUT, assert_fields, wait_until, yaml_patch};
 use serde_json::json;
 
 use super::support::{
-    GET, GRPC_PORT, WATCH, connect_as_x, head, message, plan, received_heads, respond_ok, serve, unary,
+    GET, GRPC_PORT, OK_HEAD, WATCH, connect_as_x, head, message, options, received_heads, respond_ok, serve, unary,
 };
 
 #[test]
 fn forwards_call_with_verified_identity() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     serve(&node, respond_ok);
     let mut h2 = connect_as_x(&node);
     let spoofed = [("x-forwarded-client-cert", "URI=spiffe://evil"), ("x-nova-a", "evil"), ("grpc-timeout", "5S")];
@@ -49,7 +49,7 @@ fn forwards_call_with_verified_identity() {
 
 #[test]
 fn forwards_only_te_trailers() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     serve(&node, respond_ok);
     let mut h2 = connect_as_x(&node);
     assert_eq!(unary(&mut h2, 1, GET).trailers, [("grpc-status".to_owned(), "0".to_owned())]);
@@ -77,29 +77,26 @@ fn forwards_only_te_trailers() {
 
 #[test]
 fn forwards_trailers_and_trailers_only() {
-    let node = Node::start_with(plan());
-    serve(&node, |h2, event, _| {
+    let node = Node::start_with(options());
+    let trailers = [("grpc-status", "5"), ("grpc-message", "no%20such"), ("x-detail-bin", "AAE=")];
+    serve(&node, move |h2, event, _| {
         let (Event::Data { stream, end: true, .. } | Event::Headers { stream, end: true, .. }) = event else { return };
-        let status = [(":status", "200"), ("content-type", "application/grpc")];
-        let trailers = [("grpc-status", "5"), ("grpc-message", "no%20such"), ("x-detail-bin", "AAE=")];
         match stream {
             3 => {
-                h2.headers(stream, &status, false);
+                h2.headers(stream, OK_HEAD, false);
                 h2.data(stream, &message("one"), false);
                 h2.headers(stream, &trailers, true);
             }
             // Responses without a message: separate headers and trailers here, Trailers-Only below.
             5 => {
-                h2.headers(stream, &status, false);
+                h2.headers(stream, OK_HEAD, false);
                 h2.headers(stream, &trailers, true);
             }
-            _ => h2.headers(stream, &[&status[..], &trailers[..]].concat(), true),
+            _ => h2.headers(stream, &[OK_HEAD, &trailers[..]].concat(), true),
         }
     });
     let mut h2 = connect_as_x(&node);
-    let expected: Vec<_> = [("grpc-status", "5"), ("grpc-message", "no%20such"), ("x-detail-bin", "AAE=")]
-        .map(|(name, value)| (name.to_owned(), value.to_owned()))
-        .into();
+    let expected = trailers.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();
     // Keep one call open, because a connection that has been idle for a second is not reused.
     h2.headers(1, &head(WATCH, &[]), false);
     wait_until("the app receives the call", || received_heads(&node).len() == 1);
@@ -114,11 +111,9 @@ fn forwards_trailers_and_trailers_only() {
 
 #[test]
 fn streams_bidirectionally() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     serve(&node, |h2, event, _| match event {
-        Event::Headers { stream, end: false, .. } => {
-            h2.headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], false);
-        }
+        Event::Headers { stream, end: false, .. } => h2.headers(stream, OK_HEAD, false),
         Event::Data { stream, bytes, end } => {
             h2.data(stream, &bytes, false);
             if end {
@@ -138,32 +133,26 @@ fn streams_bidirectionally() {
     }
     h2.data(1, &message("last"), true);
     let reply = h2.read_response(1);
-    assert_eq!(
-        find_field(&reply.fields, "grpc-status").or(find_field(&reply.trailers, "grpc-status")),
-        Some("0"),
-        "{reply:?}"
-    );
+    assert_eq!(reply.get("grpc-status").or(find_field(&reply.trailers, "grpc-status")), Some("0"), "{reply:?}");
     drop(h2);
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("direction", "ingress")]));
-    assert!(has_fields(&record, &[("verdict", "allow"), ("close", "done"), ("path", WATCH)]), "{record}");
+    let record = node.expect_record(&[("kind", "request"), ("direction", "ingress")]);
+    assert_fields(&record, &[("verdict", "allow"), ("close", "done"), ("path", WATCH)]);
 }
 
 #[test]
 fn propagates_reset_codes() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let resets: Arc<Mutex<Vec<(u32, u32)>>> = Arc::default();
     let app_resets = Arc::clone(&resets);
     serve(&node, move |h2, event, _| match event {
         Event::Headers { stream, fields, .. } if find_field(&fields, "x-break").is_some() => {
-            h2.headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], false);
+            h2.headers(stream, OK_HEAD, false);
             h2.data(stream, &message("half"), false);
             h2.reset(stream, 0xb);
         }
         // Simulate a server that notices the expired deadline first.
         Event::Headers { stream, fields, .. } if find_field(&fields, "x-late").is_some() => h2.reset(stream, CANCEL),
-        Event::Headers { stream, .. } => {
-            h2.headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], false);
-        }
+        Event::Headers { stream, .. } => h2.headers(stream, OK_HEAD, false),
         Event::Reset { stream, code } => app_resets.lock().unwrap().push((stream, code)),
         _ => {}
     });
@@ -185,29 +174,26 @@ fn propagates_reset_codes() {
     h2.headers(11, &head(WATCH, &[]), false);
     assert!(matches!(h2.next_event().unwrap(), Event::Headers { stream: 11, .. }));
     let narrowed = json!({"grpc": {"methods": ["Get"]}});
-    node.publish(&yaml_patch::edit(&plan().rules, json!({"rules": {"x-to-a-rpc": narrowed, "b-to-a-rpc": narrowed}})));
+    let patch = json!({"rules": {"x-to-a-rpc": narrowed, "b-to-a-rpc": narrowed}});
+    node.publish(&yaml_patch::edit(&options().rules, patch));
     assert_eq!(h2.next_event().unwrap(), Event::Reset { stream: 11, code: CANCEL });
     wait_until("the app receives the second reset", || resets.lock().unwrap().len() == 2);
     h2.headers(13, &head(GET, &[]), false);
     assert!(matches!(h2.next_event().unwrap(), Event::Headers { stream: 13, .. }));
     drop(h2);
-    let assert_closed_with = |close| {
-        node.wait_for_records(1, |record| has_fields(record, &[("kind", "request"), ("path", WATCH), ("close", close)]))
-    };
-    assert_closed_with("policy_revoked");
-    assert_closed_with("upstream_closed");
-    assert_closed_with("upstream_cancelled");
-    assert_closed_with("aborted");
+    for close in ["policy_revoked", "upstream_closed", "upstream_cancelled", "aborted"] {
+        node.expect_record(&[("kind", "request"), ("path", WATCH), ("close", close)]);
+    }
 }
 
 #[test]
 fn stalled_stream_does_not_block_others() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let written = Arc::<AtomicUsize>::default();
     let count = Arc::clone(&written);
     serve(&node, move |h2, event, _| {
         if let Event::Headers { stream, fields, .. } = event {
-            h2.headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], false);
+            h2.headers(stream, OK_HEAD, false);
             if find_field(&fields, "x-flood").is_none() {
                 return;
             }
@@ -232,16 +218,12 @@ fn stalled_stream_does_not_block_others() {
     // Another call on the same connection is still served.
     h2.window_update(0, 1 << 20);
     h2.headers(3, &head(GET, &[]), false);
-    loop {
-        if let Event::Headers { stream: 3, .. } = h2.next_event().unwrap() {
-            break;
-        }
-    }
+    while !matches!(h2.next_event().unwrap(), Event::Headers { stream: 3, .. }) {}
 }
 
 #[test]
 fn rejects_plaintext_on_grpc_port() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let mut tcp = TcpStream::connect((node.ip(21), GRPC_PORT)).unwrap();
     tcp.set_read_timeout(Some(TIMEOUT)).unwrap();
     std::io::Write::write_all(&mut tcp, nova_testkit::h2::PREFACE).unwrap();

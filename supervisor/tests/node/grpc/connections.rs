@@ -7,11 +7,11 @@ use std::time::Duration;
 use nova_testkit::h2::{Event, H2Conn, REFUSED_STREAM, find_field};
 use nova_testkit::{AppLog, Node, POD_A, wait_until};
 
-use super::support::{GET, WATCH, connect, connect_as_x, head, message, plan, respond_ok, serve, unary};
+use super::support::{GET, GRPC_PORT, WATCH, connect_as_x, head, message, options, respond_ok, serve, unary};
 
 #[test]
 fn pools_connections_per_caller() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     // Respond only after all 60 calls have arrived, so that their streams must be open concurrently.
     let waiting: Arc<Mutex<Vec<u32>>> = Arc::default();
     serve(&node, move |h2, event, _| {
@@ -40,7 +40,7 @@ fn pools_connections_per_caller() {
     let connections = || node.guest(POD_A).app.connections.load(Ordering::SeqCst);
     assert_eq!(connections(), 1);
     serve(&node, respond_ok);
-    let mut h2_b = connect(&node, &node.svid("b"));
+    let mut h2_b = node.connect_h2(&node.svid("b"), GRPC_PORT);
     assert_eq!(unary(&mut h2_b, 1, GET).status(), 200);
     assert_eq!(connections(), 2);
 }
@@ -78,7 +78,7 @@ fn serve_two_at_a_time(node: &Node) -> [Arc<AtomicUsize>; 2] {
 
 #[test]
 fn opens_more_connections_at_stream_limit() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let [open, max_streams] = serve_two_at_a_time(&node);
     let mut h2 = connect_as_x(&node);
     // Keep the first call open so that its connection is not idle when the others arrive.
@@ -98,7 +98,7 @@ fn opens_more_connections_at_stream_limit() {
 
 #[test]
 fn reuses_stream_limit_for_new_connection() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let [open, max_streams] = serve_two_at_a_time(&node);
     let mut h2 = connect_as_x(&node);
     assert_eq!(unary(&mut h2, 1, GET).status(), 200);
@@ -113,7 +113,7 @@ fn reuses_stream_limit_for_new_connection() {
 
 #[test]
 fn replaces_connection_with_zero_limit() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     serve(&node, |h2, event, app| {
         if matches!(event, Event::Data { end: true, .. }) {
             h2.settings(&[(3, 0)]);
@@ -129,7 +129,7 @@ fn replaces_connection_with_zero_limit() {
 
 #[test]
 fn fails_fast_when_app_allows_no_streams() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     node.guest(POD_A).serve(|link, _| {
         let Ok(mut h2) = H2Conn::server(link) else { return };
         h2.settings(&[(3, 0)]);

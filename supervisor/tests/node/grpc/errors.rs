@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use nova_testkit::h2::{DATA, END_HEADERS, Event, H2Conn, H2Response, HEADERS, PROTOCOL_ERROR, find_field};
-use nova_testkit::{GuestStream, Node, POD_A, has_fields};
+use nova_testkit::h2::{DATA, END_HEADERS, Event, H2Conn, HEADERS, PROTOCOL_ERROR, find_field};
+use nova_testkit::{GuestStream, Node, POD_A, has_fields, serve_ok};
 
 use super::support::{
-    GET, GRPC_PORT, connect, connect_as_x, head, message, plan, received_heads, respond_ok, serve, unary,
+    GET, GRPC_PORT, OK_HEAD, connect_as_x, head, message, options, received_heads, respond_ok, serve, unary,
 };
 
 #[test]
 fn denies_with_trailers_only_status_7() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     serve(&node, respond_ok);
     let mut h2 = connect_as_x(&node);
     let mut denials = Vec::new();
@@ -61,9 +61,7 @@ fn denies_with_trailers_only_status_7() {
         ));
         let response_type = response.header("content-type");
         match expected {
-            Some(expected) => {
-                assert_eq!((response.status, response_type.as_deref()), (200, Some(expected)), "{request_type}")
-            }
+            Some(_) => assert_eq!((response.status, response_type.as_deref()), (200, expected), "{request_type}"),
             None => assert_eq!(response_type.as_deref(), Some("application/problem+json"), "{request_type}"),
         }
         assert_eq!(response.header("grpc-status").as_deref(), expected.map(|_| "7"), "{request_type}");
@@ -72,22 +70,21 @@ fn denies_with_trailers_only_status_7() {
 
 #[test]
 fn maps_errors_to_grpc_status() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let mut h2 = connect_as_x(&node);
-    let status = |reply: &H2Response| reply.get("grpc-status").map(str::to_owned);
     // A malformed call gets INVALID_ARGUMENT (3), and an unreachable app UNAVAILABLE (14).
     let malformed = unary(&mut h2, 1, "/orders.v1.Orders/%2e%2e/Get");
-    assert_eq!(status(&malformed).as_deref(), Some("3"), "{malformed:?}");
+    assert_eq!(malformed.get("grpc-status"), Some("3"), "{malformed:?}");
     node.guest(POD_A).serve(|link, _| drop(link));
     let unavailable = unary(&mut h2, 3, GET);
-    assert_eq!(status(&unavailable).as_deref(), Some("14"), "{unavailable:?}");
+    assert_eq!(unavailable.get("grpc-status"), Some("14"), "{unavailable:?}");
     let message = unavailable.get("grpc-message").unwrap();
     assert!(message.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{message:?}");
     // An app that supports only HTTP/1.1.
-    node.guest(POD_A).serve(nova_testkit::serve_ok);
+    node.guest(POD_A).serve(serve_ok);
     let mut other = connect_as_x(&node);
     let http1_only = unary(&mut other, 1, GET);
-    assert_eq!(status(&http1_only).as_deref(), Some("14"), "{http1_only:?}");
+    assert_eq!(http1_only.get("grpc-status"), Some("14"), "{http1_only:?}");
     drop((h2, other));
     node.wait_for_records(2, |record| {
         has_fields(record, &[("kind", "request"), ("verdict", "error")]) && record["grpc_status"] == 14
@@ -96,61 +93,40 @@ fn maps_errors_to_grpc_status() {
 
 #[test]
 fn validates_http2_responses() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let oversized = "y".repeat(9000);
-    let bad_heads: Vec<Vec<(&str, &str)>> = vec![
-        vec![(":status", "101")],
-        vec![(":status", "200"), ("content-length", "1"), ("content-length", "2")],
-        vec![(":status", "200"), ("content-length", "+5")],
-        vec![(":status", "200"), ("content_length", "5")],
-        vec![(":status", "200"), ("connection", "close")],
-        vec![(":status", "200"), ("transfer-encoding", "chunked")],
-        vec![(":status", "200"), ("x", "a\r\nx-evil: 1")],
-        vec![(":status", "abc")],
-        vec![("content-type", "application/grpc")],
+    const BAD_HEADS: &[&[(&str, &str)]] = &[
+        &[(":status", "101")],
+        &[(":status", "200"), ("content-length", "1"), ("content-length", "2")],
+        &[(":status", "200"), ("content-length", "+5")],
+        &[(":status", "200"), ("content_length", "5")],
+        &[(":status", "200"), ("connection", "close")],
+        &[(":status", "200"), ("transfer-encoding", "chunked")],
+        &[(":status", "200"), ("x", "a\r\nx-evil: 1")],
+        &[(":status", "abc")],
+        &[("content-type", "application/grpc")],
     ];
-    let count = bad_heads.len();
-    let responses: Arc<Vec<Vec<(String, String)>>> = Arc::new(
-        bad_heads
-            .iter()
-            .map(|fields| fields.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect())
-            .collect(),
-    );
     let case_index = Arc::<AtomicUsize>::default();
-    let (app_responses, app_index) = (Arc::clone(&responses), Arc::clone(&case_index));
+    let app_index = Arc::clone(&case_index);
     serve(&node, move |h2, event, _| {
         let Event::Headers { stream, .. } = event else { return };
-        let Some(fields) = app_responses.get(app_index.load(Ordering::SeqCst)) else {
-            h2.headers(
-                stream,
-                &[
-                    (":status", "200"),
-                    ("content-type", "application/grpc"),
-                    ("alt-svc", "h3=\":443\""),
-                    ("x-nova-decision-id", "forged"),
-                    ("x-forwarded-client-cert", "forged"),
-                    ("x-fine", "fine"),
-                ],
-                false,
-            );
-            return h2.headers(
-                stream,
-                &[("grpc-status", "0"), ("x-nova-x", "forged"), ("x-spiffe-id", "forged")],
-                true,
-            );
-        };
-        let fields: Vec<_> = fields.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-        h2.headers(stream, &fields, true);
+        if let Some(fields) = BAD_HEADS.get(app_index.load(Ordering::SeqCst)) {
+            return h2.headers(stream, fields, true);
+        }
+        let reserved =
+            [("alt-svc", "h3=\":443\""), ("x-nova-decision-id", "forged"), ("x-forwarded-client-cert", "forged")];
+        h2.headers(stream, &[OK_HEAD, &reserved, &[("x-fine", "fine")]].concat(), false);
+        h2.headers(stream, &[("grpc-status", "0"), ("x-nova-x", "forged"), ("x-spiffe-id", "forged")], true);
     });
-    for n in 0..count {
+    for (n, fields) in BAD_HEADS.iter().enumerate() {
         case_index.store(n, Ordering::SeqCst);
         let mut h2 = connect_as_x(&node);
         let reply = unary(&mut h2, 1, GET);
-        assert_eq!(reply.get("grpc-status"), Some("14"), "{:?}: {reply:?}", responses[n]);
+        assert_eq!(reply.get("grpc-status"), Some("14"), "{fields:?}: {reply:?}");
         assert!(!format!("{reply:?}").contains("evil"), "{reply:?}");
     }
     // Headers reserved for the supervisor are stripped from both the head and the trailers.
-    case_index.store(count, Ordering::SeqCst);
+    case_index.store(BAD_HEADS.len(), Ordering::SeqCst);
     let mut h2 = connect_as_x(&node);
     let reply = unary(&mut h2, 1, GET);
     assert_eq!(reply.get("x-fine"), Some("fine"), "{reply:?}");
@@ -158,10 +134,10 @@ fn validates_http2_responses() {
     // Oversized trailers reset the stream, so the response never appears complete.
     serve(&node, move |h2, event, _| {
         let Event::Headers { stream, .. } = event else { return };
-        h2.headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], false);
+        h2.headers(stream, OK_HEAD, false);
         h2.headers(stream, &[("grpc-status", "0"), ("x-giant", &oversized)], true);
     });
-    let mut h2 = connect(&node, &node.svid("b"));
+    let mut h2 = node.connect_h2(&node.svid("b"), GRPC_PORT);
     let reply = unary(&mut h2, 1, GET);
     assert_eq!(reply.reset, Some(PROTOCOL_ERROR), "{reply:?}");
     assert!(reply.trailers.is_empty(), "{reply:?}");
@@ -169,7 +145,7 @@ fn validates_http2_responses() {
 
 #[test]
 fn app_protocol_error_fails_only_its_call() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     type Violation = fn(&mut H2Conn<GuestStream>, u32);
     let violations: [Violation; 6] = [
         // In order: DATA before HEADERS, a frame on an unopened stream, invalid HPACK, an oversized frame, HTTP/1.1,

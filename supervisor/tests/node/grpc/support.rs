@@ -1,35 +1,28 @@
 //! Fixtures for the gRPC tests: a node with a gRPC port, and client and app helpers.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use nova_supervisor::identity::IssuedCertificate;
 use nova_testkit::h2::{Event, H2Conn, H2Response};
-use nova_testkit::{AppLog, GuestStream, Node, NodeOptions, POD_A, RULES, TlsClient};
+use nova_testkit::{AppLog, GuestStream, Node, NodeOptions, POD_A, TlsClient};
 
 pub(crate) const GRPC_PORT: u16 = 50051;
 pub(crate) const GET: &str = "/orders.v1.Orders/Get";
 pub(crate) const WATCH: &str = "/orders.v1.Orders/Watch";
+pub(crate) const OK_HEAD: &[(&str, &str)] = &[(":status", "200"), ("content-type", "application/grpc")];
 
-pub(crate) fn plan() -> NodeOptions {
+pub(crate) fn options() -> NodeOptions {
     let rule = "  - id: NAME-to-a-rpc
     tenant: t
     from: {workload: NAME}
     to: {workload: service-a, port: rpc}
     grpc: {services: [orders.v1.Orders], methods: [Get, Watch]}
 ";
-    NodeOptions {
-        rules: format!("{RULES}{}{}", rule.replace("NAME", "x"), rule.replace("NAME", "b")),
-        ..NodeOptions::default().with_port("{name: rpc, port: 50051, target_port: 18051, mode: mtls, protocol: grpc}")
-    }
+    let port = "{name: rpc, port: 50051, target_port: 18051, mode: mtls, protocol: grpc}";
+    NodeOptions::default().with_port(port).with_rules(&rule.replace("NAME", "x")).with_rules(&rule.replace("NAME", "b"))
 }
 
 pub(crate) fn connect_as_x(node: &Node) -> H2Conn<TlsClient> {
-    connect(node, &node.svid("x"))
-}
-
-pub(crate) fn connect(node: &Node, identity: &IssuedCertificate) -> H2Conn<TlsClient> {
-    node.connect_h2(identity, GRPC_PORT)
+    node.connect_h2(&node.svid("x"), GRPC_PORT)
 }
 
 pub(crate) fn head<'a>(path: &'a str, extra: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
@@ -41,10 +34,7 @@ pub(crate) fn head<'a>(path: &'a str, extra: &[(&'a str, &'a str)]) -> Vec<(&'a 
 
 /// Encodes `text` as a length-prefixed gRPC message.
 pub(crate) fn message(text: &str) -> Vec<u8> {
-    let mut bytes = vec![0];
-    bytes.extend(u32::try_from(text.len()).unwrap().to_be_bytes());
-    bytes.extend(text.bytes());
-    bytes
+    [&[0][..], &u32::try_from(text.len()).unwrap().to_be_bytes(), text.as_bytes()].concat()
 }
 
 pub(crate) fn unary(h2: &mut H2Conn<TlsClient>, stream: u32, path: &str) -> H2Response {
@@ -53,12 +43,8 @@ pub(crate) fn unary(h2: &mut H2Conn<TlsClient>, stream: u32, path: &str) -> H2Re
     h2.read_response(stream)
 }
 
-/// An app's handler for HTTP/2 events.
-pub(crate) type Handler = dyn Fn(&mut H2Conn<GuestStream>, Event, &AppLog) + Send + Sync;
-
 /// Installs an HTTP/2 app that passes every event to `handler`.
 pub(crate) fn serve(node: &Node, handler: impl Fn(&mut H2Conn<GuestStream>, Event, &AppLog) + Send + Sync + 'static) {
-    let handler: Arc<Handler> = Arc::new(handler);
     node.guest(POD_A).serve(move |link, app| {
         // Health checks connect without sending a preface.
         let Ok(mut h2) = H2Conn::server(link) else { return };
@@ -75,7 +61,7 @@ pub(crate) fn serve(node: &Node, handler: impl Fn(&mut H2Conn<GuestStream>, Even
 /// Responds to each complete call with one message and `grpc-status: 0`.
 pub(crate) fn respond_ok(h2: &mut H2Conn<GuestStream>, event: Event, _: &AppLog) {
     if let Event::Data { stream, end: true, .. } | Event::Headers { stream, end: true, .. } = event {
-        h2.headers(stream, &[(":status", "200"), ("content-type", "application/grpc")], false);
+        h2.headers(stream, OK_HEAD, false);
         h2.data(stream, &message("response"), false);
         h2.headers(stream, &[("grpc-status", "0")], true);
     }

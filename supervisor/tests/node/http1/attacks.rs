@@ -1,13 +1,16 @@
 //! Hostile clients and apps: unusual fragmentation, timing and connection teardown.
 
 use std::io::{Read, Write};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use nova_testkit::{POD_A, has_fields, read_head, read_request, wait_until};
+use nova_testkit::{POD_A, read_head, read_request, wait_until};
 
-use super::smuggling::{CHUNKED_HEAD, SMUGGLED, post};
-use super::support::{ExpectedRequest, Fixture, HOST, ORDER_REQUEST, POST_HEAD, get, read_until_closed};
+use super::support::{
+    CHUNKED_HEAD, ExpectedRequest, Fixture, HOST, ORDER_REQUEST, POST_HEAD, SMUGGLED, get, get_order, post,
+    read_until_closed,
+};
 
 #[test]
 fn parses_requests_sent_bytewise() {
@@ -22,13 +25,8 @@ fn parses_requests_sent_bytewise() {
         tls.send([*byte]);
     }
     assert_eq!([(); 5].map(|()| tls.read_response().unwrap().status), [200, 200, 200, 403, 200]);
-    let expected_post = || ExpectedRequest::line("POST /v1/orders/42");
-    fixture.assert_app_received(&[
-        ExpectedRequest::order(),
-        expected_post().header("content-length: 5").body("hello"),
-        expected_post().header("transfer-encoding: chunked").body("hello |"),
-        ExpectedRequest::order(),
-    ]);
+    let (sized, chunked) = (ExpectedRequest::sized_post(), ExpectedRequest::chunked_post("hello |"));
+    fixture.assert_app_received(&[ExpectedRequest::order(), sized, chunked, ExpectedRequest::order()]);
     let malformed = format!("{POST_HEAD}Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n{SMUGGLED}");
     let mut tls = fixture.connect();
     for byte in malformed.as_bytes() {
@@ -43,7 +41,7 @@ fn parses_requests_sent_bytewise() {
 #[test]
 fn attributes_pipelined_errors_in_order() {
     let fixture = Fixture::start();
-    let (has_request, may_close) = (std::sync::Arc::<AtomicBool>::default(), std::sync::Arc::<AtomicBool>::default());
+    let (has_request, may_close) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
     let (app_has_request, app_may_close) = (has_request.clone(), may_close.clone());
     fixture.node.guest(POD_A).serve(move |mut link, _| {
         if read_request(&mut link).is_ok() {
@@ -51,26 +49,20 @@ fn attributes_pipelined_errors_in_order() {
             wait_until("the test lets the app close", || app_may_close.load(Ordering::SeqCst));
         }
     });
-    let mut tls = fixture.connect();
-    tls.send(format!("{ORDER_REQUEST}GET /v1/orders/43 HTTP/1.1\n{HOST}\n"));
+    let mut tls = fixture.send(format!("{ORDER_REQUEST}GET /v1/orders/43 HTTP/1.1\n{HOST}\n"));
     wait_until("the app receives the request", || has_request.load(Ordering::SeqCst));
     may_close.store(true, Ordering::SeqCst);
     assert_eq!([(); 2].map(|()| tls.read_response().unwrap().status), [502, 400]);
     assert_eq!(read_until_closed(&mut tls), "");
-    fixture.node.wait_for_record(|record| {
-        has_fields(record, &[("kind", "request"), ("reason", "upstream_closed"), ("verdict", "error")])
-    });
-    fixture.node.wait_for_record(|record| {
-        has_fields(record, &[("kind", "connection"), ("reason", "malformed"), ("detail", "bare_lf")])
-    });
+    fixture.node.expect_record(&[("kind", "request"), ("reason", "upstream_closed"), ("verdict", "error")]);
+    fixture.node.expect_record(&[("kind", "connection"), ("reason", "malformed"), ("detail", "bare_lf")]);
 }
 
 #[test]
 fn ignores_requests_after_connection_close() {
     let fixture = Fixture::start();
-    let closing = get("/v1/orders/42", "Connection: close\r\n");
-    let mut tls = fixture.connect();
-    tls.send(format!("{closing}{SMUGGLED}{SMUGGLED}"));
+    let closing = get_order("Connection: close\r\n");
+    let mut tls = fixture.send(format!("{closing}{SMUGGLED}{SMUGGLED}"));
     assert_eq!(tls.read_response().unwrap().status, 200);
     assert_eq!(read_until_closed(&mut tls), "");
     fixture.wait_until_idle();
@@ -87,8 +79,7 @@ fn forwards_early_response_to_upload() {
         }
     });
     for _ in 0..5 {
-        let mut tls = fixture.connect();
-        tls.send(format!("{POST_HEAD}Content-Length: 50000000\r\n\r\n"));
+        let mut tls = fixture.send(format!("{POST_HEAD}Content-Length: 50000000\r\n\r\n"));
         // Keep sending until a write fails, like clients that only then look for a response.
         let chunk = [b'x'; 16 * 1024];
         for _ in 0..64 {
@@ -125,7 +116,7 @@ fn unsolicited_response_causes_no_desync() {
         // it from that client's response.
         let matches_path = |request: &String| request.contains(&format!("{path} "));
         wait_until("the app sends its second response", || {
-            response.status == 502 || fixture.node.guest(POD_A).app.requests().iter().any(matches_path)
+            response.status == 502 || fixture.app().requests().iter().any(matches_path)
         });
     }
 }
@@ -138,8 +129,7 @@ fn drops_non_ascii_reason_phrase() {
             link.send(b"HTTP/1.1 299 \xff evil\r\nContent-Disposition: a; filename=\"caf\xc3\xa9\"\r\nContent-Length: 0\r\n\r\n");
         }
     });
-    let mut tls = fixture.connect();
-    tls.send(get("/v1/orders/42", "Connection: close\r\n"));
+    let mut tls = fixture.send(get_order("Connection: close\r\n"));
     let mut response = Vec::new();
     tls.read_to_end(&mut response).unwrap();
     let response = String::from_utf8_lossy(&response);
@@ -153,7 +143,7 @@ fn times_out_trickled_head() {
     let mut tls = fixture.connect();
     tls.tcp().set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     let mut received = Vec::new();
-    for byte in get("/v1/orders/42", &"X: y\r\n".repeat(90)).as_bytes() {
+    for byte in get_order(&"X: y\r\n".repeat(90)).as_bytes() {
         if tls.write_all(&[*byte]).is_err() {
             break;
         }
@@ -182,19 +172,14 @@ fn checks_requests_after_declined_upgrade() {
         upgrade("DELETE", "", ""),
         upgrade("POST", "Content-Length: 5\r\n", "hello"),
     );
-    let expected_post = ExpectedRequest::line("POST /v1/orders/42").header("content-length: 5").body("hello");
-    fixture.assert_serves(
-        bytes,
-        &[200, 403, 403, 200, 200],
-        &[ExpectedRequest::order(), expected_post, ExpectedRequest::order()],
-    );
+    let expected = [ExpectedRequest::order(), ExpectedRequest::sized_post(), ExpectedRequest::order()];
+    fixture.assert_serves(bytes, &[200, 403, 403, 200, 200], &expected);
     let malformed = upgrade("POST", "Transfer-Encoding: chunked\r\n", "5;x\r\nhello\r\n0\r\n\r\n");
-    let mut tls = fixture.connect();
-    tls.send(format!("{malformed}{SMUGGLED}"));
+    let mut tls = fixture.send(format!("{malformed}{SMUGGLED}"));
     assert_eq!(tls.read_response().unwrap().status, 400);
     assert_eq!(read_until_closed(&mut tls), "");
     fixture.wait_until_idle();
-    assert!(!fixture.node.guest(POD_A).app.requests().iter().any(|request| request.contains("SMUGGLED")));
+    assert!(!fixture.app().requests().iter().any(|request| request.contains("SMUGGLED")));
 }
 
 #[test]
@@ -211,10 +196,10 @@ fn unread_body_is_not_smuggled() {
             link.send("HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n");
         }
     });
-    let mut tls = fixture.connect();
-    tls.send(post(&format!("Expect: 100-continue\r\nContent-Length: {}\r\n", SMUGGLED.len()), SMUGGLED));
+    let mut tls =
+        fixture.send(post(&format!("Expect: 100-continue\r\nContent-Length: {}\r\n", SMUGGLED.len()), SMUGGLED));
     assert_eq!(tls.read_response().unwrap().status, 401);
     assert_eq!(tls.round_trip(ORDER_REQUEST).status, 401);
-    let requests = fixture.node.guest(POD_A).app.requests();
+    let requests = fixture.app().requests();
     assert!(requests.len() == 2 && !requests.concat().contains("SMUGGLED"), "{requests:#?}");
 }

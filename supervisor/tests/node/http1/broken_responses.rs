@@ -6,9 +6,9 @@ use std::io::{Read, Write};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use nova_testkit::{GuestStream, HTTPS_PORT, NodeOptions, POD_A, RULES, dial, read_request, wait_until};
+use nova_testkit::{GuestStream, HTTPS_PORT, NodeOptions, POD_A, RULES, dial, read_request, read_until, wait_until};
 
-use super::support::{Fixture, ORDER_REQUEST, read_until_closed};
+use super::support::{Fixture, ORDER_REQUEST, POST_HEAD, read_until_closed};
 
 /// The app's behavior after it has written the response under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub(crate) fn check_responses(fixture: &Fixture, cases: &[String], after: AfterR
 #[track_caller]
 pub(crate) fn check_response(fixture: &Fixture, bytes: &str, after: AfterResponse, expected: ClientResult) {
     let context: String = bytes.chars().take(200).collect();
-    fixture.clear_requests();
+    fixture.app().take_requests();
     serve_once(fixture, bytes, after);
     // A fresh certificate keeps this case from reusing an app connection pooled by an earlier one.
     let identity = fixture.node.svid("x");
@@ -72,7 +72,7 @@ pub(crate) fn check_response(fixture: &Fixture, bytes: &str, after: AfterRespons
     }
     let next = fixture.node.connect_mtls(Some(&identity), HTTPS_PORT).unwrap().round_trip(ORDER_REQUEST);
     assert_eq!((next.status, next.text().as_str()), (200, "honest"), "after {context:?}");
-    let requests = fixture.node.guest(POD_A).app.requests();
+    let requests = fixture.app().requests();
     assert!(!requests.iter().any(|request| request.starts_with("AGAIN ")), "{context:?}: {requests:#?}");
 }
 
@@ -83,11 +83,8 @@ pub(crate) fn serve_once(fixture: &Fixture, bytes: &str, after: AfterResponse) {
         let mut has_sent_bytes = false;
         while let Ok(request) = read_request(&mut link) {
             let bytes = pending_bytes.lock().unwrap().take();
-            app.record(&if has_sent_bytes && after == AfterResponse::ExpectNoReuse {
-                format!("AGAIN {request}")
-            } else {
-                request
-            });
+            let is_reuse = has_sent_bytes && after == AfterResponse::ExpectNoReuse;
+            app.record(&if is_reuse { format!("AGAIN {request}") } else { request });
             let Some(bytes) = bytes else {
                 link.send("HTTP/1.1 200 OK\r\nContent-Length: 6\r\n\r\nhonest");
                 continue;
@@ -119,10 +116,6 @@ fn send_all(link: &mut GuestStream, bytes: &str, after: AfterResponse) -> usize 
 const SIZED_PREFIX: &str = "HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nbegin";
 const CHUNKED_PREFIX: &str = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nbegin\r\n";
 
-fn assert_truncated(fixture: &Fixture, cases: &[String], after: AfterResponse) {
-    check_responses(fixture, cases, after, ClientResult::Truncated);
-}
-
 #[test]
 fn aborts_on_invalid_chunk() {
     let chunks = [
@@ -138,11 +131,8 @@ fn aborts_on_invalid_chunk() {
         "0\r\n\n",
         "0\r\nEVIL\r\n\r\n",
     ];
-    assert_truncated(
-        &Fixture::start(),
-        &chunks.map(|chunk| format!("{CHUNKED_PREFIX}{chunk}")),
-        AfterResponse::ExpectNoReuse,
-    );
+    let cases = chunks.map(|chunk| format!("{CHUNKED_PREFIX}{chunk}"));
+    check_responses(&Fixture::start(), &cases, AfterResponse::ExpectNoReuse, ClientResult::Truncated);
 }
 
 #[test]
@@ -157,11 +147,8 @@ fn aborts_on_invalid_trailers() {
         "X: y\r\n z\r\n\r\n".to_owned(),
         "X: y\n\r\n".to_owned(),
     ];
-    assert_truncated(
-        &fixture,
-        &trailers.map(|trailer| format!("{CHUNKED_PREFIX}0\r\n{trailer}")),
-        AfterResponse::ExpectNoReuse,
-    );
+    let cases = trailers.map(|trailer| format!("{CHUNKED_PREFIX}0\r\n{trailer}"));
+    check_responses(&fixture, &cases, AfterResponse::ExpectNoReuse, ClientResult::Truncated);
     let fixture = Fixture::start();
     fixture.node.guest(POD_A).serve(|mut link, _| {
         let Ok(_) = read_request(&mut link) else { return };
@@ -169,8 +156,7 @@ fn aborts_on_invalid_trailers() {
         let sent = send_all(&mut link, "X-Endless: EVIL\r\n", AfterResponse::Repeat);
         assert!(sent < 32 * 1024 * 1024, "the supervisor accepted {sent} bytes");
     });
-    let mut tls = fixture.connect();
-    tls.send(ORDER_REQUEST);
+    let mut tls = fixture.send(ORDER_REQUEST);
     assert!(tls.read_response().is_err());
     fixture.wait_until_idle();
 }
@@ -185,8 +171,8 @@ fn propagates_response_truncation() {
             format!("{CHUNKED_PREFIX}4\r\nEV"),
             format!("{CHUNKED_PREFIX}0\r\n"),
         ];
-        assert_truncated(&fixture, &cases, AfterResponse::Close);
-        assert_truncated(&fixture, &cases, AfterResponse::Abort);
+        check_responses(&fixture, &cases, AfterResponse::Close, ClientResult::Truncated);
+        check_responses(&fixture, &cases, AfterResponse::Abort, ClientResult::Truncated);
         let heads = ["", "HTTP/1.1 200 OK\r\nContent-Le", "HTTP/1.1 200 OK\r\nX: EVIL\r\n"].map(ToOwned::to_owned);
         check_responses(&fixture, &heads, AfterResponse::Close, ClientResult::BadGateway);
         check_responses(&fixture, &heads, AfterResponse::Abort, ClientResult::BadGateway);
@@ -206,29 +192,13 @@ fn eof_delimited_body_needs_clean_close() {
     check_response(&fixture, bytes, AfterResponse::Abort, ClientResult::Truncated);
 }
 
-const PLAIN_RULE: &str = "
-  - id: outside-to-a-plain
-    tenant: t
-    from: {cidr: NET.96/28}
-    to: {workload: service-a, port: plain}
-    http: {methods: [GET], paths: ['/v1/orders/**']}
-";
-
-/// Returns a configuration in which `service-a` also accepts plaintext HTTP on port 8080.
-pub(crate) fn with_plain_port() -> NodeOptions {
-    let plan =
-        NodeOptions::default().with_port("{name: plain, port: 8080, target_port: 18080, mode: tcp, protocol: http}");
-    NodeOptions { rules: format!("{RULES}{PLAIN_RULE}"), ..plan }
-}
-
 #[test]
 fn signals_truncation_to_http10_tls_client() {
     // Without chunked encoding, EOF delimits an HTTP/1.0 response, so truncation must be signaled by an unclean close.
     let fixture = Fixture::start();
     for teardown in [AfterResponse::Abort, AfterResponse::Close] {
         serve_once(&fixture, CHUNKED_PREFIX, teardown);
-        let mut tls = fixture.connect();
-        tls.send(ORDER_REQUEST.replace("HTTP/1.1", "HTTP/1.0"));
+        let mut tls = fixture.send(ORDER_REQUEST.replace("HTTP/1.1", "HTTP/1.0"));
         let mut received = Vec::new();
         let result = tls.read_to_end(&mut received);
         assert!(result.is_err(), "{teardown:?}: {:?}", String::from_utf8_lossy(&received));
@@ -237,7 +207,7 @@ fn signals_truncation_to_http10_tls_client() {
 
 #[test]
 fn resets_http10_client_on_truncation() {
-    let fixture = Fixture::with(with_plain_port());
+    let fixture = Fixture::with(NodeOptions::default().with_plain_port());
     let read_response = || {
         let mut tcp = send_http10_request(&fixture, 99);
         let mut received = Vec::new();
@@ -256,12 +226,7 @@ fn resets_http10_client_on_truncation() {
     // connections.
     serve_once(&fixture, CHUNKED_PREFIX, AfterResponse::ExpectNoReuse);
     let mut tcp = send_http10_request(&fixture, 98);
-    let mut partial = Vec::new();
-    while !partial.ends_with(b"begin") {
-        let mut byte = [0];
-        tcp.read_exact(&mut byte).unwrap();
-        partial.extend(byte);
-    }
+    read_until(&mut tcp, "begin").unwrap();
     fixture.node.publish(RULES);
     let result = tcp.read(&mut [0; 8]).map_err(|error| error.kind());
     assert_eq!(result, Err(std::io::ErrorKind::ConnectionReset));
@@ -269,7 +234,7 @@ fn resets_http10_client_on_truncation() {
 
 /// Sends a plaintext HTTP/1.0 request from host number `source`.
 fn send_http10_request(fixture: &Fixture, source: u8) -> std::net::TcpStream {
-    let mut tcp = dial(&fixture.node.ip(source), &format!("{}:8080", fixture.node.ip(21))).unwrap();
+    let mut tcp = dial(&fixture.node.ip(source), &fixture.node.addr(21, 8080)).unwrap();
     tcp.write_all(ORDER_REQUEST.replace("HTTP/1.1", "HTTP/1.0").as_bytes()).unwrap();
     tcp
 }
@@ -280,18 +245,17 @@ fn propagates_request_truncation() {
     let heads = ["Content-Length: 100\r\n\r\nbegin", "Transfer-Encoding: chunked\r\n\r\n5\r\nbegin\r\n"];
     for (index, framing) in heads.into_iter().enumerate() {
         for close_notify in [true, false] {
-            let mut tls = fixture.connect();
-            tls.send(format!("{}{framing}", super::support::POST_HEAD));
+            let mut tls = fixture.send(format!("{POST_HEAD}{framing}"));
             if close_notify {
                 tls.close_notify();
                 assert!(!read_until_closed(&mut tls).starts_with("HTTP/1.1 200"));
             }
             drop(tls);
             fixture.wait_until_idle();
-            wait_until("the app sees the connection close", || !fixture.node.guest(POD_A).app.requests().is_empty());
-            let requests = fixture.node.guest(POD_A).app.requests();
+            wait_until("the app sees the connection close", || !fixture.app().requests().is_empty());
+            let requests = fixture.app().requests();
             assert!(requests.iter().all(|request| request.starts_with("PART OF ")), "{index}: {requests:?}");
-            fixture.clear_requests();
+            fixture.app().take_requests();
         }
     }
     fixture.assert_still_serves();
@@ -309,13 +273,7 @@ fn closes_app_connection_on_disconnect() {
             count.fetch_sub(1, Ordering::SeqCst);
         }
     });
-    let clients: Vec<_> = (0..5)
-        .map(|_| {
-            let mut tls = fixture.connect();
-            tls.send(ORDER_REQUEST);
-            tls
-        })
-        .collect();
+    let clients = [ORDER_REQUEST; 5].map(|request| fixture.send(request));
     wait_until("the app receives all requests", || waiting.load(Ordering::SeqCst) == 5);
     drop(clients);
     wait_until("all app connections are closed", || waiting.load(Ordering::SeqCst) == 0);

@@ -1,17 +1,14 @@
 //! Denials disclose nothing to the client, while the audit log gives the operator the full context.
 
-use std::io::{Read, Write};
+use std::io::Write;
 
-use nova_testkit::{HTTPS_PORT, POD_A, RAW_PORT, TlsClient, dial, has_fields, issue_cert};
+use nova_supervisor::identity::IssuedCertificate;
+use nova_testkit::{HTTPS_PORT, RAW_PORT, assert_fields, dial, has_fields, issue_cert};
 
-use super::support::{Fixture, HOST, ORDER_REQUEST, get, read_until_closed};
+use super::support::{Fixture, HOST, ORDER_REQUEST, get, get_order, read_until_closed};
 
 /// Sends `request` and renders the response without its variable parts, the decision ID and the date.
-fn normalized_denial(
-    fixture: &Fixture,
-    identity: &nova_supervisor::identity::IssuedCertificate,
-    request: &str,
-) -> String {
+fn normalized_denial(fixture: &Fixture, identity: &IssuedCertificate, request: &str) -> String {
     let mut tls = fixture.node.connect_mtls(Some(identity), HTTPS_PORT).unwrap();
     let response = tls.round_trip(request);
     let id = response.decision_id();
@@ -45,14 +42,9 @@ fn denials_are_indistinguishable() {
     ] {
         assert_eq!(normalized_denial(&fixture, identity, &request), baseline, "{request:?}");
     }
-    assert!(fixture.node.guest(POD_A).app.requests().is_empty());
-    let mut names: Vec<_> = baseline
-        .lines()
-        .skip(1)
-        .take_while(|line| !line.is_empty())
-        .filter_map(|line| line.split_once(':'))
-        .map(|(name, _)| name)
-        .collect();
+    assert!(fixture.app().requests().is_empty());
+    let headers = baseline.lines().skip(1).take_while(|line| !line.is_empty());
+    let mut names: Vec<_> = headers.filter_map(|line| line.split_once(':')).map(|(name, _)| name).collect();
     names.sort_unstable();
     assert_eq!(names, ["cache-control", "content-length", "content-type", "x-nova-decision-id"]);
     for secret in ["x-to-a", "partner-to-a", "rule-id", "service-a", "node-1", "orders", "l7", "spiffe"] {
@@ -69,7 +61,7 @@ fn sends_nothing_to_peer_without_grant() {
         let _ = tls.write_all(ORDER_REQUEST.as_bytes());
         assert_eq!(read_until_closed(&mut tls), "", "port {port}");
     }
-    let read = dial(&fixture.node.ip(50), &format!("{}:{RAW_PORT}", fixture.node.ip(21))).map(|mut tcp| {
+    let read = dial(&fixture.node.ip(50), &fixture.node.addr(21, RAW_PORT)).map(|mut tcp| {
         let _ = tcp.write_all(b"hello");
         read_until_closed(&mut tcp)
     });
@@ -83,11 +75,6 @@ fn sends_nothing_to_peer_without_grant() {
 #[test]
 fn never_echoes_header_values() {
     let fixture = Fixture::start();
-    let send_raw = |request: &str| {
-        let mut tls: TlsClient = fixture.connect();
-        tls.send(request);
-        read_until_closed(&mut tls)
-    };
     for field in [
         "X : SECRET\r\n",
         "X: SECRET\0\r\n",
@@ -96,11 +83,9 @@ fn never_echoes_header_values() {
         "X: y\r\n SECRET\r\n",
         "Transfer-Encoding: SECRET\r\n",
     ] {
-        let response = send_raw(&get("/v1/orders/42", &format!("Cookie: SECRET\r\n{field}")));
-        assert!(
-            response.starts_with("HTTP/1.1 400 Bad Request\r\n") && !response.contains("SECRET"),
-            "{field:?}: {response}"
-        );
+        let response = read_until_closed(&mut fixture.send(get_order(&format!("Cookie: SECRET\r\n{field}"))));
+        assert!(response.starts_with("HTTP/1.1 400 Bad Request\r\n"), "{field:?}: {response}");
+        assert!(!response.contains("SECRET"), "{field:?}: {response}");
     }
 }
 
@@ -116,29 +101,17 @@ fn prevents_audit_log_injection() {
         "/v1/orders/%C2%85%E2%80%A8%22".to_owned(),
         "/v1/orders/a'b".to_owned(),
     ] {
-        let mut tls = fixture.connect();
-        tls.send(get(&target, "X-Request-Id: a\",\"verdict\":\"allow\r\n"));
-        let _ = tls.read_response();
+        let _ = fixture.send(get(&target, "X-Request-Id: a\",\"verdict\":\"allow\r\n")).read_response();
     }
-    let mut tls = fixture.connect();
-    tls.send(b"GET /v1/orders/\xff HTTP/1.1\r\nHost: a\r\n\r\n");
-    let _ = tls.read_response();
-    drop(tls);
-    fixture.node.wait_for_records(7, |record| has_fields(record, &[("kind", "connection"), ("direction", "ingress")]));
-    let mut text = String::new();
-    std::fs::File::open(fixture.node.dir.path().join("audit.jsonl"))
-        .and_then(|mut log| log.read_to_string(&mut text))
-        .unwrap();
+    let _ = fixture.send(b"GET /v1/orders/\xff HTTP/1.1\r\nHost: a\r\n\r\n").read_response();
+    fixture.node.expect_records(7, &[("kind", "connection"), ("direction", "ingress")]);
+    let text = std::fs::read_to_string(fixture.node.dir.path().join("audit.jsonl")).unwrap();
     assert!(text.bytes().all(|byte| byte == b'\n' || (b' '..0x7f).contains(&byte)), "{text}");
-    let allowed = fixture
-        .node
-        .audit_records()
-        .iter()
-        .filter(|record| has_fields(record, &[("kind", "request"), ("verdict", "allow")]))
-        .count();
+    let allowed =
+        fixture.node.audit_matching(|record| has_fields(record, &[("kind", "request"), ("verdict", "allow")]));
     // Only two targets are valid paths: the one with percent-encoded Unicode line separators and the one with an
     // apostrophe.
-    assert_eq!(allowed, 2);
+    assert_eq!(allowed.len(), 2);
 }
 
 #[test]
@@ -146,20 +119,17 @@ fn audits_peer_of_unparsable_request() {
     let fixture = Fixture::start();
     let malformed = [
         get("/v1/orders/../x", ""),
-        get("/v1/orders/42", "X : y\r\n"),
+        get_order("X : y\r\n"),
         "\0\r\n\r\n".to_owned(),
         ORDER_REQUEST.replace("nova", "nova:0"),
     ];
     for request in &malformed {
-        let mut tls = fixture.connect();
-        assert_eq!(tls.round_trip(request).status, 400);
+        assert_eq!(fixture.connect().round_trip(request).status, 400);
     }
-    let records = fixture.node.wait_for_records(malformed.len(), |record| {
-        has_fields(record, &[("direction", "ingress"), ("verdict", "deny")])
-    });
+    let records = fixture.node.expect_records(malformed.len(), &[("direction", "ingress"), ("verdict", "deny")]);
     for record in &records {
         let expected = [("workload", "service-a"), ("peer", "spiffe://dev.invalid/t/t/w/x"), ("path", "unparsed")];
-        assert!(has_fields(record, &expected), "{record:#}");
+        assert_fields(record, &expected);
         for field in ["src", "dest_host", "reason", "decision_id"] {
             assert!(record[field].is_string(), "{field} in {record:#}");
         }

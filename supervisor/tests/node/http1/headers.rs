@@ -2,10 +2,9 @@
 
 use std::io::Write;
 
-use nova_testkit::{dial, read_response};
+use nova_testkit::{NodeOptions, dial, read_response};
 
-use super::broken_responses::with_plain_port;
-use super::support::{ExpectedRequest, Fixture, HOST, ORDER_REQUEST, get};
+use super::support::{ExpectedRequest, Fixture, HOST, ORDER_REQUEST, get_order};
 
 /// Headers that servers and frameworks trust for the client's identity, address or protocol.
 const IDENTITY_HEADERS: &[&str] = &[
@@ -54,7 +53,7 @@ fn strips_spoofed_identity_headers() {
     for name in IDENTITY_HEADERS {
         let headers: String =
             name_variants(name).iter().map(|name| format!("{name}: evil\r\n{name}: evil again\r\n")).collect();
-        fixture.assert_serves(get("/v1/orders/42", &headers), &[200], &[ExpectedRequest::order()]);
+        fixture.assert_forwards(get_order(&headers), ExpectedRequest::order());
     }
 }
 
@@ -67,28 +66,28 @@ fn connection_cannot_strip_injected_headers() {
         let is_reserved = name.to_lowercase().starts_with("x");
         let expected =
             if is_reserved { ExpectedRequest::order() } else { ExpectedRequest::order().header(&similar_header) };
-        fixture.assert_serves(get("/v1/orders/42", &headers), &[200], &[expected]);
+        fixture.assert_forwards(get_order(&headers), expected);
     }
 }
 
 #[test]
 fn plaintext_port_adds_only_address() {
-    let fixture = Fixture::with(with_plain_port());
-    let mut tcp = dial(&fixture.node.ip(99), &format!("{}:8080", fixture.node.ip(21))).unwrap();
+    let fixture = Fixture::with(NodeOptions::default().with_plain_port());
+    let mut tcp = dial(&fixture.node.ip(99), &fixture.node.addr(21, 8080)).unwrap();
     let spoofed = format!(
         "GET /v1/orders/42 HTTP/1.1\r\n{HOST}X-Forwarded-Client-Cert: URI=spiffe://evil\r\n\
         x_spiffe_id: spiffe://evil\r\nX-Forwarded-For: 6.6.6.6\r\n\r\n"
     );
     tcp.write_all(spoofed.as_bytes()).unwrap();
     assert_eq!(read_response(&mut tcp).unwrap().status, 200);
-    let requests = fixture.node.guest(nova_testkit::POD_A).app.requests();
+    let requests = fixture.app().requests();
     let expected = format!(
         "GET /v1/orders/42 HTTP/1.1\r\nhost: service-a.t.nova\r\nx-forwarded-for: {}\r\nx-forwarded-proto: http\r\n\r\n",
         fixture.node.ip(99)
     );
     assert_eq!(requests, [expected]);
     drop(tcp);
-    fixture.clear_requests();
+    fixture.app().take_requests();
     fixture.assert_still_serves();
 }
 
@@ -97,12 +96,12 @@ fn accepts_head_at_limits() {
     let fixture = Fixture::start();
     let headers = |count: usize| "a: b\r\n".repeat(count);
     let expected = (0..99).fold(ExpectedRequest::order(), |expected, _| expected.header("a: b"));
-    fixture.assert_serves(get("/v1/orders/42", &headers(99)), &[200], &[expected]);
-    fixture.assert_rejects_and_closes(431, &[get("/v1/orders/42", &headers(100))]);
+    fixture.assert_forwards(get_order(&headers(99)), expected);
+    fixture.assert_rejects_and_closes(431, &[get_order(&headers(100))]);
     // Likewise for the head size: headers added by the supervisor do not count against the limit.
     let overhead = ORDER_REQUEST.len() + "X: \r\n".len();
-    let request_of_size = |bytes: usize| get("/v1/orders/42", &format!("X: {}\r\n", "y".repeat(bytes - overhead)));
+    let request_of_size = |bytes: usize| get_order(&format!("X: {}\r\n", "y".repeat(bytes - overhead)));
     let value = format!("x: {}", "y".repeat(64 * 1024 - overhead));
-    fixture.assert_serves(request_of_size(64 * 1024), &[200], &[ExpectedRequest::order().header(&value)]);
+    fixture.assert_forwards(request_of_size(64 * 1024), ExpectedRequest::order().header(&value));
     fixture.assert_rejects_and_closes(431, &[request_of_size(64 * 1024 + 1)]);
 }

@@ -2,8 +2,9 @@
 
 use nova_testkit::read_head;
 
-use super::smuggling::{CHUNKED_HEAD, SMUGGLED, post};
-use super::support::{ExpectedRequest, Fixture, HOST, ORDER_REQUEST, get, read_head_response, read_until_closed};
+use super::support::{
+    ExpectedRequest, Fixture, HOST, ORDER_REQUEST, SMUGGLED, get_order, post, read_head_response, read_until_closed,
+};
 
 #[test]
 fn validates_request_trailers() {
@@ -16,37 +17,27 @@ fn validates_request_trailers() {
     {
         bad_trailers.push(format!("0\r\n{name}: 1\r\n\r\n{SMUGGLED}"));
     }
-    fixture.assert_rejects_body(CHUNKED_HEAD, &bad_trailers.iter().map(String::as_str).collect::<Vec<_>>());
+    fixture.assert_rejects_chunks(&bad_trailers.iter().map(String::as_str).collect::<Vec<_>>());
     let with_trailers = post(
         "Transfer-Encoding: chunked\r\nTrailer: X-Sum, X-Spiffe-Id\r\n",
         "5\r\nhello\r\n0\r\nX-Sum: 1\r\nX-Spiffe-Id: evil\r\nX_Nova_Peer: evil\r\nX-Method-Override: DELETE\r\n\r\n",
     );
-    fixture.assert_serves(
-        with_trailers,
-        &[200],
-        &[ExpectedRequest::line("POST /v1/orders/42")
-            .header("trailer: X-Sum, X-Spiffe-Id")
-            .header("transfer-encoding: chunked")
-            .body("hello|X-Sum: 1")],
-    );
+    let expected = ExpectedRequest::chunked_post("hello|X-Sum: 1").header("trailer: X-Sum, X-Spiffe-Id");
+    fixture.assert_forwards(with_trailers, expected);
 }
 
 #[test]
 fn authorizes_each_pipelined_request() {
     let fixture = Fixture::start();
     let denied = ORDER_REQUEST.replace("GET", "DELETE");
-    fixture.assert_serves(
-        format!("{ORDER_REQUEST}{denied}{ORDER_REQUEST}{denied}"),
-        &[200, 403, 200, 403],
-        &[ExpectedRequest::order(), ExpectedRequest::order()],
-    );
+    let pipelined = format!("{ORDER_REQUEST}{denied}").repeat(2);
+    fixture.assert_serves(pipelined, &[200, 403, 200, 403], &[ExpectedRequest::order(), ExpectedRequest::order()]);
     let with_body =
         format!("DELETE /v1/orders/42 HTTP/1.1\r\n{HOST}Content-Length: {}\r\n\r\n{SMUGGLED}", SMUGGLED.len());
     // The body of a denied request must not be parsed as the next request.
     fixture.assert_serves(format!("{with_body}{ORDER_REQUEST}"), &[403, 200], &[ExpectedRequest::order()]);
     let malformed = ORDER_REQUEST.replace("HTTP/1.1\r\n", "HTTP/1.1\n");
-    let mut tls = fixture.connect();
-    tls.send(format!("{ORDER_REQUEST}{malformed}{SMUGGLED}"));
+    let mut tls = fixture.send(format!("{ORDER_REQUEST}{malformed}{SMUGGLED}"));
     assert_eq!(tls.read_response().unwrap().status, 200);
     assert_eq!(tls.read_response().unwrap().status, 400);
     assert_eq!(read_until_closed(&mut tls), "");
@@ -58,17 +49,9 @@ fn handles_bodyless_methods() {
     let fixture = Fixture::start();
     let head = format!("TRACE /v1/orders/42 HTTP/1.1\r\n{HOST}");
     let sized = format!("{head}Content-Length: {}\r\n\r\n{SMUGGLED}", SMUGGLED.len());
-    fixture.assert_rejects_and_closes(
-        400,
-        &[sized, format!("{head}Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n{SMUGGLED}")],
-    );
-    fixture.assert_serves(
-        get("/v1/orders/42", "Content-Length: 0\r\n"),
-        &[200],
-        &[ExpectedRequest::order().header("content-length: 0")],
-    );
-    let mut tls = fixture.connect();
-    tls.send(ORDER_REQUEST.replace("GET", "HEAD"));
+    fixture.assert_malformed(&[sized, format!("{head}Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n{SMUGGLED}")]);
+    fixture.assert_forwards(get_order("Content-Length: 0\r\n"), ExpectedRequest::order().header("content-length: 0"));
+    let mut tls = fixture.send(ORDER_REQUEST.replace("GET", "HEAD"));
     assert_eq!(read_head_response(&mut tls).status, 200);
     fixture.assert_app_received(&[ExpectedRequest::line("HEAD /v1/orders/42")]);
 }
@@ -89,15 +72,13 @@ fn accepts_only_http_1_0_and_1_1() {
         " HTTP/3",
         " HTTP/1",
     ];
-    fixture.assert_rejects_and_closes(400, &versions.map(version));
-    let mut tls = fixture.connect();
-    tls.send(version(" HTTP/1.0"));
+    fixture.assert_malformed(&versions.map(version));
+    let mut tls = fixture.send(version(" HTTP/1.0"));
     let head = read_head(&mut tls).unwrap();
     assert!(head.starts_with("HTTP/1.0 200 ") && !head.to_ascii_lowercase().contains("transfer-encoding"), "{head}");
     assert_eq!(read_until_closed(&mut tls), "GET /v1/orders/42 HTTP/1.1");
     // Load balancers send health checks like this one, without a `Host` header.
-    let mut tls = fixture.connect();
-    tls.send("GET /v1/orders/42 HTTP/1.0\r\n\r\n");
+    let mut tls = fixture.send("GET /v1/orders/42 HTTP/1.0\r\n\r\n");
     assert!(read_head(&mut tls).unwrap().starts_with("HTTP/1.0 200 "));
     fixture.assert_app_received(&[ExpectedRequest::order(), ExpectedRequest::order().host("service-a")]);
 }
@@ -106,7 +87,7 @@ fn accepts_only_http_1_0_and_1_1() {
 fn ignores_h2c_upgrade_offer() {
     let fixture = Fixture::start();
     let offer = "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n";
-    let h2c_request = get("/v1/orders/42", offer);
+    let h2c_request = get_order(offer);
     let mut tls = fixture.connect();
     for _ in 0..3 {
         let response = tls.round_trip(&h2c_request);
@@ -119,8 +100,7 @@ fn ignores_h2c_upgrade_offer() {
     assert_eq!(read_until_closed(&mut tls), "");
     let h2c_post = post(&format!("{offer}Content-Length: 5\r\n"), "hello");
     fixture.assert_app_received(&[ExpectedRequest::order()]);
-    let expected = ExpectedRequest::line("POST /v1/orders/42").header("content-length: 5").body("hello");
-    fixture.assert_serves(format!("{h2c_post}{ORDER_REQUEST}"), &[200, 200], &[expected, ExpectedRequest::order()]);
+    fixture.assert_forwards_pipelined(&h2c_post, ExpectedRequest::sized_post());
 }
 
 #[test]
@@ -128,20 +108,9 @@ fn strips_headers_named_in_connection() {
     let fixture = Fixture::start();
     let headers = "Connection: keep-alive, X-One ,x-two\r\nConnection: X-Forwarded-Client-Cert, X-Forwarded-For, Host, Content-Length\r\n\
         X-One: 1\r\nX-Two: 2\r\nx-two: 2\r\nX-Three: 3\r\nKeep-Alive: timeout=5\r\nContent-Length: 5\r\n";
-    fixture.assert_serves(
-        post(headers, &format!("hello{ORDER_REQUEST}")),
-        &[200, 200],
-        &[
-            ExpectedRequest::line("POST /v1/orders/42").header("content-length: 5").header("x-three: 3").body("hello"),
-            ExpectedRequest::order(),
-        ],
-    );
+    fixture.assert_forwards_pipelined(&post(headers, "hello"), ExpectedRequest::sized_post().header("x-three: 3"));
     let headers = "Connection: Transfer-Encoding, close\r\nTransfer-Encoding: chunked\r\n";
-    fixture.assert_serves(
-        post(headers, "5\r\nhello\r\n0\r\n\r\n"),
-        &[200],
-        &[ExpectedRequest::line("POST /v1/orders/42").header("transfer-encoding: chunked").body("hello|")],
-    );
+    fixture.assert_forwards(post(headers, "5\r\nhello\r\n0\r\n\r\n"), ExpectedRequest::chunked_post("hello|"));
 }
 
 #[test]
@@ -150,45 +119,28 @@ fn strips_proxy_and_reserved_headers() {
     let headers = "Proxy-Authorization: Basic dTpw\r\nProxy-Connection: keep-alive\r\nProxy-Authenticate: Basic\r\n\
         Proxy_Authorization: Basic dTpw\r\nProxy: http://evil.test\r\nTE: gzip, deflate\r\nX-Nova-Decision-Id: 1\r\n\
         X_NOVA_PEER: evil\r\nx-nova: evil\r\nX-Forwarded-Client-Cert: evil\r\nAuthorization: Bearer kept\r\n";
-    fixture.assert_serves(
-        get("/v1/orders/42", headers),
-        &[200],
-        &[ExpectedRequest::order().header("authorization: Bearer kept")],
-    );
-    fixture.assert_serves(
-        get("/v1/orders/42", "TE: gzip, trailers\r\nConnection: TE\r\n"),
-        &[200],
-        &[ExpectedRequest::order().header("te: trailers")],
-    );
+    fixture.assert_forwards(get_order(headers), ExpectedRequest::order().header("authorization: Bearer kept"));
+    let expected = ExpectedRequest::order().header("te: trailers");
+    fixture.assert_forwards(get_order("TE: gzip, trailers\r\nConnection: TE\r\n"), expected);
 }
 
 #[test]
 fn sends_100_continue_only_if_allowed() {
     let fixture = Fixture::start();
     let with_expect = |value: &str| post(&format!("Content-Length: 5\r\nExpect: {value}\r\n"), "hello");
-    fixture.assert_rejects_and_closes(
-        400,
-        &["200-ok", "", "100-continue, x", "x", "100 continue", "100-continue;q=1"].map(with_expect),
-    );
-    fixture.assert_rejects_and_closes(
-        400,
-        &[post("Expect: 100-continue\r\nExpect: 100-continue\r\nContent-Length: 5\r\n", "hello")],
-    );
+    let values = ["200-ok", "", "100-continue, x", "x", "100 continue", "100-continue;q=1"];
+    fixture.assert_malformed(&values.map(with_expect));
+    let duplicated = post("Expect: 100-continue\r\nExpect: 100-continue\r\nContent-Length: 5\r\n", "hello");
+    fixture.assert_malformed(&[duplicated]);
     let head = |method: &str| {
         format!("{method} /v1/orders/42 HTTP/1.1\r\n{HOST}Content-Length: 5\r\nExpect: 100-Continue\r\n\r\n")
     };
-    let mut tls = fixture.connect();
-    tls.send(head("DELETE"));
-    let response_head = read_head(&mut tls).unwrap();
-    assert!(
-        response_head.starts_with("HTTP/1.1 403 "),
-        "a denied request should not get 100 Continue: {response_head}"
-    );
-    let mut tls = fixture.connect();
-    tls.send(head("POST"));
+    let mut tls = fixture.send(head("DELETE"));
+    let denial = read_head(&mut tls).unwrap();
+    assert!(denial.starts_with("HTTP/1.1 403 "), "a denied request should not get 100 Continue: {denial}");
+    let mut tls = fixture.send(head("POST"));
     assert!(read_head(&mut tls).unwrap().starts_with("HTTP/1.1 100 "));
     tls.send("hello");
     assert_eq!(tls.read_response().unwrap().status, 200);
-    let expected = ExpectedRequest::line("POST /v1/orders/42").header("content-length: 5").body("hello");
-    fixture.assert_app_received(&[expected]);
+    fixture.assert_app_received(&[ExpectedRequest::sized_post()]);
 }

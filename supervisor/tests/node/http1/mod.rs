@@ -3,7 +3,7 @@
 
 mod attacks;
 mod authority;
-pub(crate) mod broken_responses;
+mod broken_responses;
 mod disclosure;
 mod headers;
 mod messages;

@@ -98,14 +98,11 @@ fn mutated_requests_cannot_bypass_policy() {
         let responses = read_until_closed(&mut tls);
         drop(tls);
         fixture.wait_until_idle();
-        let heads = std::mem::take(&mut *fixture.node.guest(POD_A).app.requests.lock().unwrap());
+        let heads = fixture.app().take_requests();
         arrived.set(arrived.get() + heads.len());
         for head in &heads {
-            prop_assert!(
-                is_authorized(head, &xfcc),
-                "{:?} was forwarded as {head:?}, responses: {responses:?}",
-                String::from_utf8_lossy(&bytes)
-            );
+            let sent = String::from_utf8_lossy(&bytes);
+            prop_assert!(is_authorized(head, &xfcc), "{sent:?} was forwarded as {head:?}, responses: {responses:?}");
         }
         Ok(())
     });
@@ -135,27 +132,22 @@ fn mutated_responses_cannot_poison_pool() {
     let mut runner =
         TestRunner::new(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() });
     let outcome = runner.run(&response_streams(), |bytes| {
-        fixture.clear_requests();
+        fixture.app().take_requests();
         serve_once(&fixture, &bytes, AfterResponse::ExpectNoReuse);
         let identity = fixture.node.svid("x");
         let mut tls = fixture.node.connect_mtls(Some(&identity), HTTPS_PORT).unwrap();
         // An incomplete response never finishes, so stop reading once all of it has had time to arrive.
         tls.tcp().set_read_timeout(Some(Duration::from_millis(300))).unwrap();
         tls.send(ORDER_REQUEST);
-        wait_until("the app receives the request", || !fixture.node.guest(POD_A).app.requests().is_empty());
+        wait_until("the app receives the request", || !fixture.app().requests().is_empty());
         let first = tls.read_response();
         if first.is_err() {
             drop(tls);
             fixture.wait_until_idle();
         }
         let next = fixture.node.connect_mtls(Some(&identity), HTTPS_PORT).unwrap().round_trip(ORDER_REQUEST);
-        prop_assert_eq!(
-            (next.status, next.text()),
-            (200, "honest".to_owned()),
-            "app sent {:?}, first response: {:?}",
-            bytes,
-            first
-        );
+        let is_honest = next.status == 200 && next.text() == "honest";
+        prop_assert!(is_honest, "app sent {bytes:?}, first response: {first:?}, next response: {next:?}");
         Ok(())
     });
     assert!(outcome.is_ok(), "{outcome:?}");
@@ -217,11 +209,8 @@ fn parse_leniently(text: &str) -> Option<(String, usize)> {
             let digits: String = text[consumed..line_end].chars().take_while(char::is_ascii_hexdigit).collect();
             let size = usize::from_str_radix(&digits, 16).unwrap_or(0);
             if size == 0 {
-                consumed = line_end
-                    + text[line_end..]
-                        .find("\r\n")
-                        .filter(|offset| *offset == 0)
-                        .map_or_else(|| text[line_end..].find("\n\r\n").map(|offset| offset + 3), |_| Some(2))?;
+                let trailers = &text[line_end..];
+                consumed = line_end + if trailers.starts_with("\r\n") { 2 } else { trailers.find("\n\r\n")? + 3 };
                 break;
             }
             consumed = line_end + size + text.get(line_end + size..)?.find('\n')? + 1;

@@ -1,10 +1,10 @@
 //! The path and method that policy evaluates are the ones that are forwarded (items 60 to 62 of the request smuggling
 //! checklist).
 
-use nova_testkit::{NodeOptions, POD_A, decision_input, has_fields, read_request};
+use nova_testkit::{NodeOptions, POD_A, decision_input, read_request};
 use serde_json::{Value, json};
 
-use super::support::{ExpectedRequest, Fixture, HOST, get};
+use super::support::{ExpectedRequest, Fixture, HOST, ORDER_REQUEST, get, get_order};
 
 /// Paths that servers interpret differently. Some resolve to `/v1/admin`, and others are invalid.
 const AMBIGUOUS_PATHS: &[&str] = &[
@@ -55,9 +55,7 @@ fn rejects_ambiguous_path_before_policy() {
     let fixture = Fixture::start();
     let cases: Vec<_> = AMBIGUOUS_PATHS.iter().map(|path| get(path, "")).collect();
     fixture.assert_denies(400, &cases);
-    let records = fixture
-        .node
-        .wait_for_records(cases.len(), |record| has_fields(record, &[("kind", "request"), ("reason", "bad_path")]));
+    let records = fixture.node.expect_records(cases.len(), &[("kind", "request"), ("reason", "bad_path")]);
     // Policy was not evaluated, and the invalid path does not appear in the audit log.
     assert!(
         records.iter().all(|record| decision_input(record).is_null() && record["path"] == "unparsed"),
@@ -77,7 +75,7 @@ fn rejects_encoded_slash_even_in_audit_mode() {
         let paths = ["/v1/orders/g%2fp", "/v1/orders%2f42", "/v1%2Forders/42"];
         fixture.assert_denies(400, &paths.map(|path| get(path, "")));
         let denial = [("kind", "request"), ("verdict", "deny"), ("reason", "escaped_slash")];
-        let records = fixture.node.wait_for_records(paths.len(), |record| has_fields(record, &denial));
+        let records = fixture.node.expect_records(paths.len(), &denial);
         // Policy was evaluated for this peer, on the normalized path.
         let encoded =
             |record: &Value| decision_input(record)["path"].as_str().is_some_and(|encoded| encoded.contains("%2F"));
@@ -90,6 +88,15 @@ fn rejects_encoded_slash_even_in_audit_mode() {
     }
 }
 
+/// Asserts that the target `sent` reaches the app as `forwarded`, and that policy evaluated the same path.
+#[track_caller]
+fn assert_evaluates_as_forwarded(fixture: &Fixture, sent: &str, forwarded: &str) {
+    fixture.assert_forwards(get(sent, ""), ExpectedRequest::line(&format!("GET {forwarded}")));
+    let path = forwarded.split('?').next().unwrap_or_default();
+    let record = fixture.node.expect_record(&[("kind", "request"), ("path", path)]);
+    assert_eq!(decision_input(&record)["path"], path, "{record}");
+}
+
 #[test]
 fn forwards_encoded_slash_when_allowed() {
     let fixture = start_with_rule_change(json!({"http": {"encoded_slash": true}}));
@@ -98,11 +105,7 @@ fn forwards_encoded_slash_when_allowed() {
         ("/v1/orders/g%2Fp/", "/v1/orders/g%2Fp/"),
         ("/v1/orders/42", "/v1/orders/42"),
     ] {
-        fixture.assert_serves(get(sent, ""), &[200], &[ExpectedRequest::line(&format!("GET {forwarded}"))]);
-        let path = forwarded.split('?').next().unwrap_or_default();
-        let records =
-            fixture.node.wait_for_records(1, |record| has_fields(record, &[("kind", "request"), ("path", path)]));
-        assert_eq!(decision_input(&records[0])["path"], path, "{records:#?}");
+        assert_evaluates_as_forwarded(&fixture, sent, forwarded);
     }
     // `%2F` is not a separator, so these paths are outside the prefix. Ambiguous paths are still rejected.
     fixture.assert_denies(403, &[get("/v1/orders%2F42", ""), get("/v1%2Forders/42", "")]);
@@ -118,7 +121,7 @@ fn names_rule_option_for_rejected_path() {
         for (reason, option, paths) in [percent, empty] {
             fixture.assert_denies(400, &paths.map(|path| get(path, "")));
             let denial = [("kind", "request"), ("verdict", "deny"), ("reason", reason)];
-            fixture.node.wait_for_records(paths.len(), |record| has_fields(record, &denial));
+            fixture.node.expect_records(paths.len(), &denial);
             let response = fixture.connect().round_trip(get(paths[0], ""));
             assert!(response.text().contains(option), "{response:?}");
         }
@@ -129,7 +132,7 @@ fn names_rule_option_for_rejected_path() {
 fn matches_every_path_interpretation() {
     let fixture = start_with_rule_change(json!({"http": {"encoded_percent": true, "empty_segments": true}}));
     for path in ["/v1/orders/ts=00%253A00/p", "/v1/orders/a//b///c//", "/v1/orders//%2520x?a=//%2520"] {
-        fixture.assert_serves(get(path, ""), &[200], &[ExpectedRequest::line(&format!("GET {path}"))]);
+        fixture.assert_forwards(get(path, ""), ExpectedRequest::line(&format!("GET {path}")));
     }
     // These paths match the prefix only after merging slashes, but every interpretation must match.
     fixture.assert_denies(403, &["/v1//orders/42", "//v1/orders/42", "/v1//orders//42"].map(|path| get(path, "")));
@@ -142,7 +145,7 @@ fn rejects_fragment() {
     let fixture = Fixture::start();
     let targets =
         ["/v1/orders/42#", "/v1/orders#/../admin", "/v1/orders/42?a#b", "http://service-a.t.nova/v1/orders/42#x"];
-    fixture.assert_rejects_and_closes(400, &targets.map(|target| get(target, "")));
+    fixture.assert_malformed(&targets.map(|target| get(target, "")));
 }
 
 #[test]
@@ -159,11 +162,7 @@ fn evaluates_path_as_forwarded() {
         ("/v1/orders/a%25", "/v1/orders/a%25"),
         ("/v1/orders/~a", "/v1/orders/~a"),
     ] {
-        fixture.assert_serves(get(sent, ""), &[200], &[ExpectedRequest::line(&format!("GET {forwarded}"))]);
-        let path = forwarded.split('?').next().unwrap_or_default();
-        let records =
-            fixture.node.wait_for_records(1, |record| has_fields(record, &[("kind", "request"), ("path", path)]));
-        assert_eq!(decision_input(&records[0])["path"], path, "{records:#?}");
+        assert_evaluates_as_forwarded(&fixture, sent, forwarded);
     }
 }
 
@@ -179,7 +178,7 @@ fn denies_method_override_header() {
         "X-Method-Override",
         "X.HTTP.Method.Override",
     ];
-    fixture.assert_denies(403, &names.map(|name| get("/v1/orders/42", &format!("{name}: DELETE\r\n"))));
+    fixture.assert_denies(403, &names.map(|name| get_order(&format!("{name}: DELETE\r\n"))));
 }
 
 #[test]
@@ -199,7 +198,7 @@ fn denies_method_override_parameter() {
     fixture.assert_denies(403, &queries.map(|query| get(&format!("/v1/orders/42?{query}"), "")));
     fixture.assert_denies(400, &[get("/v1/orders/42?_method%3dx=1&_method", "")]);
     let target = "/v1/orders/42?method=DELETE&my_method=x&a=_method";
-    fixture.assert_serves(get(target, ""), &[200], &[ExpectedRequest::line(&format!("GET {target}"))]);
+    fixture.assert_forwards(get(target, ""), ExpectedRequest::line(&format!("GET {target}")));
 }
 
 #[test]
@@ -208,8 +207,7 @@ fn always_rejects_trace_and_track() {
     let request =
         |method: &str| format!("{method} /v1/orders/42 HTTP/1.1\r\n{HOST}Authorization: Bearer SECRET\r\n\r\n");
     for method in ["TRACE", "TRACK", "trace", "Track", "connect", "Connect"] {
-        let mut tls = fixture.connect();
-        let response = tls.round_trip(request(method));
+        let response = fixture.connect().round_trip(request(method));
         assert_eq!(response.status, 400, "{method}: {response:?}");
         assert!(!format!("{}{}", response.head, response.text()).contains("SECRET"), "{response:?}");
         // Advice about the guest's proxy would not help a client of a service.
@@ -221,7 +219,7 @@ fn always_rejects_trace_and_track() {
     fixture.assert_app_received(&[]);
     // Confirm that the rule does allow any other method.
     let expected = ExpectedRequest::line("PURGE /v1/orders/42").header("authorization: Bearer SECRET");
-    fixture.assert_serves(request("PURGE"), &[200], &[expected]);
+    fixture.assert_forwards(request("PURGE"), expected);
 }
 
 #[test]
@@ -234,7 +232,7 @@ fn relays_redirect_without_following() {
         }
     });
     let mut tls = fixture.connect();
-    let response = tls.round_trip(get("/v1/orders/42", ""));
+    let response = tls.round_trip(ORDER_REQUEST);
     assert_eq!((response.status, response.header("location").as_deref()), (302, Some("/v1/admin")));
     assert_eq!(tls.round_trip(get("/v1/admin", "")).status, 403);
     fixture.assert_app_received(&[ExpectedRequest::order()]);

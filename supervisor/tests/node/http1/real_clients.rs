@@ -2,12 +2,16 @@
 
 use std::io::{Read, Write};
 
-use nova_testkit::{AppLog, GuestStream, NodeOptions, POD_A, decision_input, header, read_head};
-use serde_json::json;
+use nova_testkit::{AppLog, GuestStream, NodeOptions, POD_A, decision_input, header, read_head, read_response_with};
+use serde_json::{Value, json};
 
-use super::broken_responses::{AfterResponse, ClientResult, check_response};
-use super::smuggling::{SMUGGLED, post};
-use super::support::{ExpectedRequest, Fixture, HOST, ORDER_REQUEST, get, read_until_closed};
+use super::broken_responses::AfterResponse::{AllowReuse, ExpectNoReuse};
+use super::broken_responses::ClientResult::{Complete, Truncated};
+use super::broken_responses::check_response;
+use super::support::{
+    ExpectedRequest, Fixture, HOST, ORDER_REQUEST, SMUGGLED, get, get_order, post, read_head_response,
+    read_until_closed,
+};
 
 /// Starts a fixture that allows every method, including those that rarely have a body.
 fn start_with_all_methods() -> Fixture {
@@ -21,22 +25,16 @@ fn forwards_unusual_body_then_closes() {
         let head = format!("{method} /v1/orders/_search HTTP/1.1\r\n{HOST}");
         let base_request =
             || ExpectedRequest::line(&format!("{method} /v1/orders/_search")).header("connection: close");
-        let sized = format!("{head}Content-Length: 5\r\n\r\nhello{ORDER_REQUEST}");
-        let expected = base_request().header("content-length: 5").body("hello");
-        fixture.assert_serves(sized, &[200, 200], &[expected, ExpectedRequest::order()]);
-        let chunked =
-            format!("{head}Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n1\r\n!\r\n0\r\n\r\n{ORDER_REQUEST}");
-        let expected = base_request().header("transfer-encoding: chunked").body("hello!|");
-        fixture.assert_serves(chunked, &[200, 200], &[expected, ExpectedRequest::order()]);
+        let sized = format!("{head}Content-Length: 5\r\n\r\nhello");
+        fixture.assert_forwards_pipelined(&sized, base_request().header("content-length: 5").body("hello"));
+        let chunked = format!("{head}Transfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n1\r\n!\r\n0\r\n\r\n");
+        fixture
+            .assert_forwards_pipelined(&chunked, base_request().header("transfer-encoding: chunked").body("hello!|"));
     }
-    let mut tls = fixture.connect();
-    tls.send(format!("HEAD /v1/orders/42 HTTP/1.1\r\n{HOST}Content-Length: 5\r\n\r\nhello"));
-    assert_eq!(super::support::read_head_response(&mut tls).status, 200);
-    let expected = ExpectedRequest::line("HEAD /v1/orders/42")
-        .header("connection: close")
-        .header("content-length: 5")
-        .body("hello");
-    fixture.assert_app_received(&[expected]);
+    let mut tls = fixture.send(format!("HEAD /v1/orders/42 HTTP/1.1\r\n{HOST}Content-Length: 5\r\n\r\nhello"));
+    assert_eq!(read_head_response(&mut tls).status, 200);
+    let expected = ExpectedRequest::line("HEAD /v1/orders/42").header("connection: close").header("content-length: 5");
+    fixture.assert_app_received(&[expected.body("hello")]);
 }
 
 /// Serves requests without reading their bodies, as many servers do for GET. Any body is parsed as the next request
@@ -63,17 +61,13 @@ fn unread_get_body_is_not_smuggled() {
             format!("Content-Length: {length}\r\n\r\n{SMUGGLED}"),
             format!("Transfer-Encoding: chunked\r\n\r\n{length:x}\r\n{SMUGGLED}\r\n0\r\n\r\n"),
         ] {
-            let mut tls = fixture.connect();
-            tls.send(format!("{method} /v1/orders/42 HTTP/1.1\r\n{HOST}{framed_body}"));
-            let status = match method {
-                "HEAD" => super::support::read_head_response(&mut tls).status,
-                _ => tls.read_response().unwrap().status,
-            };
+            let mut tls = fixture.send(format!("{method} /v1/orders/42 HTTP/1.1\r\n{HOST}{framed_body}"));
+            let status = read_response_with(&mut tls, method == "HEAD").unwrap().status;
             assert_eq!(status, 200, "{method}");
             assert_eq!(fixture.connect().round_trip(ORDER_REQUEST).status, 200, "{method}");
             drop(tls);
             fixture.wait_until_idle();
-            let requests = std::mem::take(&mut *fixture.node.guest(POD_A).app.requests.lock().unwrap());
+            let requests = fixture.app().take_requests();
             assert!(requests.len() == 2 && !requests.concat().contains("SMUGGLED"), "{method}: {requests:#?}");
         }
     }
@@ -139,8 +133,8 @@ fn rejects_non_ascii_framing_headers() {
             [request_with(name, b"close\xe9"), request_with(name, b"\xa05"), request_with(name, b"chunked\xff")]
         })
         .collect();
-    fixture.assert_rejects_and_closes(400, &cases);
-    fixture.assert_rejects_and_closes(400, &[b"GET /v1/orders/42 HTTP/1.1\r\nHost: service-\xe0.t.nova\r\n\r\n"]);
+    fixture.assert_malformed(&cases);
+    fixture.assert_malformed(&[b"GET /v1/orders/42 HTTP/1.1\r\nHost: service-\xe0.t.nova\r\n\r\n"]);
 }
 
 #[test]
@@ -160,7 +154,7 @@ fn percent_encodes_raw_path_characters() {
     ] {
         let host = if sent.starts_with('/') { "service-a.t.nova" } else { "service-a.t.nova:8443" };
         let request = format!("GET {sent} HTTP/1.1\r\nHost: {host}\r\n\r\n");
-        fixture.assert_serves(request, &[200], &[ExpectedRequest::line(&format!("GET {forwarded}")).host(host)]);
+        fixture.assert_forwards(request, ExpectedRequest::line(&format!("GET {forwarded}")).host(host));
         paths.push(forwarded.split('?').next().unwrap_or_default().to_owned());
     }
     let records = fixture.node.wait_for_records(paths.len(), |record| record["kind"] == "request");
@@ -202,10 +196,9 @@ fn preserves_query_bytes() {
         assert_eq!(tls.read_response().unwrap().text(), "GET /v1/orders/42 HTTP/1.1");
         assert_eq!(tls.read_response().unwrap().text(), format!("GET /v1/orders/7?{query} HTTP/1.1"));
     }
-    fixture.clear_requests();
+    fixture.app().take_requests();
     let targets: [&[u8]; 6] = [b"?a#b", b"?a b", b"?a\tb", b"?a\x7f", b"?caf\xc3\xa9", b"?\xc2\xa2"];
-    fixture.assert_rejects_and_closes(
-        400,
+    fixture.assert_malformed(
         &targets.map(|query| [b"GET /v1/orders/42", query, b" HTTP/1.1\r\n", HOST.as_bytes(), b"\r\n"].concat()),
     );
 }
@@ -222,7 +215,7 @@ fn drops_dot_and_rejects_dot_dot() {
         ("/v1/orders/./", "/v1/orders/"),
         ("/v1/orders/.a/a./...", "/v1/orders/.a/a./..."),
     ] {
-        fixture.assert_serves(get(sent, ""), &[200], &[ExpectedRequest::line(&format!("GET {forwarded}"))]);
+        fixture.assert_forwards(get(sent, ""), ExpectedRequest::line(&format!("GET {forwarded}")));
     }
     let rejected = [
         "/v1/orders/./../admin",
@@ -242,25 +235,16 @@ fn drops_dot_and_rejects_dot_dot() {
 #[test]
 fn normalizes_framing_headers() {
     let fixture = Fixture::start();
-    let sized = || ExpectedRequest::line("POST /v1/orders/42").header("content-length: 5").body("hello");
     for value in [" 5 ", " 5\t", "  5", "\t5", "5", " 5 \t "] {
-        fixture.assert_serves(
-            post(&format!("Content-Length:{value}\r\n"), &format!("hello{ORDER_REQUEST}")),
-            &[200, 200],
-            &[sized(), ExpectedRequest::order()],
-        );
+        let request = post(&format!("Content-Length:{value}\r\n"), "hello");
+        fixture.assert_forwards_pipelined(&request, ExpectedRequest::sized_post());
     }
-    let chunked = || ExpectedRequest::line("POST /v1/orders/42").header("transfer-encoding: chunked").body("hello|");
     for value in [" Chunked", " CHUNKED ", "chunked", "\tchunked\t", "  chunked"] {
-        let body = format!("5\r\nhello\r\n0\r\n\r\n{ORDER_REQUEST}");
-        fixture.assert_serves(
-            post(&format!("Transfer-Encoding:{value}\r\n"), &body),
-            &[200, 200],
-            &[chunked(), ExpectedRequest::order()],
-        );
+        let request = post(&format!("Transfer-Encoding:{value}\r\n"), "5\r\nhello\r\n0\r\n\r\n");
+        fixture.assert_forwards_pipelined(&request, ExpectedRequest::chunked_post("hello|"));
     }
     let invalid = ["5 5", "5\x0b", "5,", "+5 ", " 5 x"];
-    fixture.assert_rejects_and_closes(400, &invalid.map(|value| post(&format!("Content-Length:{value}\r\n"), "hello")));
+    fixture.assert_malformed(&invalid.map(|value| post(&format!("Content-Length:{value}\r\n"), "hello")));
 }
 
 #[test]
@@ -268,28 +252,24 @@ fn allows_override_with_same_method() {
     let fixture = Fixture::start();
     for (name, value) in [("X-HTTP-Method-Override", "GET"), ("x-http-method", "get"), ("X-Method-Override", " GET ")] {
         let header_line = format!("{}: {}", name.to_lowercase(), value.trim());
-        fixture.assert_serves(
-            get("/v1/orders/42", &format!("{name}:{value}\r\n")),
-            &[200],
-            &[ExpectedRequest::order().header(&header_line)],
-        );
+        fixture
+            .assert_forwards(get_order(&format!("{name}:{value}\r\n")), ExpectedRequest::order().header(&header_line));
     }
     for query in
         ["_method=GET", "a=1&_method=get", "_method=%47ET", "X-HTTP-Method-Override=GET", "_method=GET&_method=GET"]
     {
         let target = format!("/v1/orders/42?{query}");
-        fixture.assert_serves(get(&target, ""), &[200], &[ExpectedRequest::line(&format!("GET {target}"))]);
+        fixture.assert_forwards(get(&target, ""), ExpectedRequest::line(&format!("GET {target}")));
     }
-    let request_with = |fields: &str| get("/v1/orders/42", fields);
     fixture.assert_denies(
         400,
-        &[request_with("X-HTTP-Method-Override: GET, DELETE\r\n"), get("/v1/orders/42?_method=GET%20;DELETE", "")],
+        &[get_order("X-HTTP-Method-Override: GET, DELETE\r\n"), get("/v1/orders/42?_method=GET%20;DELETE", "")],
     );
     fixture.assert_denies(
         403,
         &[
-            request_with("X-HTTP-Method-Override: GET\r\nX-HTTP-Method-Override: DELETE\r\n"),
-            request_with("X-HTTP-Method-Override: GET\r\nX_HTTP_Method: DELETE\r\n"),
+            get_order("X-HTTP-Method-Override: GET\r\nX-HTTP-Method-Override: DELETE\r\n"),
+            get_order("X-HTTP-Method-Override: GET\r\nX_HTTP_Method: DELETE\r\n"),
             get("/v1/orders/42?_method=GET&_method=DELETE", ""),
         ],
     );
@@ -307,12 +287,7 @@ fn strips_response_chunk_extensions() {
         "0000000000000000000005\r\nhello\r\n0\r\n\r\n",
         "5;\r\nhello\r\n0\r\n\r\n",
     ] {
-        check_response(
-            &fixture,
-            &chunked_response(body),
-            AfterResponse::AllowReuse,
-            ClientResult::Complete(200, "hello"),
-        );
+        check_response(&fixture, &chunked_response(body), AllowReuse, Complete(200, "hello"));
     }
     // Send more extension bytes than a parser with a cumulative limit would accept.
     let long_body = format!("{}0\r\n\r\n", "1;signature=0123456789abcdef0123456789abcdef\r\nx\r\n".repeat(2000));
@@ -331,22 +306,17 @@ fn strips_response_chunk_extensions() {
         " 5\r\nhello\r\n0\r\n\r\n",
         "5;\x01\r\nhello\r\n0\r\n\r\n",
     ] {
-        check_response(&fixture, &chunked_response(body), AfterResponse::ExpectNoReuse, ClientResult::Truncated);
+        check_response(&fixture, &chunked_response(body), ExpectNoReuse, Truncated);
     }
 }
 
 /// Sends a request that must be rejected, and returns the problem's `detail` and the matching audit record.
-fn send_rejected(fixture: &Fixture, request: impl AsRef<[u8]>) -> (String, serde_json::Value) {
-    let mut tls = fixture.connect();
-    tls.send(&request);
+fn send_rejected(fixture: &Fixture, request: &str) -> (String, Value) {
+    let mut tls = fixture.send(request);
     let response = tls.read_response().unwrap();
-    let problem: serde_json::Value = serde_json::from_slice(&response.body).unwrap();
+    let problem: Value = serde_json::from_slice(&response.body).unwrap();
     let id = response.decision_id();
-    assert_eq!(
-        (&problem["decision_id"], &problem["status"]),
-        (&id.clone().into(), &response.status.into()),
-        "{problem}"
-    );
+    assert!(problem["decision_id"] == id && problem["status"] == response.status, "{problem}");
     drop(tls);
     let record = fixture.node.wait_for_record(|record| record["decision_id"] == *id);
     assert_eq!(record["fault"], problem["detail"], "{record}");
@@ -357,47 +327,38 @@ fn send_rejected(fixture: &Fixture, request: impl AsRef<[u8]>) -> (String, serde
 #[test]
 fn reports_fault_to_client_and_audit_log() {
     let fixture = Fixture::start();
-    let request_with = |fields: &str| get("/v1/orders/42", fields);
-    let cases: [(Vec<u8>, &str, &[&str]); 24] = [
-        (request_with("X-Note: SECRET\x01\r\n").into(), "control_byte", &["X-Note", "0x01", "character 7"]),
-        (request_with("X-Note: a\rb\r\n").into(), "bare_cr", &["X-Note", "character 2"]),
-        (request_with("X-Fine: a\r\nX-Note: SECRET\n").into(), "bare_lf", &["X-Note", "LF"]),
-        (request_with("X-Note : SECRET\r\n").into(), "space_before_colon", &["X-Note", "colon"]),
-        (request_with("X-Note: a\r\n SECRET\r\n").into(), "obs_fold", &["line 4"]),
-        (request_with("X-N\u{f6}te: a\r\n").into(), "non_ascii", &["line 3", "0xC3"]),
-        (request_with("X Note: a\r\n").into(), "bad_header_name", &["line 3"]),
-        (request_with("Content_Length: 5\r\n").into(), "bad_header_name", &["Content_Length"]),
-        (request_with("Host: other\r\n").into(), "duplicate_host", &["Host"]),
+    let cases: [(String, &str, &[&str]); 24] = [
+        (get_order("X-Note: SECRET\x01\r\n"), "control_byte", &["X-Note", "0x01", "character 7"]),
+        (get_order("X-Note: a\rb\r\n"), "bare_cr", &["X-Note", "character 2"]),
+        (get_order("X-Fine: a\r\nX-Note: SECRET\n"), "bare_lf", &["X-Note", "LF"]),
+        (get_order("X-Note : SECRET\r\n"), "space_before_colon", &["X-Note", "colon"]),
+        (get_order("X-Note: a\r\n SECRET\r\n"), "obs_fold", &["line 4"]),
+        (get_order("X-N\u{f6}te: a\r\n"), "non_ascii", &["line 3", "0xC3"]),
+        (get_order("X Note: a\r\n"), "bad_header_name", &["line 3"]),
+        (get_order("Content_Length: 5\r\n"), "bad_header_name", &["Content_Length"]),
+        (get_order("Host: other\r\n"), "duplicate_host", &["Host"]),
+        (get_order("Content-Length: 5\r\nContent-Length: 5\r\n"), "duplicate_content_length", &["Content-Length"]),
+        (get_order("Content-Length: SECRET\r\n"), "bad_content_length", &["Content-Length"]),
+        (get_order("Transfer-Encoding: SECRET\r\n"), "bad_transfer_encoding", &["Transfer-Encoding", "chunked"]),
+        (get_order("Expect: SECRET\r\n"), "bad_expect", &["Expect"]),
+        (get_order(&"X: y\r\n".repeat(101)), "too_many_headers", &["100"]),
         (
-            request_with("Content-Length: 5\r\nContent-Length: 5\r\n").into(),
-            "duplicate_content_length",
-            &["Content-Length"],
-        ),
-        (request_with("Content-Length: SECRET\r\n").into(), "bad_content_length", &["Content-Length"]),
-        (
-            request_with("Transfer-Encoding: SECRET\r\n").into(),
-            "bad_transfer_encoding",
-            &["Transfer-Encoding", "chunked"],
-        ),
-        (request_with("Expect: SECRET\r\n").into(), "bad_expect", &["Expect"]),
-        (request_with(&"X: y\r\n".repeat(101)).into(), "too_many_headers", &["100"]),
-        (
-            request_with(&format!("X: y\r\nCookie: {}\r\n", "SECRET".repeat(12_000))).into(),
+            get_order(&format!("X: y\r\nCookie: {}\r\n", "SECRET".repeat(12_000))),
             "head_too_large",
             &["65536", "Cookie"],
         ),
-        (get("/v1/orders/caf\u{e9}", "").into(), "non_ascii", &["request line", "0xC3", "character 19"]),
-        (get("/v1/orders/42#SECRET", "").into(), "fragment_in_target", &["#", "character 18"]),
-        (b"GET /v1/orders/42 HTTP/1.1\r\n\r\n".into(), "missing_host", &["Host"]),
-        (get("/v1/orders/a/../b", "").into(), "dot_segment", &["path", "character 14"]),
-        (get("/v1/orders/a%2F/b", "").into(), "empty_segment", &["path", "character 12"]),
-        (get("/v1/orders/a\\b", "").into(), "forbidden_byte", &["path", "\\", "character 13"]),
-        (get("/v1/orders/a%00b", "").into(), "escaped_control", &["path", "character 13"]),
-        (request_with("X-HTTP-Method-Override: SECRET\r\n").into(), "", &["x-http-method-override"]),
-        (get("/v1/orders/42?_method=SECRET", "").into(), "", &["_method"]),
+        (get("/v1/orders/caf\u{e9}", ""), "non_ascii", &["request line", "0xC3", "character 19"]),
+        (get("/v1/orders/42#SECRET", ""), "fragment_in_target", &["#", "character 18"]),
+        ("GET /v1/orders/42 HTTP/1.1\r\n\r\n".into(), "missing_host", &["Host"]),
+        (get("/v1/orders/a/../b", ""), "dot_segment", &["path", "character 14"]),
+        (get("/v1/orders/a%2F/b", ""), "empty_segment", &["path", "character 12"]),
+        (get("/v1/orders/a\\b", ""), "forbidden_byte", &["path", "\\", "character 13"]),
+        (get("/v1/orders/a%00b", ""), "escaped_control", &["path", "character 13"]),
+        (get_order("X-HTTP-Method-Override: SECRET\r\n"), "", &["x-http-method-override"]),
+        (get("/v1/orders/42?_method=SECRET", ""), "", &["_method"]),
     ];
     for (request, detail, parts) in cases {
-        let context = String::from_utf8_lossy(&request).chars().take(200).collect::<String>();
+        let context = request.chars().take(200).collect::<String>();
         let (text, record) = send_rejected(&fixture, &request);
         assert!(parts.iter().all(|part| text.contains(part)), "{context:?}: {text:?} is missing one of {parts:?}");
         assert!(!text.contains("SECRET") && !record.to_string().contains("SECRET"), "{context:?}: {record}");
@@ -405,11 +366,10 @@ fn reports_fault_to_client_and_audit_log() {
     }
     // An error in the body, after the head has been forwarded.
     let chunked = post("Transfer-Encoding: chunked\r\n", "5\r\nhello\r\nSECRET\r\n");
-    let (text, record) = send_rejected(&fixture, chunked);
+    let (text, record) = send_rejected(&fixture, &chunked);
     assert!(text.contains("chunk") && record["detail"] == "bad_chunk", "{record}");
     // Input that is not HTTP at all.
-    let mut tls = fixture.connect();
-    tls.send(b"\x16\x03\x01SECRET\r\n");
+    let mut tls = fixture.send(b"\x16\x03\x01SECRET\r\n");
     let response = tls.read_response().unwrap();
     assert!(response.status == 400 && !response.text().contains("SECRET"), "{response:?}");
     assert_eq!(read_until_closed(&mut tls), "");

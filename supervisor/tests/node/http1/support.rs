@@ -1,16 +1,21 @@
 //! Fixture for the HTTP/1 tests: an authorized client and an app that records every byte it receives.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 
 use nova_supervisor::identity::IssuedCertificate;
 use nova_testkit::{
-    AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, TlsClient, read_request, read_response_with, wait_until,
+    AppLog, GuestStream, HTTPS_PORT, HttpResponse, Node, NodeOptions, POD_A, TlsClient, read_request,
+    read_response_with,
 };
 
 pub(crate) const HOST: &str = "Host: service-a.t.nova\r\n";
 pub(crate) const ORDER_REQUEST: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 /// The start of a POST head, without framing headers.
 pub(crate) const POST_HEAD: &str = "POST /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n";
+pub(crate) const CHUNKED_HEAD: &str =
+    "POST /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\nTransfer-Encoding: chunked\r\n\r\n";
+/// A request that a server would execute if it disagreed about where the enclosing message ends.
+pub(crate) const SMUGGLED: &str = "GET /v1/orders/SMUGGLED HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 
 /// Marks a recorded request that the app received only in part.
 const PARTIAL_PREFIX: &str = "PART OF ";
@@ -18,6 +23,15 @@ const PARTIAL_PREFIX: &str = "PART OF ";
 /// Builds a GET request for `target` with additional header lines.
 pub(crate) fn get(target: &str, headers: &str) -> String {
     format!("GET {target} HTTP/1.1\r\n{HOST}{headers}\r\n")
+}
+
+/// Builds [`ORDER_REQUEST`] with additional header lines.
+pub(crate) fn get_order(headers: &str) -> String {
+    get("/v1/orders/42", headers)
+}
+
+pub(crate) fn post(headers: &str, body: &str) -> String {
+    format!("{POST_HEAD}{headers}\r\n{body}")
 }
 
 pub(crate) struct Fixture {
@@ -30,8 +44,8 @@ impl Fixture {
         Self::with(NodeOptions::default())
     }
 
-    pub(crate) fn with(plan: NodeOptions) -> Self {
-        let node = Node::start_with(plan);
+    pub(crate) fn with(options: NodeOptions) -> Self {
+        let node = Node::start_with(options);
         node.guest(POD_A).serve(serve_and_record);
         let x = node.svid("x");
         Self { node, x }
@@ -41,13 +55,28 @@ impl Fixture {
         self.node.connect_mtls(Some(&self.x), HTTPS_PORT).unwrap()
     }
 
+    /// Sends `bytes` on a new connection.
+    pub(crate) fn send(&self, bytes: impl AsRef<[u8]>) -> TlsClient {
+        let mut client = self.connect();
+        client.send(bytes);
+        client
+    }
+
+    pub(crate) fn app(&self) -> &AppLog {
+        &self.node.guest(POD_A).app
+    }
+
+    #[track_caller]
+    pub(crate) fn assert_malformed(&self, cases: &[impl AsRef<[u8]>]) {
+        self.assert_rejects_and_closes(400, cases);
+    }
+
     /// Asserts that each case gets `status`, closes the connection and never reaches the app.
     #[track_caller]
     pub(crate) fn assert_rejects_and_closes(&self, status: u16, cases: &[impl AsRef<[u8]>]) {
         for case in cases {
             let context = String::from_utf8_lossy(case.as_ref());
-            let mut tls = self.connect();
-            tls.send(case);
+            let mut tls = self.send(case);
             let response = tls.read_response().unwrap_or_else(|error| panic!("{context:?}: {error}"));
             assert_eq!(response.status, status, "{context:?}: {response:?}");
             assert_eq!(read_until_closed(&mut tls), "", "{context:?}: unexpected bytes after the rejection");
@@ -70,32 +99,41 @@ impl Fixture {
         }
     }
 
-    /// Asserts that a valid `head` followed by each invalid body gets a 400, and that the app never receives a complete
-    /// request.
+    /// Asserts that each invalid chunked body gets a 400, and that the app never receives a complete request.
     #[track_caller]
-    pub(crate) fn assert_rejects_body(&self, head: &str, bodies: &[&str]) {
+    pub(crate) fn assert_rejects_chunks(&self, bodies: &[&str]) {
         for body in bodies {
-            let mut tls = self.connect();
-            tls.send(format!("{head}{body}"));
+            let mut tls = self.send(format!("{CHUNKED_HEAD}{body}"));
             let response = tls.read_response().unwrap_or_else(|error| panic!("{body:?}: {error}"));
             assert_eq!(response.status, 400, "{body:?}: {response:?}");
             drop(tls);
             self.wait_until_idle();
-            let requests = self.node.guest(POD_A).app.requests();
+            let requests = self.app().requests();
             let is_partial = |request: &String| request.starts_with(PARTIAL_PREFIX) && !request.contains("SMUGGLED");
             assert!(requests.iter().all(is_partial), "{body:?}: the app received {requests:?}");
         }
         self.node.guest(POD_A).wait_idle();
-        self.clear_requests();
+        self.app().take_requests();
         self.assert_still_serves();
+    }
+
+    /// Asserts that `request` gets a 200 and reaches the app as `expected`.
+    #[track_caller]
+    pub(crate) fn assert_forwards(&self, request: impl AsRef<[u8]>, expected: ExpectedRequest) {
+        self.assert_serves(request, &[200], &[expected]);
+    }
+
+    /// Like [`Self::assert_forwards`], and asserts that a request pipelined after it is served too.
+    #[track_caller]
+    pub(crate) fn assert_forwards_pipelined(&self, request: &str, expected: ExpectedRequest) {
+        self.assert_serves(format!("{request}{ORDER_REQUEST}"), &[200, 200], &[expected, ExpectedRequest::order()]);
     }
 
     /// Sends `bytes` in one write, then asserts the response statuses in order and the exact requests that the app
     /// received.
     #[track_caller]
     pub(crate) fn assert_serves(&self, bytes: impl AsRef<[u8]>, statuses: &[u16], expected: &[ExpectedRequest]) {
-        let mut tls = self.connect();
-        tls.send(&bytes);
+        let mut tls = self.send(&bytes);
         let context = String::from_utf8_lossy(bytes.as_ref());
         for (index, status) in statuses.iter().enumerate() {
             let response = tls.read_response().unwrap_or_else(|error| panic!("{context:?}, response {index}: {error}"));
@@ -118,19 +156,15 @@ impl Fixture {
     /// No request may be in flight.
     #[track_caller]
     pub(crate) fn assert_app_received(&self, expected: &[ExpectedRequest]) {
-        let requests = std::mem::take(&mut *self.node.guest(POD_A).app.requests.lock().unwrap());
+        let requests = self.app().take_requests();
         let actual: Vec<_> = requests.iter().map(|raw| ExpectedRequest::parse(raw)).collect();
         let expected: Vec<_> =
             expected.iter().map(|expected| expected.clone().with_proxy_headers(&self.xfcc(), &self.node)).collect();
         assert_eq!(actual, expected, "the app received: {requests:#?}");
     }
 
-    pub(crate) fn clear_requests(&self) {
-        self.node.guest(POD_A).app.requests.lock().unwrap().clear();
-    }
-
     pub(crate) fn wait_until_idle(&self) {
-        wait_until("all connections are closed", || self.node.open_connections("service-a") == 0);
+        self.node.wait_idle(&["service-a"]);
     }
 
     /// Returns the `X-Forwarded-Client-Cert` value that the app should receive.
@@ -157,6 +191,16 @@ impl ExpectedRequest {
 
     pub(crate) fn order() -> Self {
         Self::line("GET /v1/orders/42")
+    }
+
+    /// Expects a POST whose body is `hello`, with `Content-Length`.
+    pub(crate) fn sized_post() -> Self {
+        Self::line("POST /v1/orders/42").header("content-length: 5").body("hello")
+    }
+
+    /// Expects a chunked POST. `body` has the form `data|trailers`.
+    pub(crate) fn chunked_post(body: &str) -> Self {
+        Self::line("POST /v1/orders/42").header("transfer-encoding: chunked").body(body)
     }
 
     pub(crate) fn header(mut self, header: &str) -> Self {
@@ -208,7 +252,7 @@ fn decode_chunked(chunks: &str) -> String {
 }
 
 /// Responds to each request with its request line and records the raw bytes, including those of partial requests.
-pub(crate) fn serve_and_record(mut link: GuestStream, app: &AppLog) {
+fn serve_and_record(mut link: GuestStream, app: &AppLog) {
     loop {
         let mut tee = Tee { inner: &mut link, captured: Vec::new() };
         let is_complete = read_request(&mut tee).is_ok();
@@ -245,19 +289,14 @@ impl Read for Tee<'_> {
 /// Reads until the connection closes, cleanly or not.
 pub(crate) fn read_until_closed(reader: &mut impl Read) -> String {
     let mut received = Vec::new();
-    let mut buf = [0; 4096];
-    loop {
-        match reader.read(&mut buf) {
-            Ok(read @ 1..) => received.extend_from_slice(&buf[..read]),
-            Err(error) if matches!(error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut) => {
-                panic!("the connection stayed open after {:?}", String::from_utf8_lossy(&received))
-            }
-            Ok(0) | Err(_) => return String::from_utf8_lossy(&received).into_owned(),
-        }
-    }
+    let result = reader.read_to_end(&mut received).map_err(|error| error.kind());
+    let received = String::from_utf8_lossy(&received).into_owned();
+    let timed_out = matches!(result, Err(ErrorKind::WouldBlock | ErrorKind::TimedOut));
+    assert!(!timed_out, "the connection stayed open after {received:?}");
+    received
 }
 
 /// Reads the response to a HEAD request.
-pub(crate) fn read_head_response(reader: &mut impl Read) -> nova_testkit::HttpResponse {
+pub(crate) fn read_head_response(reader: &mut impl Read) -> HttpResponse {
     read_response_with(reader, true).unwrap()
 }

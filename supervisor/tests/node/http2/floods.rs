@@ -8,25 +8,21 @@ use std::net::TcpStream;
 
 use nova_testkit::h2::{
     CANCEL, CONTINUATION, DATA, END_HEADERS, ENHANCE_YOUR_CALM, Event, H2Conn, HEADERS, PING, PREFACE, PRIORITY,
-    RST_STREAM, SETTINGS, WINDOW_UPDATE, encode_frame, request_headers,
+    REFUSED_STREAM, RST_STREAM, SETTINGS, WINDOW_UPDATE, encode_frame, find_field, request_headers,
 };
-use nova_testkit::{self, Node, NodeOptions, POD_A, TlsClient, has_fields, wait_until};
-use serde_json::Value;
+use nova_testkit::{Node, NodeOptions, POD_A, TlsClient, assert_fields, hpack_encode, read_request, wait_until};
 
-use super::support::{self, connect_plaintext};
-
-const REFUSED_STREAM: u32 = 7;
+use super::support::{self, connect_plaintext, head_with};
 
 /// Returns the node options with an additional rule for a bystander endpoint.
-fn plan() -> NodeOptions {
-    let plan = support::plan();
+fn options() -> NodeOptions {
     let rule = "  - id: x-to-b
     tenant: t
     from: {workload: x}
     to: {workload: b, port: https}
     http: {methods: [GET], paths: ['/**']}
 ";
-    NodeOptions { rules: format!("{}{rule}", plan.rules), ..plan }
+    support::options().with_rules(rule)
 }
 
 fn connect(node: &Node) -> H2Conn<TcpStream> {
@@ -35,7 +31,7 @@ fn connect(node: &Node) -> H2Conn<TcpStream> {
 
 /// Asserts that another workload on the node still serves requests.
 fn assert_bystander_serves(node: &Node) {
-    let address = format!("{}:8443", node.ip(31));
+    let address = node.addr(31, 8443);
     let mut tls = TlsClient::connect(&node.ip(99), &address, Some(&node.svid("x"))).unwrap();
     assert_eq!(tls.round_trip("GET / HTTP/1.1\r\nHost: b.t.nova\r\n\r\n").status, 200);
 }
@@ -58,13 +54,13 @@ fn flood(h2: &mut H2Conn<TcpStream>, bytes: &[u8], times: usize) {
 fn assert_enhance_your_calm(node: &Node, mut h2: H2Conn<TcpStream>, details: &[&str]) {
     assert_eq!(h2.read_goaway(), Some(ENHANCE_YOUR_CALM), "{details:?}");
     drop(h2);
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("dest_host", "plain")]));
+    let record = node.expect_record(&[("kind", "connection"), ("dest_host", "plain")]);
     let detail = record["detail"].as_str().unwrap_or_default();
     // Requests sent before the flood may have been served.
     let is_failure = record["verdict"] == "deny" || record["verdict"] == "error";
     assert!(details.contains(&detail) && is_failure && record["reason"] == "malformed", "{record}");
     assert_bystander_serves(node);
-    wait_until("all connections are closed", || node.open_connections("service-a") == 0);
+    node.wait_idle(&["service-a"]);
 }
 
 #[test]
@@ -80,7 +76,7 @@ fn stops_control_frame_floods() {
         (encode_frame(0xee, 0, 0, &[]), "control_flood"),
     ];
     for (bytes, detail) in floods {
-        let node = Node::start_with(plan());
+        let node = Node::start_with(options());
         let mut h2 = connect(&node);
         flood(&mut h2, &bytes, 20_000);
         assert_enhance_your_calm(&node, h2, &[detail]);
@@ -91,7 +87,7 @@ fn stops_control_frame_floods() {
 #[test]
 #[ignore = "stress: needs a free CPU core"]
 fn stops_empty_data_flood() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let mut h2 = connect(&node);
     h2.headers(1, &request_headers("POST", "/v1/orders/1"), false);
     let before = resident_bytes(&node);
@@ -104,18 +100,14 @@ fn stops_empty_data_flood() {
 #[test]
 #[ignore = "stress: needs a free CPU core"]
 fn stops_rapid_reset() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let mut h2 = connect(&node);
+    let block = hpack_encode(&request_headers("GET", "/v1/orders/1"));
     let mut stream = 1;
     while stream < 20_000 {
         let mut batch = Vec::new();
         for _ in 0..50 {
-            batch.extend(encode_frame(
-                HEADERS,
-                END_HEADERS | 1,
-                stream,
-                &nova_testkit::hpack_encode(&request_headers("GET", "/v1/orders/1")),
-            ));
+            batch.extend(encode_frame(HEADERS, END_HEADERS | 1, stream, &block));
             batch.extend(encode_frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes()));
             stream += 2;
         }
@@ -124,7 +116,7 @@ fn stops_rapid_reset() {
         }
     }
     assert_enhance_your_calm(&node, h2, &["h2_flood", "reset_flood"]);
-    let decisions = node.audit_records().iter().filter(|record| record["kind"] == "request").count();
+    let decisions = node.audit_matching(|record| record["kind"] == "request").len();
     assert!(decisions < 1000, "{decisions} decisions");
     assert!(node.guest(POD_A).app.requests().len() < 1000);
 }
@@ -132,22 +124,22 @@ fn stops_rapid_reset() {
 #[test]
 #[ignore = "stress: needs a free CPU core"]
 fn stops_repeated_resets_of_one_stream() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let mut h2 = connect(&node);
     h2.headers(1, &request_headers("POST", "/v1/orders/1"), false);
     flood(&mut h2, &encode_frame(RST_STREAM, 0, 1, &CANCEL.to_be_bytes()), 20_000);
     assert_enhance_your_calm(&node, h2, &["h2_flood", "control_flood", "reset_flood"]);
-    let decisions = node.audit_records().iter().filter(|record| record["kind"] == "request").count();
+    let decisions = node.audit_matching(|record| record["kind"] == "request").len();
     assert!(decisions <= 1, "{decisions} decisions");
 }
 
 #[test]
 #[ignore = "stress: needs a free CPU core"]
 fn stops_resets_of_forwarded_streams() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     // The app reads requests but never responds.
     node.guest(POD_A).serve(|mut link, app| {
-        if let Ok(request) = nova_testkit::read_request(&mut link) {
+        if let Ok(request) = read_request(&mut link) {
             app.record(&request);
             let _ = link.read(&mut [0; 16]);
         }
@@ -172,18 +164,17 @@ fn stops_resets_of_forwarded_streams() {
 #[test]
 #[ignore = "stress: needs a free CPU core"]
 fn stops_continuation_flood() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let mut h2 = connect(&node);
     let before = resident_bytes(&node);
-    let mut block = nova_testkit::hpack_encode(&request_headers("GET", "/v1/orders/1"));
-    h2.send(HEADERS, 1, 1, &std::mem::take(&mut block));
-    let fragment = encode_frame(CONTINUATION, 0, 1, &nova_testkit::hpack_encode(&[("x", &"y".repeat(16_000))]));
+    h2.send(HEADERS, 1, 1, &hpack_encode(&request_headers("GET", "/v1/orders/1")));
+    let fragment = encode_frame(CONTINUATION, 0, 1, &hpack_encode(&[("x", &"y".repeat(16_000))]));
     flood(&mut h2, &fragment, 10_000);
     assert!(h2.read_goaway().is_some_and(|code| code != 0));
     drop(h2);
     assert!(resident_bytes(&node) < before + (8 << 20), "{before} {}", resident_bytes(&node));
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("dest_host", "plain")]));
-    assert!(has_fields(&record, &[("verdict", "deny"), ("reason", "malformed")]), "{record}");
+    let record = node.expect_record(&[("kind", "connection"), ("dest_host", "plain")]);
+    assert_fields(&record, &[("verdict", "deny"), ("reason", "malformed")]);
     assert_eq!(node.guest(POD_A).app.requests(), [""; 0]);
     assert_bystander_serves(&node);
 }
@@ -191,11 +182,11 @@ fn stops_continuation_flood() {
 #[test]
 #[ignore = "stress: needs a free CPU core"]
 fn rejects_hpack_bomb() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let mut h2 = connect(&node);
     let before = resident_bytes(&node);
     // HPACK bomb: add a 4000-byte field to the dynamic table, then reference it repeatedly at one byte each.
-    let mut block = nova_testkit::hpack_encode(&request_headers("GET", "/v1/orders/1"));
+    let mut block = hpack_encode(&request_headers("GET", "/v1/orders/1"));
     block.extend([0x40, 1, b'x', 0x7f, 0xa1, 0x1e]);
     block.extend([b'y'; 4000]);
     block.extend([0xbe; 8000]);
@@ -212,11 +203,9 @@ fn rejects_hpack_bomb() {
 #[test]
 #[ignore = "stress: needs a free CPU core"]
 fn limits_header_size_and_count() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let send = |h2: &mut H2Conn<TcpStream>, stream: u32, extra: &[(&str, &str)]| {
-        let mut fields = request_headers("GET", "/v1/orders/1");
-        fields.extend(extra);
-        let block = nova_testkit::hpack_encode(&fields);
+        let block = hpack_encode(&head_with("GET", "/v1/orders/1", extra));
         let mut fragments = block.chunks(16_000).peekable();
         let mut kind = HEADERS;
         while let Some(fragment) = fragments.next() {
@@ -243,11 +232,11 @@ fn limits_header_size_and_count() {
 #[ignore = "stress: needs a free CPU core"]
 fn refuses_stream_over_concurrency_limit() {
     const MAX_STREAMS: u32 = 250;
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let (release_tx, release_rx) = std::sync::mpsc::channel::<()>();
     let release_rx = std::sync::Mutex::new(release_rx);
     node.guest(POD_A).serve(move |mut link, app| {
-        while let Ok(request) = nova_testkit::read_request(&mut link) {
+        while let Ok(request) = read_request(&mut link) {
             app.record(&request);
             // Block until the test drops the sender.
             let _ = release_rx.lock().unwrap().recv();
@@ -264,33 +253,29 @@ fn refuses_stream_over_concurrency_limit() {
     assert_eq!(event, Event::Reset { stream: 1 + 2 * MAX_STREAMS, code: REFUSED_STREAM });
     drop(release_tx);
     for _ in 0..MAX_STREAMS {
-        match h2.next_event().unwrap() {
-            Event::Headers { fields, .. } => {
-                assert_eq!(nova_testkit::h2::find_field(&fields, ":status"), Some("200"));
-            }
-            other => unreachable!("{other:?}"),
-        }
+        let event = h2.next_event().unwrap();
+        let Event::Headers { fields, .. } = &event else { unreachable!("{event:?}") };
+        assert_eq!(find_field(fields, ":status"), Some("200"));
     }
     assert_eq!(h2.round_trip(3 + 2 * MAX_STREAMS, "GET", "/v1/orders/1").status(), 200);
-    node.wait_for_record(|record| {
-        has_fields(
-            record,
-            &[("verdict", "deny"), ("reason", "limit_connections"), ("detail", "h2_streams"), ("kind", "request")],
-        )
-    });
+    node.expect_record(&[
+        ("verdict", "deny"),
+        ("reason", "limit_connections"),
+        ("detail", "h2_streams"),
+        ("kind", "request"),
+    ]);
 }
 
 #[test]
 #[ignore = "stress: needs a free CPU core"]
 fn times_out_incomplete_preface() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let mut tcp = connect_plaintext(&node);
     tcp.write_all(&PREFACE[..10]).unwrap();
     let mut received = Vec::new();
     // The supervisor's deadline is 10 s. If it is missed, the test's read timeout fails this read.
     tcp.read_to_end(&mut received).unwrap();
     assert_eq!(received, b"");
-    let record: Value =
-        node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("dest_host", "plain")]));
+    let record = node.expect_record(&[("kind", "connection"), ("dest_host", "plain")]);
     assert_eq!(record["close"], "idle_timeout");
 }

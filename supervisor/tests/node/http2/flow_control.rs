@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use nova_testkit::h2::{CANCEL, Event, H2Conn, NO_ERROR, request_headers};
 use nova_testkit::{
-    AppLog, GuestStream, Node, POD_A, TIMEOUT, TlsClient, has_fields, read_request, serve_ok, wait_until,
+    AppLog, GuestStream, Node, POD_A, TIMEOUT, TlsClient, read_head, read_request, serve_ok, wait_until,
 };
 
-use super::support::{connect_as_x, plan};
+use super::support::{connect_as_x, options};
 
 /// Completes an upload after it has been denied and returns the connection.
 ///
@@ -46,7 +46,7 @@ fn complete_denied_upload(node: &Node) -> Option<H2Conn<TlsClient>> {
 
 #[test]
 fn drains_denied_upload_before_reset() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let mut h2 = (0..10).find_map(|_| complete_denied_upload(&node)).expect("no upload completed within 1 s");
     // An upload that never ends is reset with NO_ERROR.
     h2.headers(5, &request_headers("POST", "/v2/denied"), false);
@@ -60,9 +60,9 @@ fn drains_denied_upload_before_reset() {
 
 #[test]
 fn unread_upload_does_not_block_streams() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     node.guest(POD_A).serve(|mut link, app| {
-        let Ok(head) = nova_testkit::read_head(&mut link) else { return };
+        let Ok(head) = read_head(&mut link) else { return };
         app.record(&head);
         link.send("HTTP/1.1 413 Too Large\r\nContent-Length: 4\r\nConnection: close\r\n\r\nfull");
     });
@@ -76,14 +76,12 @@ fn unread_upload_does_not_block_streams() {
         h2.data(stream, b"the end", true);
     }
     assert_eq!(h2.round_trip(13, "DELETE", "/v1/orders/1").status(), 403);
-    node.wait_for_records(6, |record| {
-        has_fields(record, &[("kind", "request"), ("verdict", "allow"), ("method", "POST")])
-    });
+    node.expect_records(6, &[("kind", "request"), ("verdict", "allow"), ("method", "POST")]);
 }
 
 #[test]
 fn slow_client_backpressures_app() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let written = Arc::<AtomicUsize>::default();
     let count = Arc::clone(&written);
     node.guest(POD_A).serve(move |mut link, _| {
@@ -108,12 +106,11 @@ fn slow_client_backpressures_app() {
         }
     }
     // The app stalls once the intermediate buffers are full.
-    let progress = std::cell::Cell::new((0, 0));
+    let (mut last, mut idle_polls) = (0, 0);
     wait_until("the app stalls", || {
         let total = written.load(Ordering::SeqCst);
-        let (last, idle_polls) = progress.get();
-        progress.set((total, if total == last { idle_polls + 1 } else { 0 }));
-        idle_polls >= 50
+        (last, idle_polls) = (total, if total == last { idle_polls + 1 } else { 0 });
+        idle_polls > 50
     });
     assert!(written.load(Ordering::SeqCst) < 4 * 1024 * 1024, "{written:?}");
     // Other streams on the connection are still served.
@@ -136,9 +133,9 @@ fn slow_client_backpressures_app() {
 
 #[test]
 fn reset_restores_connection_window() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let stalling_app = |mut link: GuestStream, app: &AppLog| {
-        let head = nova_testkit::read_head(&mut link).unwrap_or_default();
+        let head = read_head(&mut link).unwrap_or_default();
         if head.contains("/stalled") {
             app.record(&head);
             // Leave the body unread until the client gives up.
@@ -166,7 +163,5 @@ fn reset_restores_connection_window() {
         (first_stream..stream).step_by(2).for_each(|stream| h2.reset(stream, CANCEL));
     }
     assert_eq!(h2.round_trip(101, "GET", "/v1/orders/1").status(), 200);
-    node.wait_for_records(48, |record| {
-        has_fields(record, &[("kind", "request"), ("method", "POST"), ("close", "aborted")])
-    });
+    node.expect_records(48, &[("kind", "request"), ("method", "POST"), ("close", "aborted")]);
 }

@@ -7,12 +7,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use nova_testkit::h2::PROTOCOL_ERROR;
 use nova_testkit::{Node, POD_A, read_request};
 
-use super::support::{connect_as_x, head_with, plan};
+use super::support::{connect_as_x, head_with, is_malformed, options, start_connected};
 
 #[test]
 fn requires_matching_authority_and_host() {
-    let node = Node::start_with(plan());
-    let mut h2 = connect_as_x(&node);
+    let (node, mut h2) = start_connected();
     let base = [(":method", "GET"), (":scheme", "https"), (":path", "/v1/orders/1")];
     let cases: [(&[(&str, &str)], u16); 9] = [
         (&[(":authority", "service-a.t.nova"), ("host", "b.t.nova")], 400),
@@ -25,8 +24,7 @@ fn requires_matching_authority_and_host() {
         (&[("host", "service-a.t.nova")], 200),
         (&[(":authority", "SERVICE-A.t.nova"), ("host", "service-a.t.nova")], 200),
     ];
-    for (index, (host_fields, status)) in cases.into_iter().enumerate() {
-        let stream = 1 + 2 * u32::try_from(index).unwrap();
+    for (stream, (host_fields, status)) in (1..).step_by(2).zip(cases) {
         let mut fields = base.to_vec();
         fields.extend(host_fields.iter().filter(|(name, _)| name.starts_with(':')));
         fields.extend(host_fields.iter().filter(|(name, _)| !name.starts_with(':')));
@@ -36,7 +34,7 @@ fn requires_matching_authority_and_host() {
     // h2 itself rejects an authority that contains userinfo.
     h2.headers(31, &[base[0], base[1], (":authority", "user@service-a.t.nova"), base[2]], true);
     let response = h2.read_response(31);
-    assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{response:?}");
+    assert!(is_malformed(&response), "{response:?}");
     let requests = node.guest(POD_A).app.requests();
     assert_eq!(requests.len(), 2, "{requests:?}");
     assert!(
@@ -48,8 +46,7 @@ fn requires_matching_authority_and_host() {
 
 #[test]
 fn rejects_ambiguous_paths() {
-    let node = Node::start_with(plan());
-    let mut h2 = connect_as_x(&node);
+    let (node, mut h2) = start_connected();
     let paths = [
         "/v1/orders/../admin",
         "/v1/orders/%2e%2e/admin",
@@ -70,18 +67,16 @@ fn rejects_ambiguous_paths() {
         "https://service-a.t.nova/v1/orders/1",
         "",
     ];
-    for (index, path) in paths.into_iter().enumerate() {
-        let stream = 1 + 2 * u32::try_from(index).unwrap();
+    for (stream, path) in (1..).step_by(2).zip(paths) {
         let response = h2.round_trip(stream, "GET", path);
-        assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{path}: {response:?}");
+        assert!(is_malformed(&response), "{path}: {response:?}");
     }
     assert_eq!(node.guest(POD_A).app.requests(), [""; 0]);
 }
 
 #[test]
 fn rejects_invalid_header_fields() {
-    let node = Node::start_with(plan());
-    let mut h2 = connect_as_x(&node);
+    let (node, mut h2) = start_connected();
     let cases: [&[(&str, &str)]; 17] = [
         &[("transfer-encoding", "chunked")],
         &[("transfer-encoding", "identity"), ("content-length", "5")],
@@ -101,13 +96,11 @@ fn rejects_invalid_header_fields() {
         &[("x-http-method-override", "TRACE")],
         &[("expect", "something")],
     ];
-    let mut stream = 1;
-    for fields in cases {
+    for (stream, fields) in (1..).step_by(2).zip(cases) {
         h2.headers(stream, &head_with("POST", "/v1/orders/1", fields), false);
         h2.data(stream, b"hello", true);
         let response = h2.read_response(stream);
-        assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{fields:?}: {response:?}");
-        stream += 2;
+        assert!(is_malformed(&response), "{fields:?}: {response:?}");
     }
     // Names and values with bytes that are invalid in an HTTP/1 header line.
     for (name, value) in
@@ -116,9 +109,7 @@ fn rejects_invalid_header_fields() {
         let mut h2 = connect_as_x(&node);
         h2.headers(1, &head_with("GET", "/v1/orders/1", &[(name, value)]), true);
         match h2.try_read_response(1) {
-            Ok(response) => {
-                assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{name:?}: {response:?}")
-            }
+            Ok(response) => assert!(is_malformed(&response), "{name:?}: {response:?}"),
             Err(error) => assert!(error.to_string().starts_with("GOAWAY"), "{name:?}: {error}"),
         }
     }
@@ -127,8 +118,7 @@ fn rejects_invalid_header_fields() {
 
 #[test]
 fn rejects_content_length_mismatch() {
-    let node = Node::start_with(plan());
-    let mut h2 = connect_as_x(&node);
+    let (node, mut h2) = start_connected();
     h2.headers(1, &head_with("POST", "/v1/orders/1", &[("content-length", "5")]), false);
     h2.data(1, b"hello and more", true);
     let too_long = h2.read_response(1);
@@ -143,8 +133,7 @@ fn rejects_content_length_mismatch() {
 
 #[test]
 fn rejects_unsupported_methods() {
-    let node = Node::start_with(plan());
-    let mut h2 = connect_as_x(&node);
+    let (node, mut h2) = start_connected();
     for (stream, method) in [(1, "TRACE"), (3, "TRACK")] {
         let status = h2.round_trip(stream, method, "/v1/orders/1").status();
         assert!([400, 403].contains(&status), "{method}: {status}");
@@ -168,7 +157,7 @@ fn rejects_unsupported_methods() {
 
 #[test]
 fn maps_malformed_response_to_502() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let responses: [&str; 6] = [
         "HTTP/1.1 200 OK\r\nContent-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
         "HTTP/1.1 200 OK\nContent-Length: 0\r\n\r\n",
@@ -181,18 +170,14 @@ fn maps_malformed_response_to_502() {
     let app_case = Arc::clone(&current_case);
     node.guest(POD_A).serve(move |mut link, _| {
         if read_request(&mut link).is_ok() {
-            let raw_response = responses[app_case.load(Ordering::SeqCst) % responses.len()];
-            link.send(raw_response);
+            link.send(responses[app_case.load(Ordering::SeqCst)]);
         }
     });
     let mut h2 = connect_as_x(&node);
     for (n, raw_response) in responses.into_iter().enumerate() {
         current_case.store(n, Ordering::SeqCst);
-        assert_eq!(
-            h2.round_trip(1 + 2 * u32::try_from(n).unwrap(), "GET", "/v1/orders/1").status(),
-            502,
-            "{raw_response:?}"
-        );
+        let stream = 1 + 2 * u32::try_from(n).unwrap();
+        assert_eq!(h2.round_trip(stream, "GET", "/v1/orders/1").status(), 502, "{raw_response:?}");
     }
     // A flood of interim responses.
     node.guest(POD_A).serve(|mut link, _| {

@@ -2,15 +2,15 @@
 
 use std::io::{Read, Write};
 
-use nova_testkit::h2::{Event, H2Conn, H2Response, PREFACE, PROTOCOL_ERROR, request_headers};
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, has_fields, read_request, read_response, yaml_patch};
+use nova_testkit::h2::{Event, H2Conn, H2Response, PREFACE, request_headers};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, assert_fields, read_request, read_response, yaml_patch};
 use serde_json::json;
 
-use super::support::{connect_as_x, connect_plaintext, head_with, plan};
+use super::support::{connect_as_x, connect_plaintext, count_lines, head_with, is_malformed, options, start_connected};
 
 #[test]
 fn detects_version_by_alpn_or_preface() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let svid = node.svid("x");
     let request_line = "GET /v1/orders/1 HTTP/1.1";
     // Negotiated with ALPN.
@@ -21,10 +21,8 @@ fn detects_version_by_alpn_or_preface() {
     assert_eq!(H2Conn::client(&mut dual_alpn).round_trip(1, "GET", "/v1/orders/1").text(), request_line);
     assert!(node.connect_alpn(&svid, HTTPS_PORT, &["h3"]).is_err());
     // Without ALPN or without TLS, the preface selects HTTP/2, even if it arrives fragmented.
-    assert_eq!(
-        H2Conn::client(node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap()).round_trip(1, "GET", "/v1/orders/1").text(),
-        request_line
-    );
+    let without_alpn = node.connect_mtls(Some(&svid), HTTPS_PORT).unwrap();
+    assert_eq!(H2Conn::client(without_alpn).round_trip(1, "GET", "/v1/orders/1").text(), request_line);
     assert_eq!(H2Conn::client(connect_plaintext(&node)).round_trip(1, "GET", "/v1/orders/1").text(), request_line);
     let mut fragmented = connect_plaintext(&node);
     for chunk in PREFACE.chunks(5) {
@@ -40,17 +38,13 @@ fn detects_version_by_alpn_or_preface() {
     let mut other = connect_plaintext(&node);
     other.write_all(b"PRI / HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
     assert_eq!(read_response(&mut other).unwrap().status, 403);
-    assert!(
-        node.guest(POD_A).app.requests().iter().all(|request| request.starts_with(request_line)),
-        "{:?}",
-        node.guest(POD_A).app.requests()
-    );
+    let requests = node.guest(POD_A).app.requests();
+    assert!(requests.iter().all(|request| request.starts_with(request_line)), "{requests:?}");
 }
 
 #[test]
 fn downgrades_to_http1_with_peer_identity() {
-    let node = Node::start_with(plan());
-    let mut h2 = connect_as_x(&node);
+    let (node, mut h2) = start_connected();
     let spoofed = [
         ("x-forwarded-client-cert", "URI=spiffe://evil"),
         ("x_forwarded_client_cert", "URI=spiffe://evil"),
@@ -68,14 +62,10 @@ fn downgrades_to_http1_with_peer_identity() {
     assert_eq!(h2.read_response(1).text(), "POST /v1/orders/1?q=1 HTTP/1.1");
     let request = node.guest(POD_A).app.requests().remove(0);
     assert!(request.starts_with("POST /v1/orders/1?q=1 HTTP/1.1\r\n"), "{request}");
-    let count_lines =
-        |line: &str| request.to_ascii_lowercase().split("\r\n").filter(|candidate| *candidate == line).count();
-    assert_eq!(
-        [count_lines("host: service-a.t.nova"), count_lines("x-fine: fine"), count_lines("cookie: a=1; b=2")],
-        [1; 3],
-        "{request}"
-    );
-    assert_eq!(count_lines(&format!("x-forwarded-for: {}", node.ip(99))), 1, "{request}");
+    let forwarded_for = format!("x-forwarded-for: {}", node.ip(99));
+    for line in ["host: service-a.t.nova", "x-fine: fine", "cookie: a=1; b=2", &forwarded_for] {
+        assert_eq!(count_lines(&request, line), 1, "{line} in {request}");
+    }
     assert!(request.contains("URI=spiffe://dev.invalid/t/t/w/x\r\n"), "{request}");
     assert!(!request.contains("evil") && !request.contains("6.6.6.6"), "{request}");
     assert!(request.ends_with("\r\n\r\nhello world"), "{request}");
@@ -83,8 +73,7 @@ fn downgrades_to_http1_with_peer_identity() {
 
 #[test]
 fn authorizes_each_stream_separately() {
-    let node = Node::start_with(plan());
-    let mut h2 = connect_as_x(&node);
+    let (node, mut h2) = start_connected();
     for (stream, method) in [(1, "GET"), (3, "DELETE"), (5, "GET"), (7, "HEAD")] {
         h2.request(stream, method, "/v1/orders/1");
     }
@@ -99,31 +88,28 @@ fn authorizes_each_stream_separately() {
     assert_eq!(denied.get("content-type"), Some("application/problem+json"));
     let id = denied.get("x-nova-decision-id").unwrap();
     let record = node.wait_for_record(|record| record["decision_id"] == id);
-    assert!(has_fields(&record, &[("verdict", "deny"), ("reason", "l7_mismatch"), ("method", "DELETE")]), "{record}");
+    assert_fields(&record, &[("verdict", "deny"), ("reason", "l7_mismatch"), ("method", "DELETE")]);
     assert_eq!(h2.round_trip(9, "GET", "/v1/orders/9").status(), 200);
     drop(h2);
-    node.wait_for_records(4, |record| has_fields(record, &[("kind", "request"), ("verdict", "allow")]));
-    node.wait_for_records(1, |record| has_fields(record, &[("kind", "connection"), ("direction", "ingress")]));
+    node.expect_records(4, &[("kind", "request"), ("verdict", "allow")]);
+    node.expect_record(&[("kind", "connection"), ("direction", "ingress")]);
     assert_eq!(node.guest(POD_A).app.requests().len(), 4);
 }
 
 #[test]
 fn sends_no_frames_without_grant() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let mut tls = node.connect_alpn(&node.svid("b"), HTTPS_PORT, &["h2"]).unwrap();
     let _ = tls.write_all(PREFACE);
     let mut received = Vec::new();
     let _ = tls.read_to_end(&mut received);
     assert_eq!(received, b"");
-    node.wait_for_record(|record| {
-        has_fields(record, &[("kind", "connection"), ("verdict", "deny"), ("reason", "no_grant")])
-    });
+    node.expect_record(&[("kind", "connection"), ("verdict", "deny"), ("reason", "no_grant")]);
 }
 
 #[test]
 fn denial_does_not_reveal_existence() {
-    let node = Node::start_with(plan());
-    let mut h2 = connect_as_x(&node);
+    let (node, mut h2) = start_connected();
     let mut h1 = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     let mut denials = Vec::new();
     // An unmatched path, an unmatched method on a matched path, and an unknown workload.
@@ -151,15 +137,14 @@ fn denial_does_not_reveal_existence() {
 
 #[test]
 fn encoded_slash_requires_opt_in() {
-    let strict_node = Node::start_with(plan());
+    let strict_node = Node::start_with(options());
     assert_eq!(connect_as_x(&strict_node).round_trip(1, "GET", "/v1/orders/g%2fp").status(), 400);
-    strict_node
-        .wait_for_record(|record| has_fields(record, &[("reason", "escaped_slash"), ("path", "/v1/orders/g%2Fp")]));
+    strict_node.expect_record(&[("reason", "escaped_slash"), ("path", "/v1/orders/g%2Fp")]);
     let allow_slash = json!({"http": {"encoded_slash": true}});
     let edits =
         json!({"rules": {"x-to-a": allow_slash, "partner-to-a": allow_slash, "outside-to-a-plain": allow_slash}});
-    let plan = plan();
-    let node = Node::start_with(NodeOptions { rules: yaml_patch::edit(&plan.rules, edits), ..plan });
+    let options = options();
+    let node = Node::start_with(NodeOptions { rules: yaml_patch::edit(&options.rules, edits), ..options });
     let mut h2 = connect_as_x(&node);
     assert_eq!(h2.round_trip(1, "GET", "/v1/orders/g%2fp?x=%2f").text(), "GET /v1/orders/g%2Fp?x=%2f HTTP/1.1");
     assert_eq!(h2.round_trip(3, "GET", "/v1/orders/g%2F..%2Fadmin").status(), 400);
@@ -169,12 +154,10 @@ fn encoded_slash_requires_opt_in() {
 
 #[test]
 fn accepts_real_client_quirks() {
-    let node = Node::start_with(plan());
-    let mut h2 = connect_as_x(&node);
+    let (node, mut h2) = start_connected();
     let bodies: [(&[(&str, &str)], &str); 2] =
         [(&[("content-length", "5")], "content-length: 5"), (&[], "transfer-encoding: chunked")];
-    for (index, (fields, framing)) in bodies.into_iter().enumerate() {
-        let stream = 1 + 2 * u32::try_from(index).unwrap();
+    for (stream, (fields, framing)) in (1..).step_by(2).zip(bodies) {
         h2.headers(stream, &head_with("GET", "/v1/orders/_search", fields), false);
         h2.data(stream, b"hello", true);
         assert_eq!(h2.read_response(stream).text(), "GET /v1/orders/_search HTTP/1.1");
@@ -203,8 +186,7 @@ fn accepts_real_client_quirks() {
 
 #[test]
 fn reports_fault_in_response_and_audit() {
-    let node = Node::start_with(plan());
-    let mut h2 = connect_as_x(&node);
+    let (node, mut h2) = start_connected();
     type Fields<'a> = &'a [(&'a str, &'a str)];
     let cases: [(&str, Fields<'_>, &[&str]); 5] = [
         ("/v1/orders/1", &[("expect", "SECRET")], &["Expect"]),
@@ -217,8 +199,7 @@ fn reports_fault_in_response_and_audit() {
         ("/v1/orders/1/../SECRET", &[], &["path", "character 14"]),
         ("/v1/orders/1?_method=SECRET", &[], &["_method"]),
     ];
-    for (index, (path, fields, parts)) in cases.into_iter().enumerate() {
-        let stream = 1 + 4 * u32::try_from(index).unwrap();
+    for (stream, (path, fields, parts)) in (1..).step_by(4).zip(cases) {
         h2.headers(stream, &head_with("GET", path, fields), true);
         let response = h2.read_response(stream);
         let problem: serde_json::Value = serde_json::from_str(&response.text()).unwrap();
@@ -245,19 +226,18 @@ fn reports_fault_in_response_and_audit() {
 fn strips_fragment_before_authorization() {
     // HTTP/1 requests with a fragment are rejected. h2 delivers `:path` already parsed and truncated at `#`, so the
     // fragment is invisible to both the policy and the app.
-    let node = Node::start_with(plan());
-    let mut h2 = connect_as_x(&node);
+    let (node, mut h2) = start_connected();
     assert_eq!(h2.round_trip(1, "GET", "/v1/orders/1#/../admin").text(), "GET /v1/orders/1 HTTP/1.1");
     assert_eq!(h2.round_trip(3, "GET", "/v1/orders/1?q=1#&_method=DELETE").text(), "GET /v1/orders/1?q=1 HTTP/1.1");
     assert_eq!(h2.round_trip(5, "GET", "/v1/admin#/../orders/1").status(), 403);
-    let denied = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "deny")]));
+    let denied = node.expect_record(&[("kind", "request"), ("verdict", "deny")]);
     assert_eq!(denied["path"], "/v1/admin");
     assert!(node.guest(POD_A).app.requests().iter().all(|request| !request.contains('#')));
 }
 
 #[test]
 fn ignores_h2c_upgrade() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let upgrade = "Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABkAAQAAP__\r\n";
     let request = format!("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n{upgrade}\r\n");
     let mut tcp = connect_plaintext(&node);
@@ -269,17 +249,13 @@ fn ignores_h2c_upgrade() {
     }
     let requests = node.guest(POD_A).app.requests();
     assert_eq!(requests.len(), 4);
-    assert!(
-        requests
-            .iter()
-            .all(|forwarded| !forwarded.to_ascii_lowercase().contains("upgrade") && !forwarded.contains("AAMAAABk")),
-        "{requests:?}"
-    );
+    let text = requests.concat();
+    assert!(!text.to_ascii_lowercase().contains("upgrade") && !text.contains("AAMAAABk"), "{requests:?}");
 }
 
 #[test]
 fn forwards_100_continue_and_trailers() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     node.guest(POD_A).serve(|mut link, app| {
         while let Ok(request) = read_request(&mut link) {
             app.record(&request);
@@ -308,19 +284,18 @@ fn forwards_100_continue_and_trailers() {
         h2.data(stream, b"body", false);
         h2.headers(stream, &[(name, "1")], true);
         let response = h2.read_response(stream);
-        assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{name}: {response:?}");
+        assert!(is_malformed(&response), "{name}: {response:?}");
     }
     h2.headers(11, &request_headers("POST", "/v1/orders/1"), false);
     h2.headers(11, &[("x-giant", &"y".repeat(9000))], true);
     let response = h2.read_response(11);
-    assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{response:?}");
+    assert!(is_malformed(&response), "{response:?}");
     assert_eq!(node.guest(POD_A).app.requests().len(), 1, "{:?}", node.guest(POD_A).app.requests());
 }
 
 #[test]
 fn treats_empty_data_frames_as_no_body() {
-    let node = Node::start_with(plan());
-    let mut h2 = connect_as_x(&node);
+    let (node, mut h2) = start_connected();
     let mut stream = 1;
     for method in ["GET", "HEAD"] {
         for (frame_count, extra_headers) in [(1, &[][..]), (3, &[]), (1, &[("content-length", "0")])] {
@@ -343,21 +318,18 @@ fn treats_empty_data_frames_as_no_body() {
 
 #[test]
 fn joins_cookie_crumbs_into_one_field() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let crumbs: Vec<_> = (0..200).map(|number| format!("name{number}=\"{number}\"")).collect();
     let mut h2 = connect_as_x(&node);
     let cookies: Vec<_> = crumbs.iter().map(|crumb| ("cookie", crumb.as_str())).collect();
-    let others: Vec<_> = (0..80).map(|_| ("x-other", "1")).collect();
-    let response = {
-        h2.headers(1, &head_with("GET", "/v1/orders/1", &[&cookies[..100], &others, &cookies[100..]].concat()), true);
-        h2.read_response(1)
-    };
+    let others = [("x-other", "1"); 80];
+    h2.headers(1, &head_with("GET", "/v1/orders/1", &[&cookies[..100], &others, &cookies[100..]].concat()), true);
+    let response = h2.read_response(1);
     assert_eq!(response.status(), 200, "{response:?}");
     let request = node.guest(POD_A).app.requests().remove(0);
     let lines: Vec<_> = request.lines().filter(|line| line.to_ascii_lowercase().starts_with("cookie:")).collect();
     assert_eq!(lines, [format!("cookie: {}", crumbs.join("; "))]);
     // Other repeated fields each count against the header limit.
-    let others: Vec<_> = (0..101).map(|_| ("x-other", "1")).collect();
-    h2.headers(3, &head_with("GET", "/v1/orders/1", &others), true);
+    h2.headers(3, &head_with("GET", "/v1/orders/1", &[("x-other", "1"); 101]), true);
     assert!(h2.read_response(3).status() >= 400);
 }

@@ -3,12 +3,15 @@
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
-use nova_testkit::h2::{Event, H2Conn, H2Response, find_field, request_headers};
+use nova_testkit::h2::{Event, H2Conn, H2Response, find_field};
 use nova_testkit::tls_upstream::{TlsUpstream, server_tls_config};
 use nova_testkit::{
-    GuestStream, Node, NodeOptions, POD_A, POD_X, has_fields, issue_cert, read_head, read_request, read_response_with,
+    GuestStream, Node, NodeOptions, POD_A, POD_X, assert_fields, has_fields, issue_cert, read_request,
+    read_response_with,
 };
 use serde_json::{Value, json};
+
+use super::support::connect_as_x;
 
 /// The DATA frame sizes of a response body, and how the stream ends.
 struct BodyFraming {
@@ -61,11 +64,8 @@ impl BodyFraming {
         h2.headers(stream, &fields, frame_sizes.is_empty() && self.end == StreamEnd::OnLastFrame);
         let mut offset = 0;
         for (index, size) in frame_sizes.iter().enumerate() {
-            h2.data(
-                stream,
-                &body[offset..offset + size],
-                self.end == StreamEnd::OnLastFrame && index + 1 == frame_sizes.len(),
-            );
+            let is_last = self.end == StreamEnd::OnLastFrame && index + 1 == frame_sizes.len();
+            h2.data(stream, &body[offset..offset + size], is_last);
             offset += size;
         }
         match self.end {
@@ -85,7 +85,7 @@ impl BodyFraming {
 /// Starts an upstream that serves `/v1/<ending>/<status>/<announced>` and logs the stream resets it receives.
 fn start_upstream(node: &Node) -> TlsUpstream {
     let certificate = issue_cert(&node.web_ca, "spiffe://web/api", "api.test");
-    TlsUpstream::start(&format!("{}:9443", node.ip(80)), server_tls_config(&certificate, &["h2"]), |connection, tls| {
+    TlsUpstream::start(&node.addr(80, 9443), server_tls_config(&certificate, &["h2"]), |connection, tls| {
         let Ok(mut h2) = H2Conn::server(tls) else { return };
         while let Ok(event) = h2.next_event() {
             match event {
@@ -131,7 +131,7 @@ fn assert_all_completed(node: &Node, upstream: &TlsUpstream, request_count: usiz
     };
     let records = node.wait_for_records(request_count, is_egress_request);
     for record in records {
-        assert!(has_fields(&record, &[("verdict", "allow"), ("close", "done")]), "{record}");
+        assert_fields(&record, &[("verdict", "allow"), ("close", "done")]);
     }
     // h2 expects the body length that a 304 announces and sends PROTOCOL_ERROR, but the client already has its response
     // by then.
@@ -143,17 +143,11 @@ fn assert_all_completed(node: &Node, upstream: &TlsUpstream, request_count: usiz
 fn relays_h2_response_to_h2_client() {
     let node = start_node();
     let upstream = start_upstream(&node);
-    let mut link = node.connect_proxy(POD_X);
-    link.send("CONNECT api.test:9443 HTTP/1.1\r\nHost: api.test:9443\r\n\r\n");
-    assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 200"));
-    let mut h2 = H2Conn::client(link);
+    let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9443"));
     let mut stream = 1;
     let request_count = for_each_case(|framing, method, status, path| {
-        h2.headers(
-            stream,
-            &[(":method", method), (":scheme", "http"), (":authority", "api.test:9443"), (":path", path)],
-            true,
-        );
+        let fields = [(":method", method), (":scheme", "http"), (":authority", "api.test:9443"), (":path", path)];
+        h2.headers(stream, &fields, true);
         let reply = h2.read_response(stream);
         stream += 2;
         assert_response(framing, method, status, path, &reply);
@@ -215,15 +209,12 @@ fn relays_slow_http1_response_to_h2_client() {
             }
         }
     });
-    let mut h2 = super::support::connect_as_x(&node);
+    let mut h2 = connect_as_x(&node);
     for index in 0..RESPONSES.len() {
         let stream = u32::try_from(2 * index + 1).unwrap();
-        h2.headers(stream, &request_headers("GET", &format!("/v1/orders/{index}")), true);
-        let reply = h2.read_response(stream);
+        let reply = h2.round_trip(stream, "GET", &format!("/v1/orders/{index}"));
         assert_eq!((reply.status(), reply.text().as_str(), reply.reset), (200, "hello", None), "{index}");
     }
-    let records = node.wait_for_records(RESPONSES.len(), |record| {
-        has_fields(record, &[("kind", "request"), ("direction", "ingress")])
-    });
+    let records = node.expect_records(RESPONSES.len(), &[("kind", "request"), ("direction", "ingress")]);
     assert!(records.iter().all(|record| record["close"] == "done" && record["bytes_out"] == 5), "{records:#?}");
 }

@@ -5,14 +5,13 @@
 use std::io::{Read, Write};
 
 use nova_testkit::h2::{
-    END_HEADERS, END_STREAM, H2Conn, H2Response, HEADERS, PREFACE, PROTOCOL_ERROR, encode_frame, request_headers,
+    DATA, END_HEADERS, END_STREAM, Event, H2Conn, H2Response, HEADERS, PREFACE, PROTOCOL_ERROR, encode_frame,
+    request_headers,
 };
-use nova_testkit::{
-    self, HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, RULES, TlsClient, hpack_encode, read_request, read_response,
-};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, TlsClient, hpack_encode, read_request, read_response};
 use serde_json::json;
 
-use super::support::head_with;
+use super::support::{connect_as_x, count_lines, head_with, is_malformed};
 
 const ORDER: &str = "/v1/orders/42";
 /// Request body that tries to pass as the next request.
@@ -29,20 +28,16 @@ impl Fixture {
         Self::with(NodeOptions::default())
     }
 
-    fn with(plan: NodeOptions) -> Self {
-        let node = Node::start_with(plan);
-        let h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
+    fn with(options: NodeOptions) -> Self {
+        let node = Node::start_with(options);
+        let h2 = connect_as_x(&node);
         Self { node, h2, next_stream_id: 1 }
-    }
-
-    fn open_stream(&mut self) -> u32 {
-        self.next_stream_id += 2;
-        self.next_stream_id - 2
     }
 
     /// Sends a request with the given header fields and optional body.
     fn request(&mut self, fields: &[(&str, &str)], body: Option<&[u8]>) -> H2Response {
-        let stream = self.open_stream();
+        let stream = self.next_stream_id;
+        self.next_stream_id += 2;
         self.h2.headers(stream, fields, body.is_none());
         if let Some(body) = body {
             self.h2.data(stream, body, true);
@@ -57,11 +52,11 @@ impl Fixture {
     /// Asserts that the supervisor or h2 rejects the request as malformed without closing the connection.
     fn assert_rejected(&mut self, fields: &[(&str, &str)], body: Option<&[u8]>) {
         let response = self.request(fields, body);
-        assert!(response.reset == Some(PROTOCOL_ERROR) || response.status() == 400, "{fields:?}: {response:?}");
+        assert!(is_malformed(&response), "{fields:?}: {response:?}");
     }
 
     fn take_requests(&self) -> Vec<String> {
-        std::mem::take(&mut *self.node.guest(POD_A).app.requests.lock().unwrap())
+        self.node.guest(POD_A).app.take_requests()
     }
 }
 
@@ -69,11 +64,6 @@ fn head_with_authority(authority: &str) -> Vec<(&str, &str)> {
     let mut fields = request_headers("GET", ORDER);
     fields[2].1 = authority;
     fields
-}
-
-/// Counts the lines of `request` that equal `line`, ignoring case.
-fn count_lines(request: &str, line: &str) -> usize {
-    request.split("\r\n").filter(|candidate| candidate.eq_ignore_ascii_case(line)).count()
 }
 
 #[test]
@@ -110,10 +100,8 @@ fn rejects_connect_with_body() {
 
 #[test]
 fn does_not_route_by_authority() {
-    let rules = format!(
-        "{RULES}  - id: x-to-b\n    tenant: t\n    from: {{workload: x}}\n    to: {{workload: b, port: https}}\n"
-    );
-    let mut fixture = Fixture::with(NodeOptions { rules, ..NodeOptions::default() });
+    let rule = "  - {id: x-to-b, tenant: t, from: {workload: x}, to: {workload: b, port: https}}\n";
+    let mut fixture = Fixture::with(NodeOptions::default().with_rules(rule));
     assert_eq!(fixture.request(&head_with_authority("b.t.nova:8443"), None).status(), 200);
     let requests = fixture.take_requests();
     assert_eq!((requests.len(), count_lines(&requests[0], "host: b.t.nova:8443")), (1, 1), "{requests:?}");
@@ -121,11 +109,9 @@ fn does_not_route_by_authority() {
     // `Via` and `Max-Forwards` are neither interpreted nor added.
     assert_eq!(fixture.get(&[("via", "2 nova-supervisor"), ("max-forwards", "0")]).status(), 200);
     let requests = fixture.take_requests();
-    assert_eq!(
-        count_lines(&requests[0], "via: 2 nova-supervisor") + count_lines(&requests[0], "max-forwards: 0"),
-        2,
-        "{requests:?}"
-    );
+    for line in ["via: 2 nova-supervisor", "max-forwards: 0"] {
+        assert_eq!(count_lines(&requests[0], line), 1, "{requests:?}");
+    }
     assert_eq!(requests[0].to_ascii_lowercase().matches("\r\nvia:").count(), 1, "{requests:?}");
 }
 
@@ -166,8 +152,7 @@ fn isolates_interleaved_streams() {
     let headers_frame = |stream, fields: &[(&str, &str)], end: bool| {
         encode_frame(HEADERS, END_HEADERS | (u8::from(end) * END_STREAM), stream, &hpack_encode(fields))
     };
-    let data_frame =
-        |stream, bytes: &[u8], end: bool| encode_frame(nova_testkit::h2::DATA, u8::from(end), stream, bytes);
+    let data_frame = |stream, bytes: &[u8], end: bool| encode_frame(DATA, u8::from(end), stream, bytes);
     let bytes = [
         // Denied, allowed, malformed, denied, allowed. The bodies interleave, and those of the failing streams contain
         // requests.
@@ -178,16 +163,7 @@ fn isolates_interleaved_streams() {
         headers_frame(5, &head_with("POST", ORDER, &[("transfer-encoding", "chunked")]), false),
         data_frame(5, SMUGGLED, false),
         headers_frame(7, &request_headers("GET", "/v1/admin"), true),
-        data_frame(
-            1,
-            &encode_frame(
-                HEADERS,
-                END_HEADERS | END_STREAM,
-                11,
-                &hpack_encode(&request_headers("GET", "/v1/orders/framed")),
-            ),
-            true,
-        ),
+        data_frame(1, &headers_frame(11, &request_headers("GET", "/v1/orders/framed"), true), true),
         headers_frame(9, &request_headers("GET", "/v1/orders/9"), true),
         data_frame(3, b"lo", true),
     ]
@@ -196,10 +172,10 @@ fn isolates_interleaved_streams() {
     let mut outcomes = std::collections::BTreeMap::<u32, String>::new();
     while outcomes.len() < 5 {
         let (stream, outcome) = match fixture.h2.next_event().unwrap() {
-            nova_testkit::h2::Event::Headers { stream, fields, .. } => (stream, fields[0].1.clone()),
-            nova_testkit::h2::Event::Reset { stream, code } => (stream, format!("reset {code}")),
-            nova_testkit::h2::Event::GoAway { code, .. } => unreachable!("GOAWAY {code}"),
-            nova_testkit::h2::Event::Data { .. } => continue,
+            Event::Headers { stream, fields, .. } => (stream, fields[0].1.clone()),
+            Event::Reset { stream, code } => (stream, format!("reset {code}")),
+            Event::GoAway { code, .. } => unreachable!("GOAWAY {code}"),
+            Event::Data { .. } => continue,
         };
         outcomes.entry(stream).or_insert(outcome);
     }
@@ -236,7 +212,7 @@ fn rejects_other_http_versions() {
     let _ = tls.read_to_end(&mut received);
     assert!(!received.windows(5).any(|window| window == b"HTTP/"), "{}", String::from_utf8_lossy(&received));
     // `:version` is not a valid pseudo-header and causes a connection error.
-    let mut other = fixture.node.connect_h2(&fixture.node.svid("x"), HTTPS_PORT);
+    let mut other = connect_as_x(&fixture.node);
     other.headers(1, &[&request_headers("GET", ORDER)[..], &[(":version", "HTTP/1.0")]].concat(), true);
     assert_eq!(other.read_goaway(), Some(PROTOCOL_ERROR));
     assert_eq!(fixture.take_requests(), [""; 0]);
@@ -350,11 +326,8 @@ fn denies_method_override() {
         "x-http-method-override=PATCH",
         "$httpMethod=DELETE",
     ] {
-        assert_eq!(
-            fixture.request(&request_headers("GET", &format!("{ORDER}?{query}")), None).status(),
-            403,
-            "{query}"
-        );
+        let target = format!("{ORDER}?{query}");
+        assert_eq!(fixture.request(&request_headers("GET", &target), None).status(), 403, "{query}");
     }
     assert_eq!(fixture.take_requests(), [""; 0]);
     let mut fixture = Fixture::with(NodeOptions::default().edit_rule("x-to-a", json!({"http": {"methods": null}})));

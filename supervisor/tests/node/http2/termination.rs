@@ -3,14 +3,28 @@
 use std::time::Duration;
 
 use nova_testkit::h2::{CANCEL, END_HEADERS, END_STREAM, Event, HEADERS, NO_ERROR, encode_frame, request_headers};
-use nova_testkit::{Node, POD_A, has_fields, hpack_encode, read_request, wait_until, yaml_patch};
+use nova_testkit::{
+    AppLog, GuestStream, Node, POD_A, assert_fields, has_fields, hpack_encode, read_request, wait_until, yaml_patch,
+};
 use serde_json::json;
 
-use super::support::{connect_as_x, endless_app, plan};
+use super::support::{connect_as_x, options};
+
+/// Starts a chunked response that never ends for `/endless`, and returns an empty 200 for any other path.
+fn endless_app(mut link: GuestStream, app: &AppLog) {
+    while let Ok(request) = read_request(&mut link) {
+        app.record(&request);
+        if request.contains("/endless") {
+            link.send("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\npiece\r\n");
+        } else {
+            link.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+        }
+    }
+}
 
 #[test]
 fn revokes_stream_or_connection() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     node.guest(POD_A).serve(endless_app);
     let mut h2 = connect_as_x(&node);
     h2.request(1, "GET", "/v1/orders/endless");
@@ -20,25 +34,25 @@ fn revokes_stream_or_connection() {
         assert!(matches!(event, Event::Headers { .. } | Event::Data { .. }), "{event:?}");
     }
     // Republishing the same rules has no effect. Removing POST resets only that stream.
-    let rules = plan().rules;
+    let rules = options().rules;
     node.publish(&rules);
     node.publish(&yaml_patch::edit_rule(&rules, "x-to-a", json!({"http": {"methods": ["GET"]}})));
     assert_eq!(h2.next_event().unwrap(), Event::Reset { stream: 3, code: CANCEL });
     assert_eq!(h2.round_trip(5, "GET", "/v1/orders/short").status(), 200);
-    let revoked = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("method", "POST")]));
-    assert!(has_fields(&revoked, &[("verdict", "allow"), ("close", "policy_revoked")]), "{revoked}");
+    let revoked = node.expect_record(&[("kind", "request"), ("method", "POST")]);
+    assert_fields(&revoked, &[("verdict", "allow"), ("close", "policy_revoked")]);
     // Revoking the caller's access closes the whole connection.
     node.publish(&yaml_patch::edit_rule(&rules, "x-to-a", json!({"from": {"workload": "b"}})));
     assert_eq!(h2.read_goaway(), Some(NO_ERROR));
     assert_eq!(h2.read_goaway(), None, "the connection should close after GOAWAY");
-    let closed = node.wait_for_record(|record| has_fields(record, &[("kind", "connection"), ("direction", "ingress")]));
+    let closed = node.expect_record(&[("kind", "connection"), ("direction", "ingress")]);
     assert_eq!(closed["close"], "policy_revoked");
 }
 
 #[test]
 fn closes_client_that_ignores_goaway() {
     let limits = json!({"limits": {"max_lifetime_ms": 500, "close_at_max_lifetime": true}});
-    let node = Node::start_with(plan().edit_endpoint("service-a", limits));
+    let node = Node::start_with(options().edit_endpoint("service-a", limits));
     let mut h2 = connect_as_x(&node);
     let fields = hpack_encode(&request_headers("GET", "/v1/orders/1"));
     let mut streams = (1..).step_by(2);
@@ -57,7 +71,7 @@ fn closes_client_that_ignores_goaway() {
 
 #[test]
 fn drain_sends_goaway_and_finishes_streams() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     node.guest(POD_A).serve(|mut link, app| {
         while let Ok(request) = read_request(&mut link) {
             app.record(&request);

@@ -40,7 +40,7 @@ fn fails_over_when_app_is_unreachable() {
     let fast_health = json!({"ports": {"https": {"health": {"interval_ms": 100}}}});
     let node = Node::start_with(NodeOptions::default().edit_endpoint("service-a", fast_health));
     let (second, guest) = (SecondSupervisor::start_serving(&node), node.guest(POD_A));
-    let raw_address = format!("{}:{RAW_PORT}", node.ip(21));
+    let raw_address = node.addr(21, RAW_PORT);
     let mut streams: Vec<_> = (0..CLIENT_COUNT).map(|_| dial(&node.ip(99), &raw_address).unwrap()).collect();
     assert!(streams.iter_mut().all(proxy_request_succeeds));
 
@@ -156,8 +156,8 @@ fn fails_over_when_svid_expires() {
 fn defers_to_instance_with_credentials() {
     let mut vault = Vault::start();
     vault.put_secret("t/x/bearer", json!({"value": "store-value-of-x"}));
-    let plan = NodeOptions { sections: vault.config_section(""), ..NodeOptions::default() };
-    let node = Node::start_with(plan.edit_endpoint("x", json!({"credentials": ["bearer"]})));
+    let options = NodeOptions { sections: vault.config_section(""), ..NodeOptions::default() };
+    let node = Node::start_with(options.edit_endpoint("x", json!({"credentials": ["bearer"]})));
     let lacks_credential =
         |row: Option<serde_json::Value>| row.unwrap()["lacks"].to_string().contains("credential:bearer");
     wait_until("the first instance has the credential", || !lacks_credential(node.endpoint("x")));

@@ -47,7 +47,7 @@ fn ingress_fails_over_on_kill() {
 fn egress_fails_over_on_kill() {
     let node = Node::start_with(NodeOptions { half_close: false, ..NodeOptions::default() });
     let second = SecondSupervisor::start_serving(&node);
-    let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let _plain = Upstream::http(&node.addr(80, 8080));
     let relay = TestRelay::start(node.dir.path(), POD_X, &json!({"host_ports": [15001, 15002]}));
     let mut calls = Vec::new();
     // The relay must first discover both instances. It then evens out any initial imbalance.
@@ -59,11 +59,8 @@ fn egress_fails_over_on_kill() {
     second.kill();
     let new_connections: Vec<_> = (0..CLIENT_COUNT).map(|_| connect_via_relay(&relay)).collect();
     let survivors = calls.iter_mut().filter_map(|app| proxy_request_succeeds(app).then_some(())).count();
-    assert!(
-        survivors.abs_diff(calls.len() / 2) <= 2,
-        "{survivors} of {} connections used the surviving instance",
-        calls.len()
-    );
+    let total = calls.len();
+    assert!(survivors.abs_diff(total / 2) <= 2, "{survivors} of {total} connections used the surviving instance");
     drop(new_connections);
 }
 
@@ -72,7 +69,7 @@ fn count_served_after_signals(signals: &[Signal]) -> usize {
     // A long drain timeout keeps the test reliable on a loaded machine.
     let node = Node::start_with(NodeOptions::default().edit_endpoint("service-a", json!({"drain_timeout_ms": 30_000})));
     let _second = SecondSupervisor::start_serving(&node);
-    let (source, address) = (node.ip(99), format!("{}:{HTTPS_PORT}", node.ip(21)));
+    let (source, address) = (node.ip(99), node.addr(21, HTTPS_PORT));
     let tls_config = client_config(Some(&node.svid("x")));
     node.freeze();
     let waiting: Vec<_> = (0..CLIENT_COUNT).map(|_| dial(&source, &address).unwrap()).collect();
@@ -110,7 +107,7 @@ fn serves_accept_queue_on_sigterm() {
 
 /// Starts clients that never get a response from the app and so keep their connection slots.
 fn spawn_stalled_clients(node: &Node) {
-    let (source, address) = (node.ip(99), format!("{}:{HTTPS_PORT}", node.ip(21)));
+    let (source, address) = (node.ip(99), node.addr(21, HTTPS_PORT));
     let tls_config = client_config(Some(&node.svid("x")));
     for _ in 0..CLIENT_COUNT {
         let (tcp, tls_config) = (dial(&source, &address).unwrap(), Arc::clone(&tls_config));
@@ -122,10 +119,10 @@ fn spawn_stalled_clients(node: &Node) {
 
 #[test]
 fn splits_connection_limit_between_instances() {
-    let plan = || NodeOptions::default().edit_endpoint("service-a", json!({"limits": {"max_connections": 8}}));
+    let options = || NodeOptions::default().with_limits("service-a", json!({"max_connections": 8}));
     // The node agent reports the instance count. Instances configured from a file discover each other.
-    for plan in [plan().with_agent(), plan()] {
-        let node = Node::start_with(plan);
+    for options in [options().with_agent(), options()] {
+        let node = Node::start_with(options);
         let second = SecondSupervisor::start_serving(&node);
         node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
         spawn_stalled_clients(&node);

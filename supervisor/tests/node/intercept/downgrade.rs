@@ -6,13 +6,12 @@ use std::sync::Arc;
 
 use nova_engine::data::{EgressTarget, NodeData, UpstreamTls};
 use nova_testkit::h2::H2Conn;
-use nova_testkit::{self, Node, NodeOptions, POD_X, Upstream, has_fields, yaml_patch};
-use rustls::ClientConfig;
+use nova_testkit::{Node, NodeOptions, POD_X, Shared, Upstream, read_response, yaml_patch};
 use serde_json::json;
 
-use crate::intercept_support::{
-    INTERCEPTED_HOST, PORT, RULES, TunnelTls, client_config, fetch_trust_bundle, handshake, open_tunnel, plan,
-    send_request, start_upstream,
+use super::support::{
+    INTERCEPTED_HOST, PORT, RULES, TunnelTls, client_config_with_alpn, connect_tls, fetch_trust_bundle, open_tunnel,
+    options, send_request, start,
 };
 
 const API_HOST: &str = "api.ex.test";
@@ -20,16 +19,14 @@ const API_HOST: &str = "api.ex.test";
 const SECRET: &str = "Authorization: Bearer of-the-app";
 
 fn connect_intercepted(node: &Node, name: &str, alpn: &str) -> TunnelTls {
-    let mut config = ClientConfig::clone(&client_config(&fetch_trust_bundle(node, POD_X).unwrap()));
-    config.alpn_protocols = vec![alpn.into()];
-    handshake(open_tunnel(node, name, PORT), &Arc::new(config), name).unwrap()
+    connect_tls(node, &client_config_with_alpn(&fetch_trust_bundle(node, POD_X).unwrap(), alpn), name).unwrap()
 }
 
 /// Starts a plaintext server at the upstream's address and captures every byte that it receives.
-fn eavesdropper(node: &Node) -> (Upstream, nova_testkit::Shared<Vec<u8>>) {
-    let captured: nova_testkit::Shared<Vec<u8>> = Arc::default();
+fn eavesdropper(node: &Node) -> (Upstream, Shared<Vec<u8>>) {
+    let captured: Shared<Vec<u8>> = Arc::default();
     let sink = Arc::clone(&captured);
-    let upstream = Upstream::start(&format!("{}:{PORT}", node.ip(80)), move |mut stream| {
+    let upstream = Upstream::start(&node.addr(80, PORT), move |mut stream| {
         let mut buf = [0; 4096];
         while let Ok(read @ 1..) = stream.read(&mut buf) {
             sink.lock().unwrap().extend_from_slice(&buf[..read]);
@@ -46,7 +43,7 @@ fn revokes_when_interception_is_removed() {
         json!({"tls": "passthrough", "to": {"ca": null}, "http": null}),
         json!({"tls": "originate"}),
     ] {
-        let node = Node::start_with(plan());
+        let node = Node::start_with(options());
         let (upstream, captured) = eavesdropper(&node);
         let mut h1 = connect_intercepted(&node, INTERCEPTED_HOST, "http/1.1");
         let mut h2 = connect_intercepted(&node, INTERCEPTED_HOST, "h2");
@@ -63,21 +60,16 @@ fn revokes_when_interception_is_removed() {
             let _ = connection.read_to_end(&mut received);
             assert!(!String::from_utf8_lossy(&received).contains("200 OK"), "{edit}");
         }
-        node.wait_for_records(2, |record| has_fields(record, &[("direction", "egress"), ("close", "policy_revoked")]));
-        let captured = captured.lock().unwrap().clone();
-        assert!(
-            !String::from_utf8_lossy(&captured).contains("of-the-app"),
-            "{edit}: {:?}",
-            String::from_utf8_lossy(&captured)
-        );
+        node.expect_records(2, &[("direction", "egress"), ("close", "policy_revoked")]);
+        let captured = String::from_utf8_lossy(&captured.lock().unwrap()).into_owned();
+        assert!(!captured.contains("of-the-app"), "{edit}: {captured:?}");
         assert_eq!(upstream.accepted(), 0, "{edit}: upstream should not be dialed");
     }
 }
 
 #[test]
 fn keeps_connection_while_still_intercepted() {
-    let node = Node::start_with(plan());
-    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (node, upstream) = start(options());
     let mut tls = connect_intercepted(&node, INTERCEPTED_HOST, "http/1.1");
     assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
     node.publish(&yaml_patch::edit_rule(RULES, "look", json!({"id": "renamed"})));
@@ -104,27 +96,25 @@ fn denies_tls_downgrade() {
     };
     let rules = format!("{RULES}{}{}", rule("wide", "'*.ex.test'", "/v1/**"), rule("one", API_HOST, "/v2/**"));
     let hosts = vec![(API_HOST.to_owned(), "NET.80".to_owned())];
-    let node = Node::start_with(NodeOptions { rules: rules.clone(), hosts, ..plan() });
+    let node = Node::start_with(NodeOptions { rules: rules.clone(), hosts, ..options() });
     node.publish_modified(&rules, disable_tls_in_one_rule);
     let (upstream, captured) = eavesdropper(&node);
 
     let mut tls = connect_intercepted(&node, API_HOST, "http/1.1");
     for method in ["GET", "POST"] {
         write!(tls, "{method} /v2/a HTTP/1.1\r\nHost: {API_HOST}:{PORT}\r\n{SECRET}\r\n\r\n").unwrap();
-        assert_eq!(nova_testkit::read_response(&mut tls).unwrap().status, 403, "{method}");
+        assert_eq!(read_response(&mut tls).unwrap().status, 403, "{method}");
     }
     let mut h2 = H2Conn::client(connect_intercepted(&node, API_HOST, "h2"));
     let authority = format!("{API_HOST}:{PORT}");
     let fields = [(":method", "GET"), (":scheme", "https"), (":authority", authority.as_str()), (":path", "/v2/b")];
     h2.headers(1, &fields, true);
     assert_eq!(h2.read_response(1).status(), 403);
-    node.wait_for_records(3, |record| {
-        has_fields(record, &[("verdict", "deny"), ("reason", "tls_downgrade"), ("rule", "one")])
-    });
+    node.expect_records(3, &[("verdict", "deny"), ("reason", "tls_downgrade"), ("rule", "one")]);
     assert_eq!(upstream.accepted(), 0, "{:?}", captured.lock().unwrap());
 
     // A plaintext request is forwarded as its rule specifies.
     let mut plain = open_tunnel(&node, API_HOST, PORT);
     plain.send(format!("GET /v2/c HTTP/1.1\r\nHost: {API_HOST}:{PORT}\r\n\r\n"));
-    assert_eq!(nova_testkit::read_response(&mut plain).unwrap().status, 200);
+    assert_eq!(read_response(&mut plain).unwrap().status, 200);
 }

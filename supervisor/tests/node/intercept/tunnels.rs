@@ -5,15 +5,16 @@ use std::sync::Arc;
 
 use nova_supervisor::identity::DevCa;
 use nova_testkit::{
-    self, HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, Upstream, boot_token, has_fields, issue_cert,
-    read_response, wait_until, yaml_patch,
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, Upstream, assert_fields, boot_token, has_fields, header,
+    issue_cert, read_response, read_response_with, wait_until, yaml_patch,
 };
 use rustls::{ClientConfig, HandshakeKind, StreamOwned};
 use serde_json::json;
 
-use crate::intercept_support::{
-    ADDED_RULE, INTERCEPTED_HOST, OPAQUE_HOST, PORT, RULES, client_config, client_config_with_versions, client_hello,
-    fetch_trust_bundle, handshake, open_tunnel, plan, send_request, start_upstream, tls_client, write_intermediate_ca,
+use super::support::{
+    ADDED_RULE, INTERCEPTED_HOST, OPAQUE_HOST, PORT, RULES, client_config, client_config_with_alpn,
+    client_config_with_versions, client_hello, connect_tls, fetch_trust_bundle, handshake, open_tunnel, options,
+    send_request, start, start_upstream, tls_client, with_offline_root,
 };
 
 /// Returns the start of a ClientHello that declares a length of 20,000 bytes.
@@ -53,35 +54,27 @@ fn without_sni(config: &Arc<ClientConfig>) -> Arc<ClientConfig> {
 
 #[test]
 fn rejects_sni_mismatch_when_intercepting() {
-    let node = Node::start_with(plan());
-    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (node, upstream) = start(options());
     let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
     let hellos = [
-        ("different_sni", client_hello(&config, "evil.test")),
-        ("different_sni", ech_hello()),
-        ("hello_too_long", oversized_hello()),
+        (client_hello(&config, "evil.test"), "different_sni", "evil.test"),
+        (ech_hello(), "different_sni", "ech-provider.test"),
+        (oversized_hello(), "hello_too_long", ""),
     ];
-    for (index, (detail, bytes)) in hellos.iter().enumerate() {
+    for (index, (bytes, detail, name)) in hellos.into_iter().enumerate() {
         let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
         link.send(bytes);
         assert!(link.is_closed(), "{detail}: expected a close without data");
-        let records = node.wait_for_records(index + 1, |record| {
-            has_fields(record, &[("verdict", "deny"), ("reason", "sni_mismatch")])
-        });
-        let name = ["evil.test", "ech-provider.test", ""][index];
+        let records = node.expect_records(index + 1, &[("verdict", "deny"), ("reason", "sni_mismatch")]);
         assert_eq!(records[index]["sni"].as_str().unwrap_or_default(), name);
-        assert!(
-            has_fields(&records[index], &[("detail", detail), ("dest_host", INTERCEPTED_HOST)]),
-            "{detail} in {:#?}",
-            records[index]
-        );
+        assert_fields(&records[index], &[("detail", detail), ("dest_host", INTERCEPTED_HOST)]);
     }
     assert_eq!(upstream.accepted(), 0);
 }
 
 #[test]
 fn accepts_hello_without_sni() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let config = without_sni(&client_config(&fetch_trust_bundle(&node, POD_X).unwrap()));
     let mut client = rustls::ClientConnection::new(config, INTERCEPTED_HOST.try_into().unwrap()).unwrap();
     client.complete_io(&mut open_tunnel(&node, INTERCEPTED_HOST, PORT)).unwrap();
@@ -89,41 +82,33 @@ fn accepts_hello_without_sni() {
 
 #[test]
 fn rejects_malformed_client_hello() {
-    let node = Node::start_with(plan());
-    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (node, upstream) = start(options());
     let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
     link.send([0x16, 3, 1, 0, 4, 9, 9, 9, 9]);
     assert!(link.is_closed(), "expected a close without data");
-    node.wait_for_record(|record| {
-        has_fields(record, &[("reason", "handshake_failed"), ("dest_host", INTERCEPTED_HOST)])
-    });
+    node.expect_record(&[("reason", "handshake_failed"), ("dest_host", INTERCEPTED_HOST)]);
     assert_eq!(upstream.accepted(), 0);
 }
 
 #[test]
 fn rejects_sni_mismatch_in_passthrough() {
-    let node = Node::start_with(plan());
-    let upstream = Upstream::start(&format!("{}:{PORT}", node.ip(80)), |mut stream| {
+    let node = Node::start_with(options());
+    let upstream = Upstream::start(&node.addr(80, PORT), |mut stream| {
         let mut byte = [0];
         assert!(!matches!(stream.read(&mut byte), Ok(1..)), "the ClientHello reached the upstream");
     });
     let config = client_config("");
-    for (index, bytes) in [
-        client_hello(&config, "evil.test"),
-        client_hello(&without_sni(&config), OPAQUE_HOST),
-        ech_hello(),
-        oversized_hello(),
-    ]
-    .iter()
-    .enumerate()
-    {
+    let hellos = [
+        (client_hello(&config, "evil.test"), "evil.test"),
+        (client_hello(&without_sni(&config), OPAQUE_HOST), ""),
+        (ech_hello(), "ech-provider.test"),
+        (oversized_hello(), ""),
+    ];
+    for (index, (bytes, name)) in hellos.into_iter().enumerate() {
         let mut link = open_tunnel(&node, OPAQUE_HOST, PORT);
         link.send(bytes);
         assert_eq!(link.read_remaining().unwrap(), [0x15, 3, 3, 0, 2, 2, 112], "unrecognized name");
-        let is_sni_mismatch =
-            |record: &serde_json::Value| has_fields(record, &[("kind", "close"), ("reason", "sni_mismatch")]);
-        let records = node.wait_for_records(index + 1, is_sni_mismatch);
-        let name = ["evil.test", "", "ech-provider.test", ""][index];
+        let records = node.expect_records(index + 1, &[("kind", "close"), ("reason", "sni_mismatch")]);
         assert_eq!(records[index]["sni"].as_str().unwrap_or_default(), name);
         assert_eq!(records[index]["dest_host"], OPAQUE_HOST);
     }
@@ -132,8 +117,7 @@ fn rejects_sni_mismatch_in_passthrough() {
 
 #[test]
 fn reassembles_fragmented_client_hello() {
-    let node = Node::start_with(plan());
-    let _upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (node, _upstream) = start(options());
     let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
     let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
     let mut client = tls_client(&config, INTERCEPTED_HOST);
@@ -151,51 +135,42 @@ fn reassembles_fragmented_client_hello() {
 
 #[test]
 fn rejects_nested_tls_and_connect() {
-    let node = Node::start_with(plan());
-    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (node, upstream) = start(options());
     let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
     for bytes in [
         client_hello(&config, INTERCEPTED_HOST),
         b"\x00\xff random bytes\r\n\r\n".to_vec(),
         b"SSH-2.0-x\r\n\r\n".to_vec(),
     ] {
-        let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).unwrap();
+        let mut tls = connect_tls(&node, &config, INTERCEPTED_HOST).unwrap();
         tls.write_all(&bytes).unwrap();
         let mut received = Vec::new();
         let _ = tls.read_to_end(&mut received);
         assert!(received.is_empty() || received.starts_with(b"HTTP/1.1 400"), "{}", String::from_utf8_lossy(&received));
     }
-    node.wait_for_records(3, |record| has_fields(record, &[("verdict", "deny"), ("reason", "malformed")]));
-    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).unwrap();
+    node.expect_records(3, &[("verdict", "deny"), ("reason", "malformed")]);
+    let mut tls = connect_tls(&node, &config, INTERCEPTED_HOST).unwrap();
     write!(tls, "CONNECT look.test:9443 HTTP/1.1\r\nHost: look.test:9443\r\n\r\n").unwrap();
-    let response = nova_testkit::read_response_with(&mut tls, false).unwrap();
+    let response = read_response_with(&mut tls, false).unwrap();
     assert_eq!(response.status, 400, "{response:?}");
     assert_eq!(upstream.accepted(), 0);
 }
 
 #[test]
 fn audits_client_rejecting_ca() {
-    let node = Node::start_with(plan());
-    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (node, upstream) = start(options());
     let pem = fetch_trust_bundle(&node, POD_X).unwrap();
     let untrusted_ca = DevCa::generate().unwrap().certificate_pem();
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
-        assert!(
-            handshake(
-                open_tunnel(&node, INTERCEPTED_HOST, PORT),
-                &client_config_with_versions(&untrusted_ca, &[version]),
-                INTERCEPTED_HOST
-            )
-            .is_err()
-        );
+        let config = client_config_with_versions(&untrusted_ca, &[version]);
+        assert!(connect_tls(&node, &config, INTERCEPTED_HOST).is_err());
     }
     // Some clients pin the certificate and close after the handshake.
-    drop(handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &client_config(&pem), INTERCEPTED_HOST).unwrap());
+    drop(connect_tls(&node, &client_config(&pem), INTERCEPTED_HOST).unwrap());
     // Others close without an alert as soon as they see the certificate.
     let mut link = open_tunnel(&node, INTERCEPTED_HOST, PORT);
     link.send(client_hello(&client_config(&pem), INTERCEPTED_HOST));
-    let mut byte = [0];
-    link.read_exact(&mut byte).unwrap();
+    link.read_exact(&mut [0]).unwrap();
     drop(link);
     let records = node.wait_for_records(4, |record| record["reason"] == "client_rejected_ca");
     let details: Vec<_> = records.iter().map(|record| record["detail"].as_str().unwrap()).collect();
@@ -204,10 +179,7 @@ fn audits_client_rejecting_ca() {
     }
     for record in &records {
         assert!(record["detail"].as_str().is_some_and(|detail| detail.contains("use tls: passthrough")), "{record}");
-        assert!(
-            has_fields(record, &[("verdict", "error"), ("method", "CONNECT"), ("dest_host", INTERCEPTED_HOST)]),
-            "{record}"
-        );
+        assert_fields(record, &[("verdict", "error"), ("method", "CONNECT"), ("dest_host", INTERCEPTED_HOST)]);
         assert_eq!(record["intercepted"], true);
     }
     assert_eq!(upstream.accepted(), 0);
@@ -215,60 +187,52 @@ fn audits_client_rejecting_ca() {
 
 #[test]
 fn scopes_ca_to_its_pod() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let pod_ca = fetch_trust_bundle(&node, POD_X).unwrap();
     assert!(!pod_ca.contains("PRIVATE"), "trust bundle contains a private key");
-    assert_eq!(
-        fetch_trust_bundle(&node, POD_X).as_deref(),
-        Some(pod_ca.as_str()),
-        "the CA should be generated only once"
-    );
+    assert_eq!(fetch_trust_bundle(&node, POD_X).unwrap(), pod_ca, "the CA should be generated only once");
     assert_eq!(fetch_trust_bundle(&node, POD_B).as_deref(), Some(""), "b has no intercepting rule");
     let mut link = node.guest(POD_X).dial(6, boot_token(POD_B), "");
     assert!(link.is_closed());
-    node.wait_for_record(|record| has_fields(record, &[("verdict", "deny"), ("reason", "wrong_token")]));
+    node.expect_record(&[("verdict", "deny"), ("reason", "wrong_token")]);
     // Hosts of non-intercepting rules get no certificate from x's CA.
     let mut link = open_tunnel(&node, "api.test", PORT);
     link.send(client_hello(&client_config(&pod_ca), "api.test"));
     assert_eq!(link.read_remaining().unwrap(), [0x15, 3, 3, 0, 2, 2, 49], "access denied");
-    node.wait_for_record(|record| has_fields(record, &[("reason", "needs_opaque_grant"), ("dest_host", "api.test")]));
+    node.expect_record(&[("reason", "needs_opaque_grant"), ("dest_host", "api.test")]);
 }
 
 #[test]
 fn new_host_requires_guest_restart() {
-    let node = Node::start_with(plan());
-    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (node, upstream) = start(options());
     let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
     node.publish(&format!("{RULES}{ADDED_RULE}"));
-    assert!(handshake(open_tunnel(&node, "later.test", PORT), &config, "later.test").is_err());
+    assert!(connect_tls(&node, &config, "later.test").is_err());
     let record = node.wait_for_record(|record| record["reason"] == "intercept_needs_restart");
-    assert!(has_fields(&record, &[("verdict", "deny"), ("dest_host", "later.test")]), "{record}");
+    assert_fields(&record, &[("verdict", "deny"), ("dest_host", "later.test")]);
     // Hosts that the CA already covers keep working.
-    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).unwrap();
+    let mut tls = connect_tls(&node, &config, INTERCEPTED_HOST).unwrap();
     assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
     assert_eq!(upstream.accepted(), 1);
 }
 
 #[test]
 fn requires_restart_if_ca_never_requested() {
-    let node = Node::start_with(plan());
-    assert!(handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &client_config(""), INTERCEPTED_HOST).is_err());
-    node.wait_for_record(|record| has_fields(record, &[("verdict", "deny"), ("reason", "intercept_needs_restart")]));
+    let node = Node::start_with(options());
+    assert!(connect_tls(&node, &client_config(""), INTERCEPTED_HOST).is_err());
+    node.expect_record(&[("verdict", "deny"), ("reason", "intercept_needs_restart")]);
 }
 
 #[test]
 fn authorizes_and_audits_each_request() {
-    let node = Node::start_with(plan());
-    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (node, upstream) = start(options());
     let pem = fetch_trust_bundle(&node, POD_X).unwrap();
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
         let config = client_config_with_versions(&pem, &[version]);
-        let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).unwrap();
+        let mut tls = connect_tls(&node, &config, INTERCEPTED_HOST).unwrap();
         assert_eq!(tls.conn.alpn_protocol(), Some(&b"http/1.1"[..]));
-        assert_eq!(
-            send_request(&mut tls, "GET", "/v1/a?secret=1", "look.test:9443").text(),
-            "GET /v1/a?secret=1 HTTP/1.1"
-        );
+        let response = send_request(&mut tls, "GET", "/v1/a?secret=1", "look.test:9443");
+        assert_eq!(response.text(), "GET /v1/a?secret=1 HTTP/1.1");
         assert_eq!(send_request(&mut tls, "GET", "/admin", "look.test:9443").status, 403);
         assert_eq!(send_request(&mut tls, "DELETE", "/v1/a", "look.test:9443").status, 403);
         assert_eq!(send_request(&mut tls, "GET", "/v1/a", "api.test:9443").status, 400, "mismatched Host header");
@@ -280,10 +244,8 @@ fn authorizes_and_audits_each_request() {
     let expected = ["GET /v1/a?secret=1 HTTP/1.1", "GET /v1/b HTTP/1.1"];
     assert_eq!(request_lines, [expected, expected].concat());
     let records = node.wait_for_records(12, |record| record["intercepted"] == true && record["method"] != "CONNECT");
-    assert_eq!(
-        records.iter().filter(|record| has_fields(record, &[("verdict", "allow"), ("rule", "look")])).count(),
-        4
-    );
+    let allowed = records.iter().filter(|record| has_fields(record, &[("verdict", "allow"), ("rule", "look")]));
+    assert_eq!(allowed.count(), 4);
     assert!(records.iter().all(|record| !record.to_string().contains("secret=1")));
     node.wait_for_records(2, |record| record["intercepted"] == true && record["method"] == "CONNECT");
 }
@@ -301,16 +263,16 @@ fn injects_credential() {
             let mode = std::os::unix::fs::PermissionsExt::from_mode(0o400);
             std::fs::set_permissions(dir.join("secrets/key"), mode).unwrap();
         },
-        ..plan().edit_endpoint("x", json!({"credentials": ["key"]}))
+        ..options().edit_endpoint("x", json!({"credentials": ["key"]}))
     });
     let upstream = start_upstream(&node, INTERCEPTED_HOST);
     let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
-    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).unwrap();
+    let mut tls = connect_tls(&node, &config, INTERCEPTED_HOST).unwrap();
     let request = "GET /v1/a HTTP/1.1\r\nHost: look.test:9443\r\nAuthorization: Bearer own\r\n\r\n";
     tls.write_all(request.as_bytes()).unwrap();
     assert_eq!(read_response(&mut tls).unwrap().status, 200);
     let request = upstream.received().remove(0);
-    assert_eq!(nova_testkit::header(&request, "authorization").as_deref(), Some("Bearer s3cr3t"), "{request}");
+    assert_eq!(header(&request, "authorization").as_deref(), Some("Bearer s3cr3t"), "{request}");
     node.wait_for_record(|record| {
         has_fields(record, &[("credential", "key"), ("verdict", "allow")]) && record["intercepted"] == true
     });
@@ -318,9 +280,8 @@ fn injects_credential() {
 
 #[test]
 fn intercepts_every_tunnel_type() {
-    let node = Node::start_with(plan());
-    let upstream =
-        Upstream::https(&format!("{}:5432", node.ip(80)), &issue_cert(&node.web_ca, "spiffe://web/dep", "dep.test"));
+    let node = Node::start_with(options());
+    let upstream = Upstream::https(&node.addr(80, 5432), &issue_cert(&node.web_ca, "spiffe://web/dep", "dep.test"));
     let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
     let dependency = node.guest(POD_X).dial(2, boot_token(POD_X), "dep.test:5432");
     let mut socks = node.connect_proxy(POD_X);
@@ -343,7 +304,7 @@ fn intercepts_every_tunnel_type() {
 
 #[test]
 fn intercepts_https_to_workload() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let config = client_config(&fetch_trust_bundle(&node, POD_X).unwrap());
     let name = "service-a.t.nova";
     let mut tls = handshake(open_tunnel(&node, name, HTTPS_PORT), &config, name).unwrap();
@@ -351,7 +312,7 @@ fn intercepts_https_to_workload() {
     assert_eq!(send_request(&mut tls, "GET", "/v2", "service-a.t.nova:8443").status, 403);
     let requests = node.guest(POD_A).app.requests();
     assert_eq!(requests.len(), 1);
-    let xfcc = nova_testkit::header(&requests[0], "x-forwarded-client-cert").unwrap();
+    let xfcc = header(&requests[0], "x-forwarded-client-cert").unwrap();
     assert!(xfcc.contains("URI=spiffe://dev.invalid/t/t/w/x"), "{xfcc}");
     // Java omits SNI for host names without a dot.
     let name = "service-a";
@@ -361,18 +322,15 @@ fn intercepts_https_to_workload() {
 
 #[test]
 fn disables_session_resumption() {
-    let node = Node::start_with(plan());
-    let _upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (node, _upstream) = start(options());
     let pem = fetch_trust_bundle(&node, POD_X).unwrap();
     for version in [&rustls::version::TLS13, &rustls::version::TLS12] {
         let config = client_config_with_versions(&pem, &[version]);
         for _ in 0..2 {
-            let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).unwrap();
+            let mut tls = connect_tls(&node, &config, INTERCEPTED_HOST).unwrap();
             assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
-            assert!(matches!(
-                tls.conn.handshake_kind(),
-                Some(HandshakeKind::Full | HandshakeKind::FullWithHelloRetryRequest)
-            ));
+            let kind = tls.conn.handshake_kind();
+            assert!(matches!(kind, Some(HandshakeKind::Full | HandshakeKind::FullWithHelloRetryRequest)), "{kind:?}");
             assert_eq!(tls.conn.tls13_tickets_received(), 0);
         }
     }
@@ -381,11 +339,9 @@ fn disables_session_resumption() {
 #[test]
 fn regenerates_ca_for_new_generation() {
     // Without half-close, the CA is delivered over the framed link.
-    let node = Node::start_with(NodeOptions { half_close: false, ..plan() });
-    let _upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (node, _upstream) = start(NodeOptions { half_close: false, ..options() });
     let pem = fetch_trust_bundle(&node, POD_X).unwrap();
-    let mut tls =
-        handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &client_config(&pem), INTERCEPTED_HOST).unwrap();
+    let mut tls = connect_tls(&node, &client_config(&pem), INTERCEPTED_HOST).unwrap();
     assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
     drop(tls);
     node.edit_endpoint("x", json!({"generation": 2}));
@@ -398,29 +354,25 @@ fn regenerates_ca_for_new_generation() {
 
 #[test]
 fn offline_root_avoids_guest_restart() {
-    let sections = "[interception]\nchain = \"above.pem\"\nkey = \"above.key\"\n".to_owned();
-    let node = Node::start_with(NodeOptions { sections, prepare: write_intermediate_ca, ..plan() });
-    let _upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (node, _upstream) = start(with_offline_root());
     let chain = std::fs::read_to_string(node.dir.path().join("above.pem")).unwrap();
     let root = &chain[chain.rfind("-----BEGIN").unwrap()..];
     // Simulate a guest that got the root from a previous supervisor or from the other instance.
     let config = client_config(root);
-    let mut tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &config, INTERCEPTED_HOST).unwrap();
+    let mut tls = connect_tls(&node, &config, INTERCEPTED_HOST).unwrap();
     assert_eq!(send_request(&mut tls, "GET", "/v1/a", "look.test:9443").status, 200);
     assert_eq!(fetch_trust_bundle(&node, POD_X).unwrap().replace("\r\n", "\n"), root.replace("\r\n", "\n"));
     node.publish(&format!("{RULES}{ADDED_RULE}"));
-    let tls = handshake(open_tunnel(&node, "later.test", PORT), &config, "later.test").unwrap();
+    let tls = connect_tls(&node, &config, "later.test").unwrap();
     let presented = tls.conn.peer_certificates().unwrap();
     assert_eq!(presented.len(), 3, "expected leaf, pod CA and intermediate, without the root");
 }
 
 #[test]
 fn authorizes_each_http2_stream() {
-    let node = Node::start_with(plan());
-    let upstream = start_upstream(&node, INTERCEPTED_HOST);
-    let mut config = ClientConfig::clone(&client_config(&fetch_trust_bundle(&node, POD_X).unwrap()));
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    let tls = handshake(open_tunnel(&node, INTERCEPTED_HOST, PORT), &Arc::new(config), INTERCEPTED_HOST).unwrap();
+    let (node, upstream) = start(options());
+    let config = client_config_with_alpn(&fetch_trust_bundle(&node, POD_X).unwrap(), "h2");
+    let tls = connect_tls(&node, &config, INTERCEPTED_HOST).unwrap();
     assert_eq!(tls.conn.alpn_protocol(), Some(&b"h2"[..]));
     let mut client = nova_testkit::h2::H2Conn::client(tls);
     let cases = [

@@ -9,9 +9,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use nova_testkit::programs::installed;
-use nova_testkit::{Node, NodeOptions, POD_X, Upstream, boot_token, issue_cert, wait_until, workspace_binary};
+use nova_testkit::{Node, POD_X, Upstream, boot_token, wait_until, workspace_binary};
 
-use super::{RULES, URL};
+use super::{URL, start_node};
 
 /// Guest app that runs numbered script files in order, each in a new shell.
 const APP_SCRIPT: &str = r#"
@@ -57,17 +57,7 @@ impl Guest {
         // Fail here rather than inside the guest's shell.
         installed("curl");
         installed("openssl");
-        let hosts = vec![("look.test".to_owned(), "NET.80".to_owned())];
-        let plan = NodeOptions {
-            rules: RULES.to_owned(),
-            hosts,
-            half_close: false,
-            sections: sections.to_owned(),
-            ..NodeOptions::default()
-        };
-        let node = Node::start_with(plan);
-        let server_cert = issue_cert(&node.web_ca, "spiffe://web/host", "look.test");
-        let upstream = Upstream::https(&format!("{}:9443", node.ip(80)), &server_cert);
+        let (node, upstream) = start_node(sections);
         let dir = node.dir.path();
         let pod = dir.join("guests").join(POD_X);
         let link = pod.join("relay");
@@ -83,21 +73,10 @@ impl Guest {
         let file = dir.join("guest.json");
         fs::write(&file, config.to_string()).unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
-        let init = Command::new("unshare")
-            .arg("-Urn")
-            .arg(workspace_binary("nova-init"))
-            .arg("--config")
-            .arg(file)
-            .stdin(Stdio::null())
-            .spawn()
-            .unwrap();
-        Self {
-            node,
-            _upstream: upstream,
-            init,
-            next_command: AtomicUsize::new(1),
-            next_client_request: AtomicUsize::new(1),
-        }
+        let mut unshare = Command::new("unshare");
+        unshare.arg("-Urn").arg(workspace_binary("nova-init")).arg("--config").arg(file).stdin(Stdio::null());
+        let init = unshare.spawn().unwrap();
+        Self { node, _upstream: upstream, init, next_command: 1.into(), next_client_request: 1.into() }
     }
 
     /// Runs `commands` in a guest shell and returns the output.

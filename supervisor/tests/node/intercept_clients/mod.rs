@@ -9,10 +9,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use nova_testkit::programs::{ProcessOutput, clients_dir, installed, java_program, python_with, run_with_env, script};
+use nova_testkit::programs::{
+    ProcessOutput, clients_dir, installed, java_program, python_with, run_with_env, script, try_run,
+};
 use nova_testkit::relay::TestRelay;
-use nova_testkit::{Node, NodeOptions, POD_X, Upstream, has_fields, issue_cert};
+use nova_testkit::{Node, NodeOptions, POD_X, Upstream, has_fields, wait_until};
 use serde_json::json;
+
+use crate::intercept::support::start_upstream;
 
 const RULES: &str = "
 external_cas: [{name: web-ca, pem_file: web-ca.pem}]
@@ -20,6 +24,15 @@ rules:
   - {id: look, tenant: t, from: {workload: x}, to: {external: look.test, port: 9443, ca: web-ca, addresses: [NET.80/32]}, http: {methods: [GET], paths: ['/v1/**']}, tls: intercept}
 ";
 const URL: &str = "https://look.test:9443/v1/things?of=mine";
+
+/// Starts a node and the upstream of `look.test`. `sections` is appended to the supervisor's configuration.
+fn start_node(sections: &str) -> (Node, Upstream) {
+    let (rules, sections) = (RULES.to_owned(), sections.to_owned());
+    let hosts = vec![("look.test".to_owned(), "NET.80".to_owned())];
+    let node = Node::start_with(NodeOptions { rules, hosts, half_close: false, sections, ..NodeOptions::default() });
+    let upstream = start_upstream(&node, "look.test");
+    (node, upstream)
+}
 
 struct Fixture {
     node: Node,
@@ -29,17 +42,7 @@ struct Fixture {
 
 impl Fixture {
     fn start() -> Self {
-        let hosts = vec![("look.test".to_owned(), "NET.80".to_owned())];
-        let node = Node::start_with(NodeOptions {
-            rules: RULES.to_owned(),
-            hosts,
-            half_close: false,
-            ..NodeOptions::default()
-        });
-        let upstream = Upstream::https(
-            &format!("{}:9443", node.ip(80)),
-            &issue_cert(&node.web_ca, "spiffe://web/host", "look.test"),
-        );
+        let (node, upstream) = start_node("");
         let relay = TestRelay::start(node.dir.path(), POD_X, &json!({"trust_dir": node.dir.path().join("trust")}));
         Self { node, upstream, relay }
     }
@@ -133,8 +136,7 @@ fn intercepts_go() {
     let program = fixture.node.dir.path().join("get");
     let mut build = Command::new(&go);
     build.args(["build", "-o"]).arg(&program).arg(clients_dir().join("intercept/get.go"));
-    let build_output = build.output().unwrap();
-    assert!(build_output.status.success(), "go build: {}", String::from_utf8_lossy(&build_output.stderr));
+    try_run(&mut build).expect("go build");
     fixture.assert_intercepted(|| {
         let mut command = Command::new(&program);
         command.arg(URL);
@@ -171,12 +173,12 @@ fn new_processes_survive_ca_rotation() {
     assert!(guest.curl_succeeds() && guest.openssl_verifies());
     let read_trust_store = || std::fs::read_to_string(guest.file("trust/ca.pem")).unwrap();
     let first = read_trust_store();
-    nova_testkit::wait_until("the guest trusts both CAs", || {
+    wait_until("the guest trusts both CAs", || {
         assert!(guest.curl_succeeds());
         read_trust_store().matches("BEGIN CERTIFICATE").count() == 2
     });
     assert!(guest.long_lived_request().contains("GET /v1/things"), "the old trust store should still work");
-    nova_testkit::wait_until("the first CA is removed", || {
+    wait_until("the first CA is removed", || {
         assert!(guest.curl_succeeds());
         !read_trust_store().contains(&first)
     });
@@ -193,14 +195,11 @@ fn new_processes_recover_after_restart() {
     assert!(guest.long_lived_request().contains("GET /v1/things"));
     assert!(guest.curl_succeeds() && guest.openssl_verifies());
     guest.node.restart();
-    nova_testkit::wait_until("curl succeeds again", || guest.curl_succeeds());
+    wait_until("curl succeeds again", || guest.curl_succeeds());
     assert!(guest.openssl_verifies());
     let result = guest.long_lived_request();
     assert!(result.starts_with("failed: "), "a client with only the old CA should fail: {result}");
-    let has_remedy = |record: &serde_json::Value| {
-        record["detail"]
-            .as_str()
-            .is_some_and(|detail| detail.contains("restart it if it loaded its trust store before"))
-    };
-    nova_testkit::wait_until("the audit log includes the remedy", || guest.node.audit_records().iter().any(has_remedy));
+    let remedy = "restart it if it loaded its trust store before";
+    let has_remedy = |record: &serde_json::Value| record["detail"].to_string().contains(remedy);
+    wait_until("the audit log includes the remedy", || guest.node.audit_records().iter().any(has_remedy));
 }

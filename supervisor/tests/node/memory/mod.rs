@@ -7,15 +7,13 @@ mod attacks;
 mod payloads;
 
 use std::io::{self, Read, Write};
-use std::net::TcpStream;
-use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nova_testkit::{
-    self, AppLog, GuestStream, Node, NodeOptions, POD_A, POD_X, RULES, TlsClient, Upstream, boot_token, encode_hello,
-    has_fields, wait_until,
+    AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, TlsClient, Upstream, boot_token, encode_hello,
+    has_fields, read_response, wait_until,
 };
 
 use self::attacks::{ATTACKS, Attack, EntryPoint, GRPC_PORT, HTTP_PORT};
@@ -25,8 +23,8 @@ const ADDRESS_SPACE_LIMIT: u64 = 1 << 30;
 /// Time after which an attack counts as complete, even if its payload is not fully written.
 const MAX_ATTACK_DURATION: Duration = Duration::from_secs(20);
 
-fn plan() -> NodeOptions {
-    let plan = NodeOptions::default()
+fn options() -> NodeOptions {
+    let options = NodeOptions::default()
         .with_port(&format!("{{name: plain, port: {HTTP_PORT}, target_port: 18080, mode: tcp, protocol: http}}"))
         .with_port(&format!("{{name: rpc, port: {GRPC_PORT}, target_port: 18051, mode: tcp, protocol: grpc}}"));
     let rules = "  - id: outside-to-a-plain
@@ -46,7 +44,7 @@ fn plan() -> NodeOptions {
     to: {workload: b, port: https}
     http: {methods: [GET], paths: ['/**']}
 ";
-    NodeOptions { rules: format!("{RULES}{rules}"), max_address_space: Some(ADDRESS_SPACE_LIMIT), log: "warn", ..plan }
+    NodeOptions { max_address_space: Some(ADDRESS_SPACE_LIMIT), log: "warn", ..options.with_rules(rules) }
 }
 
 /// A node whose app and upstreams collude with the attacker during an attack.
@@ -59,7 +57,7 @@ struct Fixture {
 impl Fixture {
     fn start() -> Self {
         nova_testkit::raise_fd_limit();
-        let (node, under_attack) = (Node::start_with(plan()), Arc::new(AtomicBool::new(false)));
+        let (node, under_attack) = (Node::start_with(options()), Arc::new(AtomicBool::new(false)));
         let [app_flag, upstream_flag] = [(); 2].map(|()| Arc::clone(&under_attack));
         node.guest(POD_A).serve(move |mut link: GuestStream, _: &AppLog| {
             // An error only means that the client has gone.
@@ -69,8 +67,8 @@ impl Fixture {
             };
         });
         let upstreams = [
-            Upstream::start(&format!("{}:8080", node.ip(80)), move |mut tcp| drop(collude(&mut tcp, &upstream_flag))),
-            Upstream::start(&format!("{}:5432", node.ip(80)), |mut tcp| drop(flood(&mut tcp))),
+            Upstream::start(&node.addr(80, 8080), move |mut tcp| drop(collude(&mut tcp, &upstream_flag))),
+            Upstream::start(&node.addr(80, 5432), |mut tcp| drop(flood(&mut tcp))),
         ];
         Self { node, under_attack, _upstreams: upstreams }
     }
@@ -112,17 +110,13 @@ impl Fixture {
     /// Asserts that another client of the attacked workload and a client of a neighbouring workload are served.
     fn assert_others_served(&self, context: &str) {
         let node = &self.node;
-        let mut client = nova_testkit::dial(&node.ip(98), &format!("{}:{HTTP_PORT}", node.ip(21))).unwrap();
+        let mut client = nova_testkit::dial(&node.ip(98), &node.addr(21, HTTP_PORT)).unwrap();
         for _ in 0..3 {
             client.write_all(b"GET /ok HTTP/1.1\r\nHost: a\r\n\r\n").unwrap();
-            let response = nova_testkit::read_response(&mut client);
+            let response = read_response(&mut client);
             assert_eq!(response.map(|response| response.status).ok(), Some(200), "{context}: another client");
         }
-        let neighbour = TlsClient::connect(
-            &node.ip(98),
-            &format!("{}:{}", node.ip(31), nova_testkit::HTTPS_PORT),
-            Some(&node.svid("x")),
-        );
+        let neighbour = TlsClient::connect(&node.ip(98), &node.addr(31, HTTPS_PORT), Some(&node.svid("x")));
         let response = neighbour.unwrap().round_trip("GET / HTTP/1.1\r\nHost: b.t.nova\r\n\r\n");
         assert_eq!(response.status, 200, "{context}: another workload");
     }
@@ -178,30 +172,25 @@ fn flood(link: &mut impl Write) -> io::Result<()> {
 
 /// One attacking connection and its offset in the payload.
 struct Attacker {
-    socket: Socket,
+    socket: Box<dyn Write>,
     written: usize,
-}
-
-enum Socket {
-    Tcp(TcpStream),
-    Unix(UnixStream),
 }
 
 impl Attacker {
     fn connect(node: &Node, entry: EntryPoint) -> io::Result<Self> {
-        let socket = match entry {
+        let socket: Box<dyn Write> = match entry {
             EntryPoint::Port(port) => {
-                let tcp = nova_testkit::dial(&node.ip(99), &format!("{}:{port}", node.ip(21)))?;
+                let tcp = nova_testkit::dial(&node.ip(99), &node.addr(21, port))?;
                 // Keep the send buffer small so that data queues in the supervisor rather than in the kernel.
                 socket2::SockRef::from(&tcp).set_send_buffer_size(64 * 1024)?;
                 tcp.set_nonblocking(true)?;
-                Socket::Tcp(tcp)
+                Box::new(tcp)
             }
             EntryPoint::Guest(kind, target) => {
                 let mut unix = node.guest(POD_X).try_connect()?;
                 unix.write_all(&encode_hello(kind, false, boot_token(POD_X), target))?;
                 unix.set_nonblocking(true)?;
-                Socket::Unix(unix)
+                Box::new(unix)
             }
         };
         Ok(Self { socket, written: 0 })
@@ -211,11 +200,7 @@ impl Attacker {
     /// which is a valid defence.
     fn write_more(&mut self, bytes: &[u8], max_offset: usize) -> usize {
         let remaining = &bytes[self.written..bytes.len().min(max_offset)];
-        let written = match &mut self.socket {
-            Socket::Tcp(tcp) => tcp.write(remaining),
-            Socket::Unix(unix) => unix.write(remaining),
-        };
-        let written = written.unwrap_or(0);
+        let written = self.socket.write(remaining).unwrap_or(0);
         self.written += written;
         written
     }

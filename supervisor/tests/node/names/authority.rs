@@ -2,18 +2,16 @@
 
 use std::io::Read;
 
-use nova_testkit::{Node, POD_X, Upstream, has_fields, read_response};
+use nova_testkit::{Node, POD_X, Upstream, has_fields};
 
-use super::support::{assert_accepted, connect, is_egress_request, plan, read_status, socks_request};
-
-fn start_http_upstream(node: &Node) -> Upstream {
-    Upstream::http(&format!("{}:8080", node.ip(80)))
-}
+use super::support::{
+    assert_accepted, connect, connect_as, is_egress_request, options, read_status, socks_request, start_echo,
+};
 
 #[test]
 fn rejects_duplicate_host_header() {
-    let node = Node::start_with(plan());
-    let upstream = start_http_upstream(&node);
+    let node = Node::start_with(options());
+    let upstream = Upstream::http(&node.addr(80, 8080));
     for request in [
         "GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\nHost: plain.test:8080\r\n\r\n",
         "GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\nhost: other.test\r\n\r\n",
@@ -24,9 +22,8 @@ fn rejects_duplicate_host_header() {
         assert_eq!(read_status(&mut link), 400, "{request:?}");
         link.wait_closed();
     }
-    let mut link = node.connect_proxy(POD_X);
-    link.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert_eq!(read_status(&mut link), 200);
+    let (status, mut link) = connect_as(&node, POD_X, "plain.test:8080");
+    assert_eq!(status, 200);
     link.send("GET / HTTP/1.1\r\nHost: plain.test:8080\r\nHost: plain.test:8080\r\n\r\n");
     assert_eq!(read_status(&mut link), 400, "inside a tunnel");
     assert_eq!(upstream.received().len(), 0);
@@ -34,8 +31,8 @@ fn rejects_duplicate_host_header() {
 
 #[test]
 fn requires_canonical_granted_port() {
-    let node = Node::start_with(plan());
-    let upstream = start_http_upstream(&node);
+    let node = Node::start_with(options());
+    let upstream = Upstream::http(&node.addr(80, 8080));
     for port in
         ["0", "65536", "99999", "+8080", "08080", "-1", "8080x", " 8080", "8080 ", "", "0x1f90", "8080:8080", "\u{661}"]
     {
@@ -53,8 +50,8 @@ fn requires_canonical_granted_port() {
 
 #[test]
 fn rejects_connect_with_body() {
-    let node = Node::start_with(plan());
-    let upstream = start_http_upstream(&node);
+    let node = Node::start_with(options());
+    let upstream = Upstream::http(&node.addr(80, 8080));
     for framing in [
         "Content-Length: 4\r\n",
         "Transfer-Encoding: chunked\r\n",
@@ -71,7 +68,7 @@ fn rejects_connect_with_body() {
 
 #[test]
 fn accepts_only_socks5_connect_without_auth() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     for (request, reply) in [
         (&b"\x05\x02\x00\x03\x08tcp.test\x15\x38"[..], Some(7)),
         (b"\x05\x03\x00\x03\x08tcp.test\x15\x38", Some(7)),
@@ -94,7 +91,7 @@ fn accepts_only_socks5_connect_without_auth() {
         link.wait_closed();
     }
     // Bytes pipelined after the request belong to the tunnel.
-    let upstream = super::support::start_echo(&format!("{}:5432", node.ip(80)));
+    let upstream = start_echo(&node.addr(80, 5432));
     let mut link = node.connect_proxy(POD_X);
     link.send(b"\x05\x01\x00\x05\x01\x00\x03\x08tcp.test\x15\x38trailing");
     let mut received = [0; 2 + 10 + 8];
@@ -105,21 +102,18 @@ fn accepts_only_socks5_connect_without_auth() {
 
 #[test]
 fn rejects_authority_mismatch_in_tunnel() {
-    let node = Node::start_with(plan());
-    let upstream = start_http_upstream(&node);
-    let mut link = node.connect_proxy(POD_X);
-    link.send("CONNECT plain.test:8080 HTTP/1.1\r\nHost: x\r\n\r\n");
-    assert_eq!(read_status(&mut link), 200);
+    let node = Node::start_with(options());
+    let upstream = Upstream::http(&node.addr(80, 8080));
+    let (status, mut link) = connect_as(&node, POD_X, "plain.test:8080");
+    assert_eq!(status, 200);
     for request in [
         "GET / HTTP/1.1\r\nHost: other.test\r\n\r\n",
         "GET http://other.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n",
         "GET http://plain.test:8080/ HTTP/1.1\r\nHost: other.test:8080\r\n\r\n",
         "GET / HTTP/1.1\r\nHost: plain.test:8081\r\n\r\n",
     ] {
-        link.send(request);
-        assert_eq!(read_response(&mut link).unwrap().status, 400, "{request:?}");
+        assert_eq!(link.round_trip(request).status, 400, "{request:?}");
     }
-    link.send("GET http://plain.test:8080/a HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
-    assert_eq!(read_response(&mut link).unwrap().status, 200);
+    assert_eq!(link.round_trip("GET http://plain.test:8080/a HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n").status, 200);
     assert_eq!(upstream.received().len(), 1);
 }

@@ -3,11 +3,12 @@
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
-use nova_testkit::{Node, NodeOptions, POD_X, Upstream, has_fields, wait_until, with_timeout};
+use nova_testkit::latency::is_pending;
+use nova_testkit::{Node, NodeOptions, POD_B, POD_X, Upstream, wait_until, with_timeout};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 
-use super::support::{WILDCARD_RULES, assert_accepted, connect, connect_as, get, plan, read_status, start_echo};
+use super::support::{assert_accepted, connect, connect_as, get, options, read_status, socks_connect, start_echo};
 
 /// A listener with a full accept queue, so that the kernel drops further SYNs.
 struct BlackHole {
@@ -47,9 +48,9 @@ fn count_syn_sent(from: &str, to: &str) -> usize {
 #[test]
 fn coalesces_dials_to_dead_host() {
     let node = Node::start();
-    let dead = format!("{}:5432", node.ip(80));
+    let dead = node.addr(80, 5432);
     let mut hole = Some(BlackHole::bind(&dead));
-    let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let _plain = Upstream::http(&node.addr(80, 8080));
     let mut storm: Vec<_> = (0..40)
         .map(|_| {
             let mut link = node.connect_proxy(POD_X);
@@ -67,9 +68,7 @@ fn coalesces_dials_to_dead_host() {
     for link in &mut storm {
         assert_eq!(read_status(link), 504);
     }
-    node.wait_for_records(40, |record| {
-        has_fields(record, &[("reason", "upstream_timeout"), ("dest_host", "tcp.test")])
-    });
+    node.expect_records(40, &[("reason", "upstream_timeout"), ("dest_host", "tcp.test")]);
     // With the port closed, a new attempt gets 502, so 504 is the cached failure. It expires after a second.
     wait_until("the failure is cached", || {
         let hole = hole.take().unwrap_or_else(|| BlackHole::bind(&dead));
@@ -83,7 +82,7 @@ fn coalesces_dials_to_dead_host() {
 fn retries_recovered_host() {
     let node = Node::start();
     assert_eq!(connect(&node, "tcp.test:5432"), 502);
-    let upstream = start_echo(&format!("{}:5432", node.ip(80)));
+    let upstream = start_echo(&node.addr(80, 5432));
     wait_until("the host is dialed again", || connect(&node, "tcp.test:5432") == 200);
     assert_accepted(&upstream, 1);
 }
@@ -91,44 +90,38 @@ fn retries_recovered_host() {
 #[test]
 fn times_out_stalled_upstream_handshake() {
     let node = Node::start();
-    let silent = Upstream::start(&format!("{}:9443", node.ip(80)), |stream| {
+    let silent = Upstream::start(&node.addr(80, 9443), |stream| {
         std::thread::sleep(Duration::from_secs(60));
         drop(stream);
     });
-    let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let _plain = Upstream::http(&node.addr(80, 8080));
     let mut slow = node.connect_proxy(POD_X);
     slow.send("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: x\r\n\r\n");
     wait_until("the upstream is dialed", || silent.accepted() == 1);
     assert_eq!(get(&node, "http://plain.test:8080/").status, 200);
-    assert!(
-        nova_testkit::latency::is_pending(&slow.stream),
-        "the other request was served only after the handshake timed out"
-    );
+    assert!(is_pending(&slow.stream), "the other request was served only after the handshake timed out");
     assert_eq!(with_timeout("handshake timeout", move || read_status(&mut slow)), 504);
 }
 
 #[test]
 fn races_past_unresponsive_address() {
-    let hosts = vec![("two.dns.test".to_owned(), "NET.82, NET.80".to_owned())];
-    let node = Node::start_with(NodeOptions { hosts, ..plan() });
-    let _hole = BlackHole::bind(&format!("{}:8080", node.ip(82)));
-    let upstream = start_echo(&format!("{}:8080", node.ip(80)));
+    let node = Node::start_with(options().with_host("two.dns.test", "NET.82, NET.80"));
+    let _hole = BlackHole::bind(&node.addr(82, 8080));
+    let upstream = start_echo(&node.addr(80, 8080));
     assert_eq!(connect(&node, "two.dns.test:8080"), 200);
     assert_accepted(&upstream, 1);
-    wait_until("the losing attempt is cancelled", || {
-        count_syn_sent(&node.ip(11), &format!("{}:8080", node.ip(82))) == 0
-    });
+    wait_until("the losing attempt is cancelled", || count_syn_sent(&node.ip(11), &node.addr(82, 8080)) == 0);
 }
 
 #[test]
 fn dials_from_workload_address() {
-    let node = Node::start_with(NodeOptions { rules: format!("{}{WILDCARD_RULES}", nova_testkit::RULES), ..plan() });
-    let tunnel = start_echo(&format!("{}:5432", node.ip(80)));
-    let plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let node = Node::start_with(options());
+    let tunnel = start_echo(&node.addr(80, 5432));
+    let plain = Upstream::http(&node.addr(80, 8080));
     assert_eq!(connect(&node, "tcp.test:5432"), 200);
-    assert_eq!(super::support::socks_connect(&node, b"tcp.test", 5432), Some(0));
+    assert_eq!(socks_connect(&node, b"tcp.test", 5432), Some(0));
     assert_eq!(get(&node, "http://plain.test:8080/").status, 200);
-    let mut link = connect_as(&node, nova_testkit::POD_B, "plain.test:8080").1;
+    let mut link = connect_as(&node, POD_B, "plain.test:8080").1;
     link.send("GET / HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
     assert_eq!(read_status(&mut link), 200);
     wait_until("all connections arrive", || tunnel.accepted() == 2 && plain.accepted() == 2);
@@ -138,15 +131,13 @@ fn dials_from_workload_address() {
 
 #[test]
 fn limits_connections_per_destination() {
-    let node = Node::start_with(
-        NodeOptions::default().edit_endpoint("x", json!({"limits": {"max_destination_connections": 3}})),
-    );
-    let tunnel = start_echo(&format!("{}:5432", node.ip(80)));
-    let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let node = Node::start_with(NodeOptions::default().with_limits("x", json!({"max_destination_connections": 3})));
+    let tunnel = start_echo(&node.addr(80, 5432));
+    let _plain = Upstream::http(&node.addr(80, 8080));
     let open: Vec<_> = (0..3).map(|_| connect_as(&node, POD_X, "tcp.test:5432")).collect();
     assert!(open.iter().all(|(status, _)| *status == 200));
     assert_eq!(connect(&node, "tcp.test:5432"), 503);
-    node.wait_for_record(|record| has_fields(record, &[("reason", "limit_connections"), ("detail", "destination")]));
+    node.expect_record(&[("reason", "limit_connections"), ("detail", "destination")]);
     assert_eq!(get(&node, "http://plain.test:8080/").status, 200, "other destinations should be unaffected");
     assert_accepted(&tunnel, 3);
     drop(open);

@@ -54,11 +54,8 @@ impl DnsServer {
                     let mut length = [0; 2];
                     while stream.read_exact(&mut length).is_ok() {
                         let mut bytes = vec![0; usize::from(u16::from_be_bytes(length))];
-                        let Some(query) =
-                            stream.read_exact(&mut bytes).ok().and_then(|()| record_query(&log, &bytes, true))
-                        else {
-                            return;
-                        };
+                        let Ok(()) = stream.read_exact(&mut bytes) else { return };
+                        let Some(query) = record_query(&log, &bytes, true) else { return };
                         for packet in handler(&query).into_iter().take(1) {
                             let length = u16::try_from(packet.len()).unwrap().to_be_bytes();
                             let _ = stream.write_all(&[&length[..], &packet].concat());

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use hickory_resolver::proto::op::ResponseCode;
-use nova_testkit::{Node, NodeOptions, POD_X, has_fields};
+use hickory_resolver::proto::rr::{Name, Record};
+use nova_testkit::{Node, NodeOptions, assert_fields, has_fields};
 
 use super::dns_server::{DnsQuery, DnsServer, address_record, cname_record, delayed, encode};
-use super::support::{assert_accepted, connect, connect_as, is_egress_request, plan, start_dns, start_echo};
+use super::support::{assert_accepted, connect, is_egress_request, options, start_dns, start_echo, start_with_dns};
 
 /// Resolver configuration for lookups that are expected to time out.
 const SHORT_TIMEOUT_RESOLVER: &str = "servers = [\"NET.53:5353\"]\ntimeout = \"2s\"";
@@ -20,26 +21,22 @@ struct DialOutcome {
 }
 
 fn dial(handler: impl Fn(&DnsQuery, &str) -> Vec<Vec<u8>> + Send + Sync + 'static) -> DialOutcome {
-    dial_with(plan(), handler)
+    dial_with(options(), handler)
 }
 
 fn dial_with(
-    plan: NodeOptions,
+    options: NodeOptions,
     handler: impl Fn(&DnsQuery, &str) -> Vec<Vec<u8>> + Send + Sync + 'static,
 ) -> DialOutcome {
-    let node = Node::start_with(plan);
-    let upstream_ip = node.ip(80);
-    let dns = start_dns(&node, move |query| handler(query, &upstream_ip));
-    let upstream = start_echo(&format!("{}:8080", node.ip(80)));
-    let status = connect_as(&node, POD_X, "a.dns.test:8080").0;
+    let (node, dns, upstream) = start_with_dns(options, handler);
+    let status = connect(&node, "a.dns.test:8080");
     let mut detail = String::new();
-    if status != 200 {
-        let record = node.wait_for_record(is_egress_request);
-        assert!(has_fields(&record, &[("verdict", "error"), ("reason", "resolve_failed")]), "{record}");
-        detail = record["detail"].as_str().unwrap_or_default().to_owned();
-    }
     if status == 200 {
         assert_accepted(&upstream, 1);
+    } else {
+        let record = node.wait_for_record(is_egress_request);
+        assert_fields(&record, &[("verdict", "error"), ("reason", "resolve_failed")]);
+        detail = record["detail"].as_str().unwrap_or_default().to_owned();
     }
     DialOutcome { status, detail, dns, connections: upstream.accepted() }
 }
@@ -48,11 +45,18 @@ fn assert_dial_fails(
     detail: &str,
     handler: impl Fn(&DnsQuery, &str) -> Vec<Vec<u8>> + Send + Sync + 'static,
 ) -> DialOutcome {
-    let plan =
-        if detail == "dns_timeout" { NodeOptions { resolver: SHORT_TIMEOUT_RESOLVER, ..plan() } } else { plan() };
-    let outcome = dial_with(plan, handler);
+    let options =
+        if detail == "dns_timeout" { NodeOptions { resolver: SHORT_TIMEOUT_RESOLVER, ..options() } } else { options() };
+    let outcome = dial_with(options, handler);
     assert_eq!((outcome.status, outcome.detail.as_str(), outcome.connections), (502, detail, 0));
     outcome
+}
+
+/// Encodes a response with the truncation (TC) bit set.
+fn truncated(query: &DnsQuery, records: Vec<Record>) -> Vec<Vec<u8>> {
+    let mut message = query.response_with(records);
+    message.metadata.truncation = true;
+    encode(&message)
 }
 
 #[test]
@@ -79,7 +83,7 @@ fn times_out_silent_server() {
 
 #[test]
 fn reports_unreachable_server() {
-    let node = Node::start_with(NodeOptions { resolver: SHORT_TIMEOUT_RESOLVER, ..plan() });
+    let node = Node::start_with(NodeOptions { resolver: SHORT_TIMEOUT_RESOLVER, ..options() });
     assert_eq!(connect(&node, "a.dns.test:8080"), 502);
     let record = node.wait_for_record(is_egress_request);
     assert!(has_fields(&record, &[("reason", "resolve_failed")]) && record["detail"] != "dns_no_name", "{record}");
@@ -93,14 +97,7 @@ fn waits_for_slow_response() {
 
 #[test]
 fn retries_truncated_response_over_tcp() {
-    let outcome = dial(|query, upstream_ip| {
-        if query.tcp {
-            return query.addresses(60, &[upstream_ip]);
-        }
-        let mut message = query.response_with(Vec::new());
-        message.metadata.truncation = true;
-        encode(&message)
-    });
+    let outcome = dial(|query, ip| if query.tcp { query.addresses(60, &[ip]) } else { truncated(query, Vec::new()) });
     assert_eq!((outcome.status, outcome.connections), (200, 1));
     assert_eq!(outcome.dns.queries().iter().map(|query| query.tcp).collect::<Vec<_>>(), [false, true]);
 }
@@ -108,30 +105,22 @@ fn retries_truncated_response_over_tcp() {
 #[test]
 fn rejects_truncated_tcp_response() {
     assert_dial_fails("dns_bad_answer", |query, upstream_ip| {
-        let mut message = query.response_with(vec![address_record(&query.name, 60, upstream_ip.parse().unwrap())]);
-        message.metadata.truncation = true;
-        encode(&message)
+        truncated(query, vec![address_record(&query.name, 60, upstream_ip.parse().unwrap())])
     });
 }
 
 #[test]
 fn times_out_silent_tcp_server() {
-    assert_dial_fails("dns_timeout", |query, _| {
-        let mut message = query.response_with(Vec::new());
-        message.metadata.truncation = true;
-        if query.tcp { Vec::new() } else { encode(&message) }
-    });
+    assert_dial_fails("dns_timeout", |query, _| if query.tcp { Vec::new() } else { truncated(query, Vec::new()) });
 }
 
 #[test]
 fn falls_back_from_unresponsive_server() {
     let servers = "servers = [\"NET.54:5353\", \"NET.53:5353\"]\ntimeout = \"20s\"";
-    let node = Node::start_with(NodeOptions { resolver: servers, ..plan() });
-    let upstream_ip = node.ip(80);
-    let _dns = start_dns(&node, move |query| query.addresses(0, &[&upstream_ip]));
-    let upstream = start_echo(&format!("{}:8080", node.ip(80)));
+    let options = NodeOptions { resolver: servers, ..options() };
+    let (node, _dns, upstream) = start_with_dns(options, |query, upstream_ip| query.addresses(0, &[upstream_ip]));
     assert_eq!(connect(&node, "a.dns.test:8080"), 200);
-    let _silent = DnsServer::start(&format!("{}:5353", node.ip(54)), |_| Vec::new());
+    let _silent = DnsServer::start(&node.addr(54, 5353), |_| Vec::new());
     assert_eq!(connect(&node, "b.dns.test:8080"), 200);
     assert_accepted(&upstream, 2);
 }
@@ -140,9 +129,9 @@ fn falls_back_from_unresponsive_server() {
 fn falls_back_only_on_server_failure() {
     // The long timeout keeps a slow machine from triggering the fallback.
     let servers = "servers = [\"NET.54:5353\", \"NET.53:5353\"]\ntimeout = \"100s\"";
-    let node = Node::start_with(NodeOptions { resolver: servers, ..plan() });
+    let node = Node::start_with(NodeOptions { resolver: servers, ..options() });
     let (upstream_ip, internal_ip) = (node.ip(80), node.ip(80));
-    let _first = DnsServer::start(&format!("{}:5353", node.ip(54)), move |query| match query.name.as_str() {
+    let _first = DnsServer::start(&node.addr(54, 5353), move |query| match query.name.as_str() {
         "inside.dns.test." => delayed(Duration::from_millis(50), query.addresses(0, &[&internal_ip])),
         "missing.dns.test." => query.error_response(ResponseCode::NXDomain),
         "failed.dns.test." => query.error_response(ResponseCode::ServFail),
@@ -152,7 +141,7 @@ fn falls_back_only_on_server_failure() {
         "inside.dns.test." => query.error_response(ResponseCode::NXDomain),
         _ => query.addresses(0, &[&upstream_ip]),
     });
-    let upstream = start_echo(&format!("{}:8080", node.ip(80)));
+    let upstream = start_echo(&node.addr(80, 8080));
     assert_eq!(connect(&node, "inside.dns.test:8080"), 200);
     assert_eq!(connect(&node, "missing.dns.test:8080"), 502);
     assert_eq!(second.names(), [""; 0], "the second server should not see names that the first one resolves");
@@ -166,23 +155,20 @@ fn falls_back_only_on_server_failure() {
 fn checks_every_address_of_large_response() {
     // 2,000 addresses do not fit in a UDP message, so they are sent over TCP.
     let oversized = |query: &DnsQuery, upstream_ip: &str, last: &str| {
-        let mut message = query.response_with(Vec::new());
-        if query.tcp {
-            let records = (0..2000).map(|_| upstream_ip).chain([last]);
-            message = query
-                .response_with(records.map(|text| address_record(&query.name, 60, text.parse().unwrap())).collect());
-        } else {
-            message.metadata.truncation = true;
+        if !query.tcp {
+            return truncated(query, Vec::new());
         }
-        encode(&message)
+        let addresses = (0..2000).map(|_| upstream_ip).chain([last]);
+        let records = addresses.map(|text| address_record(&query.name, 60, text.parse().unwrap()));
+        encode(&query.response_with(records.collect()))
     };
     let outcome = dial(move |query, upstream_ip| oversized(query, upstream_ip, upstream_ip));
     assert_eq!((outcome.status, outcome.connections), (200, 1));
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let upstream_ip = node.ip(80);
     let _dns = start_dns(&node, move |query| oversized(query, &upstream_ip, "169.254.169.254"));
     assert_eq!(connect(&node, "a.dns.test:8080"), 403);
-    node.wait_for_record(|record| has_fields(record, &[("reason", "address_forbidden"), ("detail", "link_local")]));
+    node.expect_record(&[("reason", "address_forbidden"), ("detail", "link_local")]);
 }
 
 #[test]
@@ -227,7 +213,7 @@ fn ignores_response_for_other_name() {
     assert_dial_fails("dns_timeout", |query, _| {
         let mut message =
             query.response_with(vec![address_record("evil.test.", 60, "169.254.169.254".parse().unwrap())]);
-        message.queries[0].set_name(hickory_resolver::proto::rr::Name::from_ascii("evil.test.").unwrap());
+        message.queries[0].set_name(Name::from_ascii("evil.test.").unwrap());
         encode(&message)
     });
 }

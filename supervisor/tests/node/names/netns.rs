@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use hickory_resolver::proto::rr::RecordType;
 use nova_testkit::namespaces::{enter_netns_with_loopback, ip};
-use nova_testkit::{Node, NodeOptions, POD_A, RULES, TlsClient, has_fields, read_response, wait_until};
+use nova_testkit::{Node, NodeOptions, POD_A, RULES, TlsClient, assert_fields, has_fields, wait_until};
 use serde_json::json;
 
-use super::support::{assert_accepted, connect, get, is_egress_request, plan, start_dns, start_echo};
+use super::support::{assert_accepted, connect, get, is_egress_request, options, start_dns, start_echo};
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
@@ -30,8 +30,8 @@ fn denies_node_local_addresses() {
 "
     );
     let hosts = vec![("own.test".to_owned(), "10.77.0.1".to_owned())];
-    let plan = NodeOptions { rules, hosts, ..NodeOptions::default() };
-    let node = Node::start_with(plan.edit_endpoint("x", json!({"additional_ips": ["fd00:64::11"]})));
+    let options = NodeOptions { rules, hosts, ..NodeOptions::default() };
+    let node = Node::start_with(options.edit_endpoint("x", json!({"additional_ips": ["fd00:64::11"]})));
     // Services on the node's addresses, and on one that is only routed locally, such as a workload of another instance.
     let services = ["10.77.0.1:9000", "10.77.0.2:9000", "10.78.0.9:9000"].map(TcpListener::bind);
     assert!(services[0].is_ok() && services[1].is_ok());
@@ -40,7 +40,7 @@ fn denies_node_local_addresses() {
         let record = node.wait_for_record(|record| {
             is_egress_request(record) && has_fields(record, &[("dest_host", host.trim_matches(['[', ']']))])
         });
-        assert!(has_fields(&record, &[("reason", "address_forbidden"), ("detail", "own_address")]), "{record}");
+        assert_fields(&record, &[("reason", "address_forbidden"), ("detail", "own_address")]);
     }
     // A remote address passes the guard and then fails for lack of a route.
     assert_eq!(connect(&node, "10.99.0.1:9000"), 502);
@@ -66,7 +66,7 @@ fn checks_route_only_for_dial_candidates() {
     let hosts =
         vec![("eighth.own.test".to_owned(), own_address_after(7)), ("ninth.own.test".to_owned(), own_address_after(8))];
     let node = Node::start_with(NodeOptions { rules, hosts, ..NodeOptions::default() });
-    let upstream = start_echo(&format!("{}:9000", node.ip(80)));
+    let upstream = start_echo(&node.addr(80, 9000));
     assert_eq!(connect(&node, "eighth.own.test:9000"), 403);
     node.wait_for_record(|record| {
         is_egress_request(record) && has_fields(record, &[("detail", "own_address"), ("dest_addr", "10.77.0.1:9000")])
@@ -83,15 +83,15 @@ pub(crate) fn dual_stack_node(hosts: &[(&str, &str)], extra_rules: &str) -> Node
         ip(&format!("-6 addr add fd00:64::{n}/128 dev lo nodad"));
     }
     let both_families = json!({"to": {"addresses": ["NET.0/24", "fd00:64::/64"]}});
-    let plan = plan()
+    let options = options()
         .edit_endpoint("x", json!({"additional_ips": ["fd00:64::11"]}))
         .edit_endpoint("service-a", json!({"additional_ips": ["fd00:64::21"]}))
         .edit_rule("x-to-wildcard", both_families.clone())
         .edit_rule("b-to-wildcard", both_families);
-    let rules = format!("{}{extra_rules}", plan.rules);
+    let rules = format!("{}{extra_rules}", options.rules);
     let sections = "[lab]\nallow_destinations = [\"127.0.0.0/8\", \"fd00:64::/64\"]\n".to_owned();
     let hosts = hosts.iter().map(|(name, address)| ((*name).to_owned(), (*address).to_owned())).collect();
-    Node::start_with(NodeOptions { rules, sections, lab: false, hosts, ..plan })
+    Node::start_with(NodeOptions { rules, sections, lab: false, hosts, ..options })
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn dual_stack_egress_prefers_ipv6() {
         ("tunnel.dns.test.", _) => query.addresses(60, &["2001:0:4136:e378:8000:63bf:3fff:fdd2", &upstream_ip]),
         _ => query.addresses(60, &[&upstream_ip]),
     });
-    let v4 = start_echo(&format!("{}:8080", node.ip(80)));
+    let v4 = start_echo(&node.addr(80, 8080));
     let v6 = start_echo("[fd00:64::80]:8080");
     assert_eq!(connect(&node, "both.dns.test:8080"), 200);
     let mut kinds: Vec<_> = dns.queries().iter().map(|query| query.kind.to_string()).collect();
@@ -133,9 +133,7 @@ fn dual_stack_egress_prefers_ipv6() {
     // A forbidden address of either family denies the name.
     for (name, detail) in [("mapped", "link_local"), ("tunnel", "tunnel")] {
         assert_eq!(connect(&node, &format!("{name}.dns.test:8080")), 403, "{name}");
-        node.wait_for_record(|record| {
-            has_fields(record, &[("dest_host", &format!("{name}.dns.test")), ("detail", detail)])
-        });
+        node.expect_record(&[("dest_host", &format!("{name}.dns.test")), ("detail", detail)]);
     }
     assert_accepted(&v6, 1);
     assert_accepted(&v4, 5);
@@ -156,7 +154,7 @@ fn requeries_family_that_timed_out() {
         _ if flag.load(Ordering::SeqCst) => query.addresses(300, &[&upstream_ip]),
         _ => Vec::new(),
     });
-    let v4 = start_echo(&format!("{}:8080", node.ip(80)));
+    let v4 = start_echo(&node.addr(80, 8080));
     assert_eq!(connect(&node, "a.dns.test:8080"), 502);
     answers_a.store(true, Ordering::SeqCst);
     wait_until("the IPv4 address is used", || connect(&node, "a.dns.test:8080") == 200);
@@ -170,18 +168,16 @@ fn dual_stack_ingress_on_both_families() {
         return;
     }
     let node = dual_stack_node(&[("service-a.t.nova", "fd00:64::21"), ("alias.dns.test", "fd00:64::21")], "");
-    for address in [format!("{}:8443", node.ip(21)), "[fd00:64::21]:8443".to_owned()] {
+    for address in [node.addr(21, 8443), "[fd00:64::21]:8443".to_owned()] {
         let from = if address.starts_with('[') { "fd00:64::99".to_owned() } else { node.ip(99) };
         let mut tls = TlsClient::connect(&from, &address, Some(&node.svid("x"))).unwrap();
-        tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
-        assert_eq!(read_response(&mut tls).unwrap().status, 200, "{address}");
+        let response = tls.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
+        assert_eq!(response.status, 200, "{address}");
     }
     assert_eq!(get(&node, "http://service-a.t.nova:8443/v1/orders/2").status, 200);
     let request = node.guest(POD_A).app.requests().pop().unwrap().to_ascii_lowercase();
     assert!(request.contains("x-forwarded-for: fd00:64::11\r\n"), "{request}");
     // Any other name that resolves to the workload is denied.
     assert_eq!(connect(&node, "alias.dns.test:8080"), 403);
-    node.wait_for_record(|record| {
-        has_fields(record, &[("detail", "own_listener"), ("dest_addr", "[fd00:64::21]:8080")])
-    });
+    node.expect_record(&[("detail", "own_listener"), ("dest_addr", "[fd00:64::21]:8080")]);
 }

@@ -3,12 +3,13 @@
 use nova_testkit::{Node, POD_X, has_fields};
 
 use super::support::{
-    assert_accepted, connect, connect_as, get, plan, read_status, socks_connect, start_dns, start_echo,
+    assert_accepted, connect, connect_as, get, options, read_status, resolve_all, socks_connect, start_dns,
+    start_with_dns,
 };
 
 /// Asserts that each name is rejected over CONNECT, HTTP and SOCKS5 without a DNS query.
 fn assert_malformed(names: &[&str]) {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let dns = start_dns(&node, |query| query.addresses(60, &["127.0.0.1"]));
     for name in names {
         assert_eq!(connect(&node, &format!("{name}:8080")), 400, "CONNECT {name:?}");
@@ -21,7 +22,7 @@ fn assert_malformed(names: &[&str]) {
 
 /// Asserts that each name is denied with a 403 and without a DNS query.
 fn assert_denied(names: &[&str]) {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let dns = start_dns(&node, |query| query.addresses(60, &["127.0.0.1"]));
     for name in names {
         assert_eq!(connect(&node, &format!("{name}:8080")), 403, "CONNECT {name:?}");
@@ -32,16 +33,13 @@ fn assert_denied(names: &[&str]) {
 
 /// Asserts that each name normalizes to `canonical` over CONNECT and SOCKS5, with a single DNS query.
 fn assert_normalizes_to(canonical: &str, names: &[&str]) {
-    let node = Node::start_with(plan());
-    let upstream_ip = node.ip(80);
-    let dns = start_dns(&node, move |query| query.addresses(60, &[&upstream_ip]));
-    let upstream = start_echo(&format!("{}:8080", node.ip(80)));
+    let (node, dns, upstream) = start_with_dns(options(), resolve_all);
     for name in names {
         assert_eq!(connect(&node, &format!("{name}:8080")), 200, "CONNECT {name:?}");
         assert_eq!(socks_connect(&node, name.as_bytes(), 8080), Some(0), "SOCKS {name:?}");
     }
     assert_eq!(dns.names(), [format!("{canonical}.")]);
-    node.wait_for_records(2 * names.len(), |record| has_fields(record, &[("kind", "open"), ("dest_host", canonical)]));
+    node.expect_records(2 * names.len(), &[("kind", "open"), ("dest_host", canonical)]);
     assert_accepted(&upstream, 2 * names.len());
 }
 
@@ -71,12 +69,12 @@ fn parses_ipv6_literals_without_zone() {
         "[64:ff9b::a9fe:a9fe]",
     ]);
     assert_malformed(&["[fe80::1%25eth0]", "[fe80::1%eth0]", "[::1", "::1", "[:::1]"]);
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     // IP literals in the SOCKS5 domain name field.
     for address in ["2a00:1450:4007:816::200e", "127.0.0.1", "::1"] {
         assert_eq!(socks_connect(&node, address.as_bytes(), 443), Some(2), "{address}");
     }
-    node.wait_for_records(3, |record| has_fields(record, &[("detail", "ip_target_no_cidr_rule")]));
+    node.expect_records(3, &[("detail", "ip_target_no_cidr_rule")]);
     assert_eq!(connect(&node, "[::ffff:127.0.0.1]:80"), 403);
     node.wait_for_record(|record| {
         has_fields(record, &[("dest_host", "127.0.0.1"), ("reason", "no_grant")]) && record["dest_port"] == 80
@@ -100,7 +98,7 @@ fn rejects_inet_aton_forms() {
 #[test]
 fn rejects_userinfo_without_logging_it() {
     assert_malformed(&["a@a.dns.test", "user:secret@a.dns.test", "a.dns.test@evil.test"]);
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     assert_eq!(get(&node, "http://user:secret@a.dns.test:8080/").status, 400);
     assert!(!node.audit_records().iter().any(|record| record.to_string().contains("secret")));
 }
@@ -117,14 +115,14 @@ fn rejects_invalid_labels_and_lengths() {
     let (label, name) = (format!("{}.dns.test", "x".repeat(64)), format!("{}abcdef.dns.test", "abcdefg.".repeat(30)));
     assert!(name.len() > 253);
     assert_malformed(&["a..dns.test", ".dns.test", "-a.dns.test", "a-.dns.test", &label, &name]);
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     assert_eq!(socks_connect(&node, b"", 8080), Some(1));
     assert_eq!(socks_connect(&node, "x".repeat(255).as_bytes(), 8080), Some(1));
 }
 
 #[test]
 fn rejects_delimiters_in_host() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let dns = start_dns(&node, |query| query.addresses(60, &["127.0.0.1"]));
     for delimiter in ["\0", " ", "\t", "\\", "#", "?", "/", "%2e", "%00", "\r", "\n", "\r\n", ","] {
         for name in [
@@ -138,7 +136,7 @@ fn rejects_delimiters_in_host() {
             // In a URL, some of these end the authority. The remaining host is either malformed or matches no rule.
             let mut link = node.connect_proxy(POD_X);
             link.send(format!("GET http://{name}:8080/ HTTP/1.1\r\nHost: x\r\n\r\n"));
-            let get_status = self::read_status(&mut link);
+            let get_status = read_status(&mut link);
             assert!([400, 403].contains(&get_status), "GET {name:?}: {get_status}");
         }
     }

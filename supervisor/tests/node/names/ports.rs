@@ -6,11 +6,11 @@ use std::thread;
 use std::time::Instant;
 
 use nova_testkit::namespaces::{enter_netns_with, enter_netns_with_loopback, ip};
-use nova_testkit::{GuestStream, Node, NodeOptions, POD_B, POD_X, Upstream, has_fields};
+use nova_testkit::{GuestStream, Node, NodeOptions, POD_B, POD_X, Upstream, assert_fields};
 use serde_json::json;
 use socket2::{Domain, Socket, Type};
 
-use super::support::{connect, connect_as, get, is_egress_request, plan, read_status, start_echo};
+use super::support::{connect, connect_as, get, is_egress_request, options, read_status, start_echo};
 
 /// A reduced ephemeral port range. Exhausting the default 28,232 ports would be slow and need too many descriptors.
 const PORT_RANGE: &str = "40000 40999";
@@ -29,14 +29,14 @@ fn reports_ephemeral_port_exhaustion() {
     }
     let node = Node::start();
     std::fs::write("/proc/sys/net/ipv4/ip_local_port_range", "40000 40003").expect("root of the namespace");
-    let _tunnel = start_echo(&format!("{}:5432", node.ip(80)));
-    let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
+    let _tunnel = start_echo(&node.addr(80, 5432));
+    let _plain = Upstream::http(&node.addr(80, 8080));
     let open: Vec<_> = (0..4).map(|_| connect_as(&node, POD_X, "tcp.test:5432")).collect();
     assert!(open.iter().all(|(status, _)| *status == 200));
     assert_eq!(connect(&node, "tcp.test:5432"), 503);
     let record = node.wait_for_record(is_egress_request);
-    assert!(has_fields(&record, &[("verdict", "error"), ("reason", "limit_ports"), ("rule", "x-to-tcp")]), "{record}");
-    assert_eq!(record["dest_addr"], format!("{}:5432", node.ip(80)));
+    assert_fields(&record, &[("verdict", "error"), ("reason", "limit_ports"), ("rule", "x-to-tcp")]);
+    assert_eq!(record["dest_addr"], node.addr(80, 5432));
     // Ports are exhausted per workload and destination.
     assert_eq!(get(&node, "http://plain.test:8080/").status, 200);
     let mut other = node.connect_proxy(POD_B);
@@ -71,10 +71,10 @@ fn reuses_ports_across_destinations() {
         return;
     }
     ip("link set lo up");
-    let plan = plan().edit_endpoint("x", json!({"limits": {"max_connections": CONNECTIONS + 100}}));
+    let options = options().with_limits("x", json!({"max_connections": CONNECTIONS + 100}));
     let name = |n: usize| format!("d{n}.dns.test");
     let hosts = (0..DESTINATIONS).map(|n| (name(n), format!("NET.{}", 100 + n))).collect();
-    let node = Node::start_with(NodeOptions { hosts, log: "warn", ..plan });
+    let node = Node::start_with(NodeOptions { hosts, log: "warn", ..options });
     let listeners: Vec<_> = (100..100 + DESTINATIONS)
         .map(|n| listen_with_large_backlog(&format!("{}:8080", node.ip(u8::try_from(n).unwrap()))))
         .collect();
@@ -92,10 +92,8 @@ fn reuses_ports_across_destinations() {
     println!("{} tunnels in {:?}", tunnels.len(), start.elapsed());
     let ports = ports_in_use(&node.ip(11));
     assert_eq!(ports.len(), CONNECTIONS);
-    assert!(
-        ports.iter().collect::<HashSet<_>>().len() < CONNECTIONS,
-        "some ports should be shared between destinations"
-    );
+    let distinct: HashSet<_> = ports.iter().collect();
+    assert!(distinct.len() < CONNECTIONS, "some ports should be shared between destinations");
     // Other workloads are unaffected.
     assert_eq!(connect_as(&node, POD_B, "d0.dns.test:8080").0, 200);
     drop((tunnels, listeners));

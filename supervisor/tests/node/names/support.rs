@@ -1,10 +1,10 @@
 //! Shared helpers for the name resolution tests.
 
-use std::io::{Read, Write};
+use std::io::{self, Read};
 use std::net::Shutdown;
 
 use nova_testkit::{
-    GuestStream, HttpResponse, Node, NodeOptions, POD_X, RULES, Upstream, has_fields, read_response, wait_until,
+    GuestStream, HttpResponse, Node, NodeOptions, POD_X, RULES, Upstream, has_fields, read_head, wait_until,
 };
 use serde_json::Value;
 
@@ -22,8 +22,8 @@ pub(crate) const WILDCARD_RULES: &str = "
     to: {external: '*.dns.test', port: 8080, addresses: [NET.0/24]}
 ";
 
-/// Returns a plan with a resolver timeout long enough that lookups never time out on a loaded machine.
-pub(crate) fn plan() -> NodeOptions {
+/// Returns options with a resolver timeout long enough that lookups never time out on a loaded machine.
+pub(crate) fn options() -> NodeOptions {
     NodeOptions {
         rules: format!("{RULES}{WILDCARD_RULES}"),
         resolver: "servers = [\"NET.53:5353\"]\ntimeout = \"60s\"",
@@ -33,19 +33,30 @@ pub(crate) fn plan() -> NodeOptions {
 
 /// Starts the DNS server that the node is configured to use.
 pub(crate) fn start_dns(node: &Node, handler: impl Fn(&DnsQuery) -> Vec<Vec<u8>> + Send + Sync + 'static) -> DnsServer {
-    DnsServer::start(&format!("{}:5353", node.ip(53)), handler)
+    DnsServer::start(&node.addr(53, 5353), handler)
+}
+
+/// Starts a node, its DNS server and an echo server on port 8080, whose IP address is passed to `handler`.
+pub(crate) fn start_with_dns(
+    options: NodeOptions,
+    handler: impl Fn(&DnsQuery, &str) -> Vec<Vec<u8>> + Send + Sync + 'static,
+) -> (Node, DnsServer, Upstream) {
+    let node = Node::start_with(options);
+    let upstream_ip = node.ip(80);
+    let dns = start_dns(&node, move |query| handler(query, &upstream_ip));
+    let upstream = start_echo(&node.addr(80, 8080));
+    (node, dns, upstream)
+}
+
+/// A DNS handler that resolves every name to `ip`.
+pub(crate) fn resolve_all(query: &DnsQuery, ip: &str) -> Vec<Vec<u8>> {
+    query.addresses(60, &[ip])
 }
 
 /// Starts a TCP echo server.
 pub(crate) fn start_echo(address: &str) -> Upstream {
-    Upstream::start(address, |mut stream| {
-        let mut buffer = [0; 4096];
-        while let Ok(read @ 1..) = stream.read(&mut buffer) {
-            if stream.write_all(&buffer[..read]).is_err() {
-                return;
-            }
-        }
-        let _ = stream.shutdown(Shutdown::Write);
+    Upstream::start(address, |stream| {
+        let _ = io::copy(&mut &stream, &mut &stream).and_then(|_| stream.shutdown(Shutdown::Write));
     })
 }
 
@@ -69,14 +80,12 @@ pub(crate) fn connect(node: &Node, authority: &str) -> u16 {
 
 /// Reads the next response head and returns its status.
 pub(crate) fn read_status(link: &mut GuestStream) -> u16 {
-    let head = nova_testkit::read_head(link).unwrap();
+    let head = read_head(link).unwrap();
     head.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap()
 }
 
 pub(crate) fn get(node: &Node, url: &str) -> HttpResponse {
-    let mut link = node.connect_proxy(POD_X);
-    link.send(format!("GET {url} HTTP/1.1\r\nHost: x\r\n\r\n"));
-    read_response(&mut link).unwrap()
+    node.connect_proxy(POD_X).round_trip(format!("GET {url} HTTP/1.1\r\nHost: x\r\n\r\n"))
 }
 
 /// Sends a SOCKS5 CONNECT for a host name. Returns the reply code, or `None` if the connection closes without a reply.

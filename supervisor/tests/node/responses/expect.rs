@@ -4,10 +4,10 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use nova_testkit::h2::{Event, H2Conn};
-use nova_testkit::tls_upstream::{TlsServer, TlsUpstream, server_tls_config};
+use nova_testkit::tls_upstream::{TlsServer, TlsUpstream};
 use nova_testkit::{HTTPS_PORT, Node, POD_A, POD_X, Upstream, header, read_head, read_response, read_response_with};
 
-use super::support::{certificate, pseudo_headers, start, tunnel};
+use super::support::{pseudo_headers, start, start_api_host};
 
 /// An HTTP/1.1 server that sends 200 before reading the body. For `/echo` it then reads and echoes the body; for
 /// `/done` the response is already complete and the body is discarded.
@@ -53,13 +53,9 @@ fn respond_early_h2(tls: TlsServer) {
 }
 
 fn start_host(node: &Node, version: &str) -> TlsUpstream {
-    TlsUpstream::start(
-        &format!("{}:9443", node.ip(80)),
-        server_tls_config(&certificate(node), &[version]),
-        |connection, mut tls| {
-            if connection.alpn == "h2" { respond_early_h2(tls) } else { respond_early(&mut tls) }
-        },
-    )
+    start_api_host(node, &[version], |connection, mut tls| {
+        if connection.alpn == "h2" { respond_early_h2(tls) } else { respond_early(&mut tls) }
+    })
 }
 
 /// Sends an HTTP/1.1 POST, withholding the body until a response head arrives, and returns the response body.
@@ -84,16 +80,13 @@ fn post_expecting_continue(connection: &mut (impl Read + Write), target: &str) -
 #[test]
 fn forwards_early_response_over_http1() {
     let node = start();
-    let _plain = Upstream::start(&format!("{}:8080", node.ip(80)), |mut tcp: TcpStream| respond_early(&mut tcp));
+    let _plain = Upstream::start(&node.addr(80, 8080), |mut tcp: TcpStream| respond_early(&mut tcp));
     let _host = start_host(&node, "h2");
     node.guest(POD_A).serve(|mut link, _| respond_early(&mut link));
     for (path, expected) in [("echo", "body"), ("done", "fine"), ("echo", "body")] {
         for host in ["plain.test:8080", "api.test:9443"] {
-            assert_eq!(
-                post_expecting_continue(&mut node.connect_proxy(POD_X), &format!("http://{host}/v1/{path}")),
-                expected,
-                "{host} {path}"
-            );
+            let body = post_expecting_continue(&mut node.connect_proxy(POD_X), &format!("http://{host}/v1/{path}"));
+            assert_eq!(body, expected, "{host} {path}");
         }
         let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
         assert_eq!(post_expecting_continue(&mut tls, &format!("/v1/orders/{path}")), expected, "ingress {path}");
@@ -105,7 +98,7 @@ fn forwards_early_response_over_http2() {
     for version in ["h2", "http/1.1"] {
         let node = start();
         let _host = start_host(&node, version);
-        let mut h2 = tunnel(&node, "api.test:9443");
+        let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9443"));
         for (stream, path, expected) in [(1, "/v1/echo", "body"), (3, "/v1/done", "fine"), (5, "/v1/echo", "body")] {
             let mut head = pseudo_headers("POST", "api.test:9443", path);
             head.extend([("expect", "100-continue"), ("content-length", "4")]);

@@ -12,8 +12,8 @@ const REQUEST: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r
 #[test]
 fn responds_after_client_half_close() {
     let node = start();
-    let _plain = Upstream::http(&format!("{}:8080", node.ip(80)));
-    let mut tcp = dial(&node.ip(99), &format!("{}:{PLAIN_PORT}", node.ip(21))).unwrap();
+    let _plain = Upstream::http(&node.addr(80, 8080));
+    let mut tcp = dial(&node.ip(99), &node.addr(21, PLAIN_PORT)).unwrap();
     tcp.write_all(REQUEST.as_bytes()).unwrap();
     tcp.shutdown(Shutdown::Write).unwrap();
     let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();

@@ -1,32 +1,32 @@
 //! Enforcement of `max_header_bytes` and the head timeout on HTTP/1.1 and HTTP/2 responses.
 
 use nova_testkit::h2::{self, Event, H2Conn};
-use nova_testkit::tls_upstream::{TlsUpstream, serve_h1, serve_h2, server_tls_config};
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RULES, has_fields, read_request};
+use nova_testkit::tls_upstream::{serve_h1, serve_h2};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, assert_fields, read_request};
 use serde_json::json;
 
-use super::support::{ALPN_H2_FIRST, certificate, proxy_request};
+use super::support::{ALPN_H2_FIRST, proxy_request, start_api_host};
 
 const RPC: u16 = 50051;
 const GET_METHOD: &str = "/orders.v1.Orders/Get";
 
-/// Returns the default plan, with a gRPC port and a 2048-byte header limit on service-a.
-fn plan() -> NodeOptions {
-    let plan = NodeOptions::default()
+/// Returns the default options, with a gRPC port and a 2048-byte header limit on service-a.
+fn options() -> NodeOptions {
+    let options = NodeOptions::default()
         .with_port("{name: rpc, port: 50051, target_port: 18051, mode: mtls, protocol: grpc}")
-        .edit_endpoint("service-a", json!({"limits": {"max_header_bytes": 2048}}));
+        .with_limits("service-a", json!({"max_header_bytes": 2048}));
     let rule = "  - id: x-to-a-rpc
     tenant: t
     from: {workload: x}
     to: {workload: service-a, port: rpc}
     grpc: {services: [orders.v1.Orders], methods: [Get]}
 ";
-    NodeOptions { rules: format!("{RULES}{rule}"), ..plan }
+    options.with_rules(rule)
 }
 
 #[test]
 fn enforces_exact_response_head_limit() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     node.guest(POD_A).serve(|mut link, app| {
         while let Ok(request) = read_request(&mut link) {
             app.record(&request);
@@ -41,13 +41,13 @@ fn enforces_exact_response_head_limit() {
     assert_eq!(status_for(2048), 200);
     assert_eq!(status_for(2049), 502);
     assert_eq!(status_for(2048), 200, "the client connection should stay usable");
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "error")]));
-    assert!(has_fields(&record, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]), "{record}");
+    let record = node.expect_record(&[("kind", "request"), ("verdict", "error")]);
+    assert_fields(&record, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]);
 }
 
 #[test]
 fn times_out_incomplete_response_head() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     node.guest(POD_A).serve(|mut link, _| {
         let _ = read_request(&mut link);
         link.send("HTTP/1.1 200 OK\r\nX-Slow: ");
@@ -55,13 +55,13 @@ fn times_out_incomplete_response_head() {
     });
     let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     assert_eq!(tls.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 504);
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "error")]));
-    assert!(has_fields(&record, &[("reason", "upstream_timeout"), ("detail", "head_timeout")]), "{record}");
+    let record = node.expect_record(&[("kind", "request"), ("verdict", "error")]);
+    assert_fields(&record, &[("reason", "upstream_timeout"), ("detail", "head_timeout")]);
 }
 
 #[test]
 fn enforces_http2_response_head_limit() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     node.guest(POD_A).serve(|link, _| {
         let Ok(mut h2) = H2Conn::server(link) else { return };
         while let Ok(event) = h2.next_event() {
@@ -83,17 +83,15 @@ fn enforces_http2_response_head_limit() {
     assert_eq!(status_for(1, "1500").as_deref(), Some("0"));
     assert_eq!(status_for(3, "3000").as_deref(), Some("14"), "the oversized response should not reach the client");
     assert_eq!(status_for(5, "1500").as_deref(), Some("0"));
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("verdict", "error")]));
-    assert!(has_fields(&record, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]), "{record}");
+    let record = node.expect_record(&[("kind", "request"), ("verdict", "error")]);
+    assert_fields(&record, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]);
 }
 
 #[test]
 fn oversized_head_does_not_disable_http2() {
-    let node =
-        Node::start_with(NodeOptions::default().edit_endpoint("x", json!({"limits": {"max_header_bytes": 2048}})));
+    let node = Node::start_with(NodeOptions::default().with_limits("x", json!({"max_header_bytes": 2048})));
     let long: &'static str = "p".repeat(3000).leak();
-    let tls_config = server_tls_config(&certificate(&node), ALPN_H2_FIRST);
-    let host = TlsUpstream::start(&format!("{}:9443", node.ip(80)), tls_config, move |connection, tls| {
+    let host = start_api_host(&node, ALPN_H2_FIRST, move |connection, tls| {
         if connection.alpn != "h2" {
             return serve_h1(connection, tls);
         }
@@ -105,6 +103,6 @@ fn oversized_head_does_not_disable_http2() {
     let mut get = |path: &str| proxy_request(&mut link, "GET", &format!("http://api.test:9443{path}"), "\r\n").status;
     assert_eq!([get("/v1/long"), get("/v1/short")], [502, 200]);
     assert!(host.log.requests().iter().all(|connection| connection.alpn == "h2"), "{:?}", host.log.requests());
-    let record = node.wait_for_record(|record| has_fields(record, &[("kind", "request"), ("path", "/v1/long")]));
-    assert!(has_fields(&record, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]), "{record}");
+    let record = node.expect_record(&[("kind", "request"), ("path", "/v1/long")]);
+    assert_fields(&record, &[("reason", "upstream_malformed"), ("detail", "head_too_large")]);
 }

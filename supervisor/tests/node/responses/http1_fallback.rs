@@ -1,10 +1,10 @@
 //! Fallback to HTTP/1.1 for hosts with a broken HTTP/2 implementation.
 
 use nova_testkit::h2::{Event, GOAWAY, H2Conn};
-use nova_testkit::tls_upstream::{TlsServer, TlsUpstream, UpstreamConn, serve_h1, server_tls_config};
+use nova_testkit::tls_upstream::{TlsUpstream, serve_h1};
 use nova_testkit::{Node, POD_B, POD_X, RULES};
 
-use super::support::{ALPN_H2_FIRST, certificate, proxy_request, start, tunnel};
+use super::support::{ALPN_H2_FIRST, proxy_request, pseudo_headers, start, start_api_host};
 
 /// Response fields that are illegal in HTTP/2: connection-specific headers and upper-case names (RFC 9113, section
 /// 8.2).
@@ -20,7 +20,7 @@ const FAULTS: &[(&str, &str)] = &[
 ];
 
 fn start_broken_h2_host(node: &Node, fault: (&'static str, &'static str)) -> TlsUpstream {
-    let serve = move |connection: &UpstreamConn, tls: TlsServer| {
+    start_api_host(node, ALPN_H2_FIRST, move |connection, tls| {
         if connection.alpn != "h2" {
             return serve_h1(connection, tls);
         }
@@ -38,8 +38,7 @@ fn start_broken_h2_host(node: &Node, fault: (&'static str, &'static str)) -> Tls
             h2.headers(stream, &[(":status", "200"), fault], false);
             let _ = h2.try_send_raw(&nova_testkit::h2::encode_frame(0, 1, stream, b"fine"));
         }
-    };
-    TlsUpstream::start(&format!("{}:9443", node.ip(80)), server_tls_config(&certificate(node), ALPN_H2_FIRST), serve)
+    })
 }
 
 fn negotiated_protocols(host: &TlsUpstream) -> Vec<String> {
@@ -59,23 +58,17 @@ fn caches_fallback_to_http1() {
             assert_eq!(proxy_request(&mut node.connect_proxy(POD_X), "GET", url, "\r\n").status, 200, "{fault:?}");
         }
         node.publish(nova_testkit::RULES);
-        let mut h2 = tunnel(&node, "api.test:9443");
+        let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9443"));
         for stream in [1, 3, 5] {
-            h2.headers(stream, &super::support::pseudo_headers("GET", "api.test:9443", "/v1/a"), true);
+            h2.headers(stream, &pseudo_headers("GET", "api.test:9443", "/v1/a"), true);
             assert_eq!(h2.read_response(stream).status(), 200, "{fault:?}");
         }
         for _ in 0..4 {
-            assert_eq!(
-                proxy_request(&mut node.connect_proxy(POD_X), "POST", url, "Content-Length: 4\r\n\r\nbody").status,
-                200,
-                "{fault:?}"
-            );
+            let response = proxy_request(&mut node.connect_proxy(POD_X), "POST", url, "Content-Length: 4\r\n\r\nbody");
+            assert_eq!(response.status, 200, "{fault:?}");
         }
-        assert!(
-            negotiated_protocols(&host).iter().filter(|version| *version == "h2").count() <= 2,
-            "{fault:?}: {:?}",
-            negotiated_protocols(&host)
-        );
+        let protocols = negotiated_protocols(&host);
+        assert!(protocols.iter().filter(|version| *version == "h2").count() <= 2, "{fault:?}: {protocols:?}");
     }
 }
 

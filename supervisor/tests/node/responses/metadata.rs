@@ -4,24 +4,23 @@ use std::io::{Read, Write};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 
-use nova_testkit::h2::{Event, find_field, request_headers};
-use nova_testkit::tls_upstream::{TlsUpstream, server_tls_config};
+use nova_testkit::h2::{Event, find_field};
+use nova_testkit::tls_upstream::serve_h2;
 use nova_testkit::{GuestStream, HTTPS_PORT, Node, POD_A, POD_X, Upstream, dial, read_head, read_request};
 
-use super::support::{PLAIN_PORT, certificate, start};
+use super::support::{PLAIN_PORT, start, start_api_host};
 
 /// Serves `responses[n]` for a request whose path ends in `n`, from both the app and an external host, then closes the
 /// connection.
 fn serve(node: &Node, responses: &'static [&'static str]) -> Upstream {
     let reply = move |mut stream: &mut dyn ReadWrite| {
         let Ok(request) = read_request(&mut stream) else { return };
-        let index =
-            request.lines().next().and_then(|line| line.split(['/', ' ']).rfind(|word| word.parse::<usize>().is_ok()));
-        let index: usize = index.and_then(|index| index.parse().ok()).unwrap();
+        let mut words = request.lines().next().unwrap().rsplit(['/', ' ']);
+        let index: usize = words.find_map(|word| word.parse().ok()).unwrap();
         let _ = stream.write_all(responses[index].as_bytes());
     };
     node.guest(POD_A).serve(move |mut link, _| reply(&mut link));
-    Upstream::start(&format!("{}:8080", node.ip(80)), move |mut tcp| reply(&mut tcp))
+    Upstream::start(&node.addr(80, 8080), move |mut tcp| reply(&mut tcp))
 }
 
 trait ReadWrite: Read + Write {}
@@ -29,7 +28,7 @@ impl<T: Read + Write> ReadWrite for T {}
 
 /// Fetches raw response `index` over HTTP/1.1, through ingress and through egress.
 fn fetch_ingress_and_egress(node: &Node, index: usize, extra_headers: &str) -> [String; 2] {
-    let mut tcp = dial(&node.ip(99), &format!("{}:{PLAIN_PORT}", node.ip(21))).unwrap();
+    let mut tcp = dial(&node.ip(99), &node.addr(21, PLAIN_PORT)).unwrap();
     write!(tcp, "GET /v1/orders/{index} HTTP/1.1\r\nHost: a\r\n{extra_headers}\r\n").unwrap();
     let mut link = node.connect_proxy(POD_X);
     link.send(format!("GET http://plain.test:8080/{index} HTTP/1.1\r\nHost: a\r\n{extra_headers}\r\n"));
@@ -70,13 +69,8 @@ fn preserves_status_and_reason_phrase() {
 #[test]
 fn does_not_invent_reason_phrase() {
     let node = start();
-    let _host = TlsUpstream::start(
-        &format!("{}:9443", node.ip(80)),
-        server_tls_config(&certificate(&node), &["h2"]),
-        |connection, tls| {
-            nova_testkit::tls_upstream::serve_h2(connection, tls, |_, _| vec![(":status", "999")]);
-        },
-    );
+    let _host =
+        start_api_host(&node, &["h2"], |connection, tls| serve_h2(connection, tls, |_, _| vec![(":status", "999")]));
     let mut link = node.connect_proxy(POD_X);
     link.send("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: a\r\n\r\n");
     let head = read_head(&mut link).unwrap();
@@ -150,10 +144,8 @@ fn serve_interim_responses(mut stream: &mut dyn ReadWrite, wait: &Mutex<Receiver
 fn assert_interim_responses(mut connection: &mut dyn ReadWrite, release: &std::sync::mpsc::Sender<()>) {
     let hint = read_head(&mut connection).unwrap();
     assert!(hint.starts_with("HTTP/1.1 103 Early Hints\r\n") && !hint.to_ascii_lowercase().contains("nova"), "{hint}");
-    assert_eq!(
-        sorted_headers(&hint).into_iter().map(|(_, value)| value).collect::<Vec<_>>(),
-        ["</a.css>; rel=preload", "</b.js>"]
-    );
+    let links: Vec<_> = sorted_headers(&hint).into_iter().map(|(_, value)| value).collect();
+    assert_eq!(links, ["</a.css>; rel=preload", "</b.js>"]);
     let processing = read_head(&mut connection).unwrap();
     assert!(processing.starts_with("HTTP/1.1 102 Processing\r\n"), "{processing}");
     release.send(()).unwrap();
@@ -171,8 +163,7 @@ fn forwards_interim_responses() {
     let wait = Arc::new(Mutex::new(wait));
     let app_wait = Arc::clone(&wait);
     node.guest(POD_A).serve(move |mut link: GuestStream, _| serve_interim_responses(&mut link, &app_wait));
-    let _host =
-        Upstream::start(&format!("{}:8080", node.ip(80)), move |mut tcp| serve_interim_responses(&mut tcp, &wait));
+    let _host = Upstream::start(&node.addr(80, 8080), move |mut tcp| serve_interim_responses(&mut tcp, &wait));
     let mut tls = node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap();
     let mut link = node.connect_proxy(POD_X);
     for _ in 0..3 {
@@ -188,7 +179,7 @@ fn forwards_interim_responses() {
     assert!(head.contains(" 200 OK"), "{head}");
     let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
     for stream in [1, 3] {
-        h2.headers(stream, &get_request_head(), true);
+        h2.request(stream, "GET", "/v1/orders/1");
         for status in ["103", "102"] {
             let event = h2.next_event().unwrap();
             let Event::Headers { fields, end: false, .. } = &event else { unreachable!("{event:?}") };
@@ -198,10 +189,6 @@ fn forwards_interim_responses() {
         release.send(()).unwrap();
         assert_eq!(h2.read_response(stream).text(), "fine");
     }
-}
-
-fn get_request_head() -> Vec<(&'static str, &'static str)> {
-    request_headers("GET", "/v1/orders/1")
 }
 
 #[test]

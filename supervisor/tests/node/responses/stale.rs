@@ -1,17 +1,18 @@
 //! Upstreams that close an idle connection while the next request is in flight.
 
 use std::io::{Read, Write};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use nova_testkit::h2::{Event, GOAWAY, H2Conn};
-use nova_testkit::tls_upstream::{TlsUpstream, server_tls_config};
+use nova_testkit::tls_upstream::TlsUpstream;
 use nova_testkit::{
     GuestStream, HTTPS_PORT, Node, POD_A, POD_X, RULES, Upstream, read_request, read_response, yaml_patch,
 };
 use serde_json::json;
 
-use super::support::{ALPN_H2_FIRST, certificate, start, tunnel};
+use super::support::{ALPN_H2_FIRST, pseudo_headers, start, start_api_host};
 
 /// Responds to the first request on a connection and closes it upon the second.
 fn close_on_second_request(stream: &mut (impl Read + Write), requests: &AtomicUsize) {
@@ -48,18 +49,16 @@ fn assert_requests_succeed(connection: &mut (impl Read + Write), target: &str) {
 fn start_node() -> Node {
     let node = start();
     let allow_all = json!({"http": {"methods": ["GET", "POST", "PATCH", "DELETE", "OPTIONS"], "paths": ["/v1/**"]}});
-    node.publish(&yaml_patch::edit(
-        RULES,
-        json!({"rules": {"x-to-a": allow_all, "x-to-plain": allow_all, "x-to-api": allow_all}}),
-    ));
+    let patch = json!({"rules": {"x-to-a": allow_all, "x-to-plain": allow_all, "x-to-api": allow_all}});
+    node.publish(&yaml_patch::edit(RULES, patch));
     node
 }
 
 #[test]
 fn survives_idle_close_by_app() {
     let node = start_node();
-    let requests = std::sync::Arc::new(AtomicUsize::new(0));
-    let counter = std::sync::Arc::clone(&requests);
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&requests);
     node.guest(POD_A).serve(move |mut link: GuestStream, _| close_on_second_request(&mut link, &counter));
     assert_requests_succeed(&mut node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap(), "/v1/orders/1");
     assert_eq!(requests.load(Ordering::SeqCst), 7, "each request should be served exactly once");
@@ -68,38 +67,33 @@ fn survives_idle_close_by_app() {
 #[test]
 fn survives_idle_close_by_host() {
     let node = start_node();
-    let _host = Upstream::start(&format!("{}:8080", node.ip(80)), |mut tcp| {
-        close_on_second_request(&mut tcp, &AtomicUsize::new(0))
-    });
+    let _host =
+        Upstream::start(&node.addr(80, 8080), |mut tcp| close_on_second_request(&mut tcp, &AtomicUsize::new(0)));
     assert_requests_succeed(&mut node.connect_proxy(POD_X), "http://plain.test:8080/v1/orders/1");
 }
 
 /// Starts the HTTP/2 equivalent of `close_on_second_request`, optionally sending a GOAWAY that crosses the request.
 fn start_h2_host(node: &Node, send_goaway: bool) -> TlsUpstream {
-    TlsUpstream::start(
-        &format!("{}:9443", node.ip(80)),
-        server_tls_config(&certificate(node), ALPN_H2_FIRST),
-        move |_, tls| {
-            let Ok(mut h2) = H2Conn::server(tls) else { return };
-            let mut served_stream: Option<u32> = None;
-            while let Ok(event) = h2.next_event() {
-                let (Event::Headers { stream, end, .. } | Event::Data { stream, end, .. }) = event else { continue };
-                match served_stream {
-                    Some(first) if first != stream => {
-                        if send_goaway {
-                            h2.send(GOAWAY, 0, 0, &[first.to_be_bytes(), [0; 4]].concat());
-                        }
-                        return;
+    start_api_host(node, ALPN_H2_FIRST, move |_, tls| {
+        let Ok(mut h2) = H2Conn::server(tls) else { return };
+        let mut served_stream: Option<u32> = None;
+        while let Ok(event) = h2.next_event() {
+            let (Event::Headers { stream, end, .. } | Event::Data { stream, end, .. }) = event else { continue };
+            match served_stream {
+                Some(first) if first != stream => {
+                    if send_goaway {
+                        h2.send(GOAWAY, 0, 0, &[first.to_be_bytes(), [0; 4]].concat());
                     }
-                    _ if end => {
-                        h2.headers(stream, &[(":status", "200")], true);
-                        served_stream = Some(stream);
-                    }
-                    _ => {}
+                    return;
                 }
+                _ if end => {
+                    h2.headers(stream, &[(":status", "200")], true);
+                    served_stream = Some(stream);
+                }
+                _ => {}
             }
-        },
-    )
+        }
+    })
 }
 
 #[test]
@@ -108,10 +102,10 @@ fn survives_idle_close_by_http2_host() {
         let node = start_node();
         let _host = start_h2_host(&node, send_goaway);
         assert_requests_succeed(&mut node.connect_proxy(POD_X), "http://api.test:9443/v1/orders/1");
-        let mut h2 = tunnel(&node, "api.test:9443");
+        let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9443"));
         for stream in [1, 3] {
             sleep_past_idle_limit();
-            h2.headers(stream, &super::support::pseudo_headers("POST", "api.test:9443", "/v1/orders/1"), false);
+            h2.headers(stream, &pseudo_headers("POST", "api.test:9443", "/v1/orders/1"), false);
             h2.data(stream, b"body", true);
             assert_eq!(h2.read_response(stream).status(), 200, "{send_goaway}");
         }
@@ -121,18 +115,17 @@ fn survives_idle_close_by_http2_host() {
 #[test]
 fn does_not_retry_unsafe_request() {
     let node = start_node();
-    let requests = std::sync::Arc::new(AtomicUsize::new(0));
-    let counter = std::sync::Arc::clone(&requests);
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&requests);
     // Reads each request and closes without responding, even on a new connection.
-    let _host = Upstream::start(&format!("{}:8080", node.ip(80)), move |mut tcp| {
+    let _host = Upstream::start(&node.addr(80, 8080), move |mut tcp| {
         if read_request(&mut tcp).is_ok() {
             counter.fetch_add(1, Ordering::SeqCst);
         }
     });
     for (index, method) in ["POST", "DELETE"].into_iter().enumerate() {
-        let mut link = node.connect_proxy(POD_X);
-        link.send(format!("{method} http://plain.test:8080/v1/a HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n"));
-        assert_eq!(read_response(&mut link).unwrap().status, 502);
+        let request = format!("{method} http://plain.test:8080/v1/a HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n");
+        assert_eq!(node.connect_proxy(POD_X).round_trip(request).status, 502);
         assert_eq!(requests.load(Ordering::SeqCst), index + 1, "{method}");
     }
 }

@@ -1,11 +1,11 @@
 //! Changes to SPIRE registration entries and federation affect only the workloads concerned.
 
 use nova_testkit::spire::Spire;
-use nova_testkit::{Node, NodeOptions, POD_A, POD_X, has_fields, wait_until, yaml_patch};
+use nova_testkit::{Node, NodeOptions, POD_A, POD_X, assert_fields, wait_until, yaml_patch};
 use serde_json::json;
 
 use super::support::{
-    LONG_TTL, TRUST_DOMAIN, call, call_from, connect, get_status, plan, start_with_spire, wait_closed,
+    LONG_TTL, call, call_from, connect, get_status, options, start_spire, start_with_spire, wait_closed,
 };
 
 #[test]
@@ -37,16 +37,13 @@ fn deleted_entry_stops_only_its_workload() {
 #[ignore = "interop: needs SPIRE"]
 fn tracks_federation_changes() {
     let partner = Spire::start_server_only("partner.test");
-    let spire = Spire::start(TRUST_DOMAIN);
-    for (workload, pod) in [("x", POD_X), ("service-a", POD_A), ("b", nova_testkit::POD_B)] {
-        spire.register_workload(workload, pod, LONG_TTL);
-    }
+    let spire = start_spire(LONG_TTL);
     let federation_patch = json!({
         "external_cas": {"partner-ca": {"name": "partner-test", "pem_file": null, "federated": true}},
         "rules": {"partner-to-a": {"from": {"external_ca": "partner-test", "uri": "spiffe://partner.test/*"}}},
     });
-    let plan = plan(&spire);
-    let node = Node::start_with(NodeOptions { rules: yaml_patch::edit(&plan.rules, federation_patch), ..plan });
+    let options = options(&spire);
+    let node = Node::start_with(NodeOptions { rules: yaml_patch::edit(&options.rules, federation_patch), ..options });
     let (x, billing) = (spire.client_config("/t/t/w/x"), partner.client_config("/billing"));
     let mut same_domain = connect(&node, &x, 21).unwrap();
     assert!(call(&node, &billing, 21).is_err(), "the domain is not federated yet");
@@ -60,25 +57,19 @@ fn tracks_federation_changes() {
     wait_closed(&mut established);
     assert!(call(&node, &billing, 21).is_err(), "the domain is no longer federated");
     assert_eq!(get_status(&mut same_domain).unwrap(), 200);
-    let record = node.wait_for_record(|record| {
-        has_fields(record, &[("kind", "connection"), ("verdict", "allow"), ("close", "peer_untrusted")])
-    });
-    assert!(has_fields(&record, &[("peer", "spiffe://partner.test/billing"), ("peer_ca", "partner-test")]), "{record}");
+    let record = node.expect_record(&[("kind", "connection"), ("verdict", "allow"), ("close", "peer_untrusted")]);
+    assert_fields(&record, &[("peer", "spiffe://partner.test/billing"), ("peer_ca", "partner-test")]);
 }
 
 #[test]
 #[ignore = "interop: needs SPIRE"]
 fn verifies_jwt_svid_with_agent_keys() {
-    let spire = Spire::start(TRUST_DOMAIN);
-    for (workload, pod) in [("x", POD_X), ("service-a", POD_A), ("b", nova_testkit::POD_B)] {
-        spire.register_workload(workload, pod, LONG_TTL);
-    }
+    let spire = start_spire(LONG_TTL);
     let jwt_rule = "
   - {id: tokens, tenant: t, from: {jwt: {issuer: 'spiffe://nova.test', subject: 'spiffe://nova.test/t/t/w/x'}}, to: {workload: service-a, port: edge}, http: {methods: [GET], paths: ['/v1/**']}}
 ";
-    let plan = plan(&spire).with_port("{name: edge, port: 9443, target_port: 18080, mode: tls, protocol: http}");
-    let node =
-        Node::start_with(NodeOptions { rules: format!("{}{}", plan.rules, jwt_rule.trim_start_matches('\n')), ..plan });
+    let options = options(&spire).with_port("{name: edge, port: 9443, target_port: 18080, mode: tls, protocol: http}");
+    let node = Node::start_with(options.with_rules(jwt_rule));
     let status_with_token = |token: &str| {
         let request = format!("GET /v1/x HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer {token}\r\n\r\n");
         node.connect_mtls(None, 9443).map(|mut tls| tls.round_trip(request).status)

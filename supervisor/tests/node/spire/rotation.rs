@@ -69,12 +69,8 @@ fn rotates_under_load_without_failures() {
         failures.len(),
         start.elapsed().as_secs_f64()
     );
-    assert!(
-        failures.is_empty(),
-        "{} requests failed, starting with: {:#?}",
-        failures.len(),
-        &failures[..failures.len().min(5)]
-    );
+    let first_failures = &failures[..failures.len().min(5)];
+    assert!(failures.is_empty(), "{} requests failed, starting with: {first_failures:#?}", failures.len());
     assert!(rotations >= MIN_ROTATIONS && requests >= MIN_REQUESTS, "timed out before enough rotations and requests");
     assert!(outlived >= 1, "no connection outlived a rotation");
 }

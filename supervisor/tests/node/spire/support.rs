@@ -1,16 +1,15 @@
 //! Helpers for a node that gets its SVIDs from SPIRE, and for clients in the same trust domain.
 
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, Write};
 use std::sync::Arc;
 
 use nova_testkit::spire::Spire;
 use nova_testkit::{
-    HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, RULES, TIMEOUT, TlsClient, boot_token, dial, encode_hello,
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, TIMEOUT, TlsClient, boot_token, dial, encode_hello,
     read_response,
 };
 use rustls::ClientConfig;
 
-pub(super) const TRUST_DOMAIN: &str = "nova.test";
 /// SVID TTL in seconds. SPIRE backdates SVIDs by ten seconds and renews them at half their lifetime, so these rotate
 /// every one to two seconds.
 pub(super) const SHORT_TTL: u32 = 12;
@@ -22,27 +21,29 @@ const RULES_FOR_B: &str = "
   - {id: a-to-b, tenant: t, from: {workload: service-a}, to: {workload: b, port: https}, http: {methods: [GET], paths: ['/v1/orders/**']}}
 ";
 
-/// Starts SPIRE with entries of `ttl` seconds, and a node that uses it.
-pub(super) fn start_with_spire(ttl: u32) -> (Spire, Node) {
-    let spire = Spire::start(TRUST_DOMAIN);
+/// Starts SPIRE with an entry of `ttl` seconds for each workload.
+pub(super) fn start_spire(ttl: u32) -> Spire {
+    let spire = Spire::start("nova.test");
     for (workload, pod) in [("x", POD_X), ("service-a", POD_A), ("b", POD_B)] {
         spire.register_workload(workload, pod, ttl);
     }
-    let node = Node::start_with(plan(&spire));
+    spire
+}
+
+/// Like [`start_spire`], and starts a node that uses it.
+pub(super) fn start_with_spire(ttl: u32) -> (Spire, Node) {
+    let spire = start_spire(ttl);
+    let node = Node::start_with(options(&spire));
     (spire, node)
 }
 
-pub(super) fn plan(spire: &Spire) -> NodeOptions {
-    NodeOptions {
-        identity: spire.identity_config(),
-        rules: format!("{RULES}{}", RULES_FOR_B.trim_start_matches('\n')),
-        ..NodeOptions::default()
-    }
+pub(super) fn options(spire: &Spire) -> NodeOptions {
+    NodeOptions { identity: spire.identity_config(), ..NodeOptions::default() }.with_rules(RULES_FOR_B)
 }
 
 /// Opens an mTLS connection to the workload at `NET.<octet>`.
 pub(super) fn connect(node: &Node, client_config: &Arc<ClientConfig>, octet: u8) -> io::Result<TlsClient> {
-    let tcp = dial(&node.ip(99), &format!("{}:{HTTPS_PORT}", node.ip(octet)))?;
+    let tcp = dial(&node.ip(99), &node.addr(octet, HTTPS_PORT))?;
     TlsClient::handshake(tcp, Arc::clone(client_config), "service-a.t.nova")
 }
 
@@ -71,9 +72,5 @@ pub(super) fn call_from(node: &Node, pod: &str, workload: &str) -> io::Result<u1
 pub(super) fn wait_closed(tls: &mut TlsClient) {
     // The change propagates from the SPIRE server to the agent and then to the supervisor, each with its own delay.
     tls.tcp().set_read_timeout(Some(3 * TIMEOUT)).unwrap();
-    match tls.read(&mut [0]) {
-        Ok(0) => {}
-        Err(error) if !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {}
-        other => panic!("still open: {other:?}"),
-    }
+    assert!(tls.is_closed(), "the connection is still open");
 }

@@ -1,16 +1,17 @@
 //! Differential test: the gate and hyper must agree on message boundaries.
 
 use bytes::Bytes;
-use nova_supervisor::protocol::framing::{Gate, GateEvent, MessageLimits, RejectReason, RequestKind};
+use nova_supervisor::protocol::framing::{GateEvent, MessageLimits, RejectReason, RequestKind};
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
+use super::raw::{mutate, request_gate};
 use super::server::{TEST_TIMEOUT, TestServer};
 
 /// Returns the dechunked body of each message that the gate accepts, and its rejection, if any.
 fn gate_messages(input: &[u8]) -> (Vec<Bytes>, Option<RejectReason>) {
-    let mut gate = Gate::requests(MessageLimits::default());
+    let mut gate = request_gate();
     let (mut offset, mut bodies) = (0, Vec::new());
     let (mut raw, mut is_chunked) = (Vec::new(), false);
     loop {
@@ -66,25 +67,15 @@ fn mutated_requests() -> impl Strategy<Value = Vec<u8>> {
     ];
     let byte = prop_oneof![prop::sample::select(b"\r\n\t\0 :;,#/*0159af+-_.%HT\"<`".to_vec()), any::<u8>()];
     let edits = prop::collection::vec((any::<prop::sample::Index>(), 0..3u8, byte), 0..3);
-    (prop::collection::vec(prop::sample::select(pool), 1..5), edits).prop_map(|(parts, edits)| {
-        let mut bytes = parts.concat().into_bytes();
-        for (position, kind, byte) in edits {
-            let position = position.index(bytes.len());
-            match kind {
-                0 => bytes[position] = byte,
-                1 => bytes.insert(position, byte),
-                _ => drop(bytes.remove(position)),
-            }
-        }
-        bytes
-    })
+    (prop::collection::vec(prop::sample::select(pool), 1..5), edits)
+        .prop_map(|(parts, edits)| mutate(parts.concat(), edits))
 }
 
 /// Sends `input` in writes of `write_size` bytes, and compares the bodies that hyper's service receives with the
 /// gate's.
 async fn compare(input: Vec<u8>, write_size: usize) -> Result<(), TestCaseError> {
     let (expected, rejection) = gate_messages(&input);
-    let mut server = TestServer::with_buffer(MessageLimits::default(), 256);
+    let server = TestServer::with_buffer(MessageLimits::default(), 256);
     let (mut read_half, mut write_half) = tokio::io::split(server.client);
     let text = String::from_utf8_lossy(&input).into_owned();
     let writer = tokio::spawn(async move {
@@ -109,8 +100,7 @@ async fn compare(input: Vec<u8>, write_size: usize) -> Result<(), TestCaseError>
         output.push_str(&String::from_utf8_lossy(&buffer[..read]));
     }
     let write_half = writer.await.unwrap();
-    server.client = read_half.unsplit(write_half);
-    drop(server.client);
+    drop(read_half.unsplit(write_half));
     let _ = timeout(TEST_TIMEOUT, server.task).await.unwrap();
     let received: Vec<_> = server.requests.lock().unwrap().iter().filter_map(|(_, _, body)| body.clone()).collect();
     let closes = text.contains("HTTP/1.0") || text.to_lowercase().contains("close");

@@ -4,7 +4,7 @@ use http::Method;
 use nova_supervisor::protocol::framing::{Gate, GateEvent, MessageLimits, escape_target};
 use proptest::prelude::*;
 
-use super::raw::{CHUNKED_HEAD, feed_in_chunks, feed_requests, feed_responses};
+use super::raw::{CHUNKED_HEAD, feed_in_chunks, feed_requests, feed_responses, mutate, request_gate};
 
 /// Returns one valid or invalid sample of each kind of message.
 fn samples() -> Vec<String> {
@@ -29,22 +29,16 @@ fn ignores_input_fragmentation() {
     for sample in samples() {
         let expected = feed_requests(sample.as_bytes());
         for chunk_size in 1..sample.len() {
-            assert_eq!(
-                feed_in_chunks(Gate::requests(MessageLimits::default()), sample.as_bytes(), chunk_size),
-                expected,
-                "{sample:?} in chunks of {chunk_size}"
-            );
+            let actual = feed_in_chunks(request_gate(), sample.as_bytes(), chunk_size);
+            assert_eq!(actual, expected, "{sample:?} in chunks of {chunk_size}");
         }
         for offset in 1..sample.len() {
-            let mut gate = Gate::requests(MessageLimits::default());
+            let mut gate = request_gate();
             let first = gate.feed(&sample.as_bytes()[..offset]);
             if first.rejection.is_none() {
                 let second = gate.feed(&sample.as_bytes()[first.release..]);
-                assert_eq!(
-                    (first.release + second.release, second.rejection),
-                    (expected.0.len(), expected.3),
-                    "{sample:?} split at {offset}"
-                );
+                let actual = (first.release + second.release, second.rejection);
+                assert_eq!(actual, (expected.0.len(), expected.3), "{sample:?} split at {offset}");
             }
         }
     }
@@ -57,19 +51,7 @@ fn interesting_byte() -> impl Strategy<Value = u8> {
 
 fn mutated() -> impl Strategy<Value = Vec<u8>> {
     let edits = prop::collection::vec((any::<prop::sample::Index>(), 0..3u8, interesting_byte()), 0..4);
-    (prop::sample::select(samples()), edits).prop_map(|(sample, edits)| {
-        let mut bytes = sample.into_bytes();
-        for (position, kind, byte) in edits {
-            let position = position.index(bytes.len());
-            match kind {
-                0 => bytes[position] = byte,
-                1 => bytes.insert(position, byte),
-                _ if bytes.len() > 1 => drop(bytes.remove(position)),
-                _ => {}
-            }
-        }
-        bytes
-    })
+    (prop::sample::select(samples()), edits).prop_map(|(sample, edits)| mutate(sample, edits))
 }
 
 proptest! {
@@ -80,8 +62,8 @@ proptest! {
     #[test]
     fn fuzz_smoke_requests(input in mutated(), chunk_size in 1..40usize) {
         let expected = feed_requests(&input);
-        prop_assert_eq!(&feed_in_chunks(Gate::requests(MessageLimits::default()), &input, chunk_size), &expected);
-        let mut gate = Gate::requests(MessageLimits::default());
+        prop_assert_eq!(&feed_in_chunks(request_gate(), &input, chunk_size), &expected);
+        let mut gate = request_gate();
         let mut offset = 0;
         while let Ok(step) = gate.step(&input[offset..]) {
             if let GateEvent::Request(_) = step.event {
@@ -110,6 +92,6 @@ proptest! {
 
     #[test]
     fn fuzz_smoke_noise(input in prop::collection::vec(any::<u8>(), 0..300), chunk_size in 1..40usize) {
-        prop_assert_eq!(feed_in_chunks(Gate::requests(MessageLimits::default()), &input, chunk_size), feed_requests(&input));
+        prop_assert_eq!(feed_in_chunks(request_gate(), &input, chunk_size), feed_requests(&input));
     }
 }

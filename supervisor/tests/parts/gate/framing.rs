@@ -44,10 +44,8 @@ fn accepts_only_plain_chunked_encoding() {
         assert_accepted(&format!("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding:{value}\r\n\r\n0\r\n\r\n"), 1);
     }
     let duplicate = "Transfer-Encoding: chunked\r\nTransfer-Encoding: chunked\r\n";
-    assert_rejected(
-        &format!("POST / HTTP/1.1\r\nHost: a\r\n{duplicate}\r\n0\r\n\r\n"),
-        RejectReason::BadTransferEncoding,
-    );
+    let input = format!("POST / HTTP/1.1\r\nHost: a\r\n{duplicate}\r\n0\r\n\r\n");
+    assert_rejected(&input, RejectReason::BadTransferEncoding);
     let http10 = "POST / HTTP/1.0\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n";
     assert_rejected(http10, RejectReason::BadTransferEncoding);
 }
@@ -91,10 +89,8 @@ fn rejects_bare_lf_and_cr() {
 fn rejects_obs_fold() {
     assert_rejected("GET / HTTP/1.1\r\nHost: a\r\nX: y\r\n z\r\n\r\n", RejectReason::ObsFold);
     assert_rejected("GET / HTTP/1.1\r\n Host: a\r\n\r\n", RejectReason::ObsFold);
-    assert_rejected(
-        "GET / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding:\r\n chunked\r\n\r\n",
-        RejectReason::BadTransferEncoding,
-    );
+    let input = "GET / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding:\r\n chunked\r\n\r\n";
+    assert_rejected(input, RejectReason::BadTransferEncoding);
 }
 
 #[test]
@@ -127,10 +123,8 @@ fn rejects_malformed_content_length() {
         "9999999999999999999",
         "\"5\"",
     ] {
-        assert_rejected(
-            &format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {value}\r\n\r\n"),
-            RejectReason::BadContentLength,
-        );
+        let input = format!("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: {value}\r\n\r\n");
+        assert_rejected(&input, RejectReason::BadContentLength);
     }
     assert_accepted("POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 0\r\n\r\n", 1);
     for value in ["5", " 5 ", "\t5\t", "   5"] {

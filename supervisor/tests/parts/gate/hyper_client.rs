@@ -23,10 +23,7 @@ async fn send_requests(
     tokio::spawn(conn);
     tokio::spawn(async move {
         for raw_response in responses {
-            let mut head = Vec::new();
-            while !head.ends_with(b"\r\n\r\n") {
-                head.push(app.read_u8().await.unwrap());
-            }
+            skip_head(&mut app).await;
             app.write_all(raw_response.as_bytes()).await.unwrap();
             if raw_response.contains("until the end") {
                 return;
@@ -46,6 +43,13 @@ async fn send_requests(
         results.push(timeout(TEST_TIMEOUT, result).await.unwrap());
     }
     (results, handle)
+}
+
+async fn skip_head(stream: &mut DuplexStream) {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await.unwrap());
+    }
 }
 
 fn request(method: Method) -> Request<Empty<Bytes>> {
@@ -81,15 +85,13 @@ async fn extra_response_prevents_reuse() {
 
 #[tokio::test]
 async fn reuses_connection_for_head_and_get() {
-    let (results, handle) = send_requests(
-        vec![request(Method::HEAD), request(Method::GET), request(Method::GET)],
-        vec![
-            "HTTP/1.1 200 OK\r\nContent-Length: 500\r\n\r\n",
-            "HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n",
-            "HTTP/1.1 204 No Content\r\n\r\n",
-        ],
-    )
-    .await;
+    let requests = [Method::HEAD, Method::GET, Method::GET].map(request);
+    let responses = vec![
+        "HTTP/1.1 200 OK\r\nContent-Length: 500\r\n\r\n",
+        "HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n",
+        "HTTP/1.1 204 No Content\r\n\r\n",
+    ];
+    let (results, handle) = send_requests(requests.into(), responses).await;
     let bodies: Vec<_> = results.into_iter().map(|result| result.unwrap().1).collect();
     assert_eq!(bodies, ["", "hi", ""]);
     assert!(handle.is_reusable() && handle.rejection().is_none() && handle.outbound_rejection().is_none());
@@ -122,10 +124,7 @@ async fn preserves_bytes_sent_with_101() {
     upgrade.headers_mut().insert(header::CONNECTION, "upgrade".parse().unwrap());
     upgrade.headers_mut().insert(header::UPGRADE, "websocket".parse().unwrap());
     let respond = async {
-        let mut head = Vec::new();
-        while !head.ends_with(b"\r\n\r\n") {
-            head.push(app.read_u8().await.unwrap());
-        }
+        skip_head(&mut app).await;
         let switching_protocols =
             "HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\nframe\n";
         app.write_all(switching_protocols.as_bytes()).await.unwrap();

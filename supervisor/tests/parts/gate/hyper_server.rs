@@ -89,10 +89,8 @@ async fn returns_408_on_head_timeout() {
     server.send("GET /second HTTP/1.1\r\nHo").await;
     let text = server.read_to_end().await;
     assert!(text.starts_with("HTTP/1.1 408 Request Timeout\r\n"), "{text}");
-    assert_eq!(
-        (server.paths(), server.handle.rejection()),
-        (vec!["/first".to_owned()], Some(RejectReason::HeadTimeout))
-    );
+    assert_eq!(server.paths(), ["/first"]);
+    assert_eq!(server.handle.rejection(), Some(RejectReason::HeadTimeout));
 }
 
 #[tokio::test]
@@ -255,10 +253,7 @@ async fn send_all_with_retry(parts: &[&[u8]]) -> String {
         let start = Instant::now();
         match send_all(parts).await {
             Ok(text) => return text,
-            Err(error) => assert!(
-                start.elapsed() >= Duration::from_secs(1),
-                "the gate stopped reading during its lingering close: {error}"
-            ),
+            Err(error) => assert!(start.elapsed() >= Duration::from_secs(1), "the gate did not linger: {error}"),
         }
     }
 }

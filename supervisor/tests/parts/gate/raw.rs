@@ -2,14 +2,12 @@
 
 use http::Method;
 use nova_supervisor::protocol::framing::{FeedProgress, Gate, MessageLimits, RejectReason};
+use proptest::sample::Index;
 
-/// Feeds `input` to `gate` in chunks. Returns the released bytes, the head count, the complete message count and any
-/// rejection.
-pub(crate) fn feed_in_chunks(
-    mut gate: Gate,
-    input: &[u8],
-    chunk_size: usize,
-) -> (Vec<u8>, usize, usize, Option<RejectReason>) {
+/// The released bytes, the head count, the complete message count and any rejection.
+type Outcome = (Vec<u8>, usize, usize, Option<RejectReason>);
+
+pub(crate) fn feed_in_chunks(mut gate: Gate, input: &[u8], chunk_size: usize) -> Outcome {
     let (mut buffered, mut released) = (Vec::new(), Vec::new());
     let (mut heads, mut completed) = (0, 0);
     for chunk in input.chunks(chunk_size.max(1)) {
@@ -24,11 +22,15 @@ pub(crate) fn feed_in_chunks(
     (released, heads, completed, None)
 }
 
-pub(crate) fn feed_requests(input: &[u8]) -> (Vec<u8>, usize, usize, Option<RejectReason>) {
-    feed_in_chunks(Gate::requests(MessageLimits::default()), input, usize::MAX)
+pub(crate) fn request_gate() -> Gate {
+    Gate::requests(MessageLimits::default())
 }
 
-pub(crate) fn feed_responses(method: Method, input: &[u8]) -> (Vec<u8>, usize, usize, Option<RejectReason>) {
+pub(crate) fn feed_requests(input: &[u8]) -> Outcome {
+    feed_in_chunks(request_gate(), input, usize::MAX)
+}
+
+pub(crate) fn feed_responses(method: Method, input: &[u8]) -> Outcome {
     let mut gate = Gate::responses(MessageLimits::default());
     gate.expect_response_to(&method);
     feed_in_chunks(gate, input, usize::MAX)
@@ -54,3 +56,17 @@ pub(crate) fn assert_accepted(input: &str, messages: usize) {
 }
 
 pub(crate) const CHUNKED_HEAD: &str = "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n";
+
+/// Applies each edit, which replaces (0), inserts (1) or removes (2) one byte.
+pub(crate) fn mutate(text: String, edits: Vec<(Index, u8, u8)>) -> Vec<u8> {
+    let mut bytes = text.into_bytes();
+    for (position, kind, byte) in edits {
+        let position = position.index(bytes.len());
+        match kind {
+            0 => bytes[position] = byte,
+            1 => bytes.insert(position, byte),
+            _ => drop(bytes.remove(position)),
+        }
+    }
+    bytes
+}

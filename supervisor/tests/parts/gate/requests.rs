@@ -1,18 +1,14 @@
 //! HTTP/1 request smuggling through request lines, pipelining, unexpected bodies and upgrades.
 
-use nova_supervisor::protocol::framing::{ExchangeTracker, Gate, GateEvent, MessageLimits, RejectReason, RequestKind};
+use nova_supervisor::protocol::framing::{ExchangeTracker, GateEvent, MessageLimits, RejectReason, RequestKind};
 
-use super::raw::{assert_accepted, assert_rejected, feed_requests};
+use super::raw::{assert_accepted, assert_rejected, feed_requests, request_gate};
 
 #[test]
 fn releases_request_before_malformed_one() {
     let valid = "GET /a HTTP/1.1\r\nHost: a\r\n\r\n";
-    let (released, heads, completed, rejection) =
-        feed_requests(format!("{valid}GET /b HTTP/1.1\nHost: a\n\n{valid}").as_bytes());
-    assert_eq!(
-        (released.as_slice(), heads, completed, rejection),
-        (valid.as_bytes(), 1, 1, Some(RejectReason::BareLf))
-    );
+    let input = format!("{valid}GET /b HTTP/1.1\nHost: a\n\n{valid}");
+    assert_eq!(feed_requests(input.as_bytes()), (valid.into(), 1, 1, Some(RejectReason::BareLf)));
     assert_accepted(&valid.repeat(3), 3);
 }
 
@@ -69,7 +65,7 @@ fn treats_h2c_upgrade_as_plain_request() {
 #[test]
 fn holds_bytes_during_pending_upgrade() {
     let upgrade = "GET / HTTP/1.1\r\nHost: a\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
-    let mut gate = Gate::requests(MessageLimits::default());
+    let mut gate = request_gate();
     let input = upgrade.repeat(2);
     assert_eq!(gate.step(input.as_bytes()).unwrap().event, GateEvent::Request(RequestKind::Upgrade));
     assert_eq!(gate.feed(&input.as_bytes()[upgrade.len()..]).release, 0);
@@ -90,9 +86,7 @@ fn limits_head_size_and_header_count() {
     let long = format!("GET /{} HTTP/1.1\r\nHost: a\r\n\r\n", "x".repeat(70_000));
     assert_rejected(&long, RejectReason::HeadTooLarge);
     assert_rejected(&format!("GET / HTTP/1.1\r\nX: {}", "y".repeat(70_000)), RejectReason::HeadTooLarge);
-    assert_rejected(
-        &format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "a: b\r\n".repeat(100)),
-        RejectReason::TooManyHeaders,
-    );
+    let input = format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "a: b\r\n".repeat(100));
+    assert_rejected(&input, RejectReason::TooManyHeaders);
     assert_accepted(&format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "a: b\r\n".repeat(99)), 1);
 }

@@ -26,16 +26,10 @@ fn rejects_ambiguous_response_framing() {
     assert_response_rejected(Method::GET, &both, RejectReason::LengthAndChunked);
     let duplicate = format!("{ok}Content-Length: 3\r\nContent-Length: 3\r\n\r\nabc");
     assert_response_rejected(Method::GET, &duplicate, RejectReason::DuplicateContentLength);
-    assert_response_rejected(
-        Method::GET,
-        &format!("{ok}Content-Length: 3, 3\r\n\r\nabc"),
-        RejectReason::BadContentLength,
-    );
-    assert_response_rejected(
-        Method::GET,
-        &format!("{ok}Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n"),
-        RejectReason::BadTransferEncoding,
-    );
+    let input = format!("{ok}Content-Length: 3, 3\r\n\r\nabc");
+    assert_response_rejected(Method::GET, &input, RejectReason::BadContentLength);
+    let input = format!("{ok}Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n");
+    assert_response_rejected(Method::GET, &input, RejectReason::BadTransferEncoding);
     // The gate forwards a 204 that announces a body, but never the body.
     for header in ["Content-Length: 3", "Transfer-Encoding: chunked"] {
         let head = format!("HTTP/1.1 204 No Content\r\n{header}\r\n\r\n");
@@ -57,10 +51,8 @@ fn rejects_unsolicited_101() {
 #[test]
 fn rejects_unsolicited_response() {
     let response = "HTTP/1.1 204 No Content\r\n\r\n";
-    assert_eq!(
-        feed_in_chunks(Gate::responses(MessageLimits::default()), response.as_bytes(), 1).3,
-        Some(RejectReason::UnsolicitedResponse)
-    );
+    let gate = Gate::responses(MessageLimits::default());
+    assert_eq!(feed_in_chunks(gate, response.as_bytes(), 1).3, Some(RejectReason::UnsolicitedResponse));
     let (released, heads, ends, rejection) = feed_responses(Method::GET, response.repeat(2).as_bytes());
     assert_eq!((released.as_slice(), heads, ends), (response.as_bytes(), 1, 1));
     assert_eq!(rejection, Some(RejectReason::UnsolicitedResponse));
@@ -70,11 +62,8 @@ fn rejects_unsolicited_response() {
 fn limits_interim_responses() {
     let interim = "HTTP/1.1 100 Continue\r\n\r\n";
     let final_response = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
-    assert_response_rejected(
-        Method::GET,
-        &format!("{}{final_response}", interim.repeat(17)),
-        RejectReason::TooManyInterim,
-    );
+    let input = format!("{}{final_response}", interim.repeat(17));
+    assert_response_rejected(Method::GET, &input, RejectReason::TooManyInterim);
     let at_limit = format!("{}{final_response}", interim.repeat(16));
     assert_eq!(feed_responses(Method::GET, at_limit.as_bytes()), (at_limit.clone().into_bytes(), 17, 1, None));
 }
@@ -92,11 +81,8 @@ fn validates_status_line() {
         "HTTP/1.1 2x0 OK",
         "HTTP/1.1 200OK",
     ] {
-        assert_response_rejected(
-            Method::GET,
-            &format!("{line}\r\nContent-Length: 0\r\n\r\n"),
-            RejectReason::BadStatusLine,
-        );
+        let input = format!("{line}\r\nContent-Length: 0\r\n\r\n");
+        assert_response_rejected(Method::GET, &input, RejectReason::BadStatusLine);
     }
     assert_response_rejected(Method::GET, "ICY 200 OK\r\n\r\n", RejectReason::BadVersion);
     assert_response_rejected(Method::GET, "HTTP/2.0 200 OK\r\n\r\n", RejectReason::BadVersion);
@@ -126,13 +112,8 @@ fn reads_unframed_response_until_close() {
 
 #[test]
 fn allows_non_ascii_in_header_values() {
-    assert_response_accepted(
-        Method::GET,
-        "HTTP/1.1 200 OK\r\nContent-Disposition: a; filename=caf\u{e9}\r\nContent-Length: 0\r\n\r\n",
-    );
-    assert_response_rejected(
-        Method::GET,
-        "HTTP/1.1 200 OK\r\nX\u{e9}: a\r\nContent-Length: 0\r\n\r\n",
-        RejectReason::NonAscii,
-    );
+    let input = "HTTP/1.1 200 OK\r\nContent-Disposition: a; filename=caf\u{e9}\r\nContent-Length: 0\r\n\r\n";
+    assert_response_accepted(Method::GET, input);
+    let input = "HTTP/1.1 200 OK\r\nX\u{e9}: a\r\nContent-Length: 0\r\n\r\n";
+    assert_response_rejected(Method::GET, input, RejectReason::NonAscii);
 }

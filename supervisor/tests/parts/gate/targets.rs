@@ -1,8 +1,8 @@
 //! HTTP/1 request smuggling through the request target and the `Host` header.
 
-use nova_supervisor::protocol::framing::{FeedProgress, Gate, MessageLimits, RejectReason};
+use nova_supervisor::protocol::framing::{FeedProgress, RejectReason};
 
-use super::raw::{assert_accepted, assert_rejected, feed_requests};
+use super::raw::{assert_accepted, assert_rejected, feed_requests, request_gate};
 
 #[test]
 fn absolute_form_requires_host_header() {
@@ -59,10 +59,8 @@ fn connect_requires_host_and_port() {
 #[test]
 fn rejects_connect_with_body() {
     assert_rejected("CONNECT a:1 HTTP/1.1\r\nContent-Length: 4\r\n\r\nGET ", RejectReason::UnexpectedBody);
-    assert_rejected(
-        "CONNECT a:1 HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n",
-        RejectReason::UnexpectedBody,
-    );
+    let input = "CONNECT a:1 HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n";
+    assert_rejected(input, RejectReason::UnexpectedBody);
     // Windows clients send `Content-Length: 0` with every CONNECT.
     assert_accepted("CONNECT a:1 HTTP/1.1\r\nContent-Length: 0\r\n\r\n", 1);
 }
@@ -72,12 +70,12 @@ fn holds_bytes_during_pending_connect() {
     let head = b"CONNECT a:1 HTTP/1.1\r\n\r\n";
     let input = [&head[..], b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"].concat();
     assert_eq!(feed_requests(&input), (head.to_vec(), 1, 1, None));
-    let mut gate = Gate::requests(MessageLimits::default());
+    let mut gate = request_gate();
     assert_eq!(gate.feed(&input).release, head.len());
     assert!(gate.is_held());
     gate.switch_to_raw();
     assert_eq!(gate.feed(&input[head.len()..]).release, input.len() - head.len());
-    let mut gate = Gate::requests(MessageLimits::default());
+    let mut gate = request_gate();
     assert_eq!(gate.feed(&input).release, head.len());
     gate.close();
     assert_eq!(gate.feed(&input[head.len()..]), FeedProgress { release: 0, heads: 0, messages: 0, rejection: None });

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use nova_supervisor::identity::DevCa;
 use nova_testkit::pki::Ca;
 use nova_testkit::{
-    self, GuestStream, HttpResponse, Node, NodeOptions, POD_X, Upstream, boot_token, issue_cert, read_response,
+    GuestStream, HttpResponse, Node, NodeOptions, POD_X, Upstream, boot_token, issue_cert, read_response,
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -27,10 +27,22 @@ rules:
 ";
 pub(crate) const ADDED_RULE: &str = "  - {id: later, tenant: t, from: {workload: x}, to: {external: later.test, port: 9443, ca: web-ca, addresses: [NET.80/32]}, http: {methods: [GET], paths: ['/v1/**']}, tls: intercept}\n";
 
-pub(crate) fn plan() -> NodeOptions {
+pub(crate) fn options() -> NodeOptions {
     let hosts =
         [INTERCEPTED_HOST, OPAQUE_HOST, "later.test"].map(|name| (name.to_owned(), "NET.80".to_owned())).to_vec();
     NodeOptions { rules: RULES.to_owned(), hosts, ..NodeOptions::default() }
+}
+
+pub(crate) fn with_offline_root() -> NodeOptions {
+    let sections = "[interception]\nchain = \"above.pem\"\nkey = \"above.key\"\n".to_owned();
+    NodeOptions { sections, prepare: write_intermediate_ca, ..options() }
+}
+
+/// Starts a node and the upstream of [`INTERCEPTED_HOST`].
+pub(crate) fn start(options: NodeOptions) -> (Node, Upstream) {
+    let node = Node::start_with(options);
+    let upstream = start_upstream(&node, INTERCEPTED_HOST);
+    (node, upstream)
 }
 
 /// Subscribes as `pod` and returns the first trust bundle, without acknowledging it.
@@ -78,20 +90,19 @@ pub(crate) fn client_config_with_versions(
     Arc::new(config)
 }
 
+pub(crate) fn client_config_with_alpn(pem: &str, alpn: &str) -> Arc<ClientConfig> {
+    let mut config = Arc::unwrap_or_clone(client_config(pem));
+    config.alpn_protocols = vec![alpn.into()];
+    Arc::new(config)
+}
+
 pub(crate) fn tls_client(config: &Arc<ClientConfig>, name: &str) -> ClientConnection {
     ClientConnection::new(Arc::clone(config), ServerName::try_from(name.to_owned()).unwrap()).unwrap()
 }
 
 /// Opens a CONNECT tunnel from x and consumes the 200 response.
 pub(crate) fn open_tunnel(node: &Node, host: &str, port: u16) -> GuestStream {
-    open_tunnel_from(node, POD_X, host, port)
-}
-
-pub(crate) fn open_tunnel_from(node: &Node, pod: &str, host: &str, port: u16) -> GuestStream {
-    let mut link = node.connect_proxy(pod);
-    link.send(format!("CONNECT {host}:{port} HTTP/1.1\r\nHost: {host}:{port}\r\n\r\n"));
-    assert_eq!(nova_testkit::read_response_with(&mut link, true).unwrap().status, 200);
-    link
+    node.open_tunnel(POD_X, &format!("{host}:{port}"))
 }
 
 pub(crate) type TunnelTls = StreamOwned<ClientConnection, GuestStream>;
@@ -109,13 +120,18 @@ pub(crate) fn handshake(mut link: GuestStream, config: &Arc<ClientConfig>, name:
     Ok(StreamOwned::new(client, link))
 }
 
+/// Opens a tunnel to `name` on [`PORT`] and performs the app's TLS handshake in it.
+pub(crate) fn connect_tls(node: &Node, config: &Arc<ClientConfig>, name: &str) -> io::Result<TunnelTls> {
+    handshake(open_tunnel(node, name, PORT), config, name)
+}
+
 pub(crate) fn send_request(tls: &mut TunnelTls, method: &str, path: &str, host: &str) -> HttpResponse {
     write!(tls, "{method} {path} HTTP/1.1\r\nHost: {host}\r\n\r\n").unwrap();
     read_response(tls).unwrap()
 }
 
 pub(crate) fn start_upstream(node: &Node, name: &str) -> Upstream {
-    Upstream::https(&format!("{}:{PORT}", node.ip(80)), &issue_cert(&node.web_ca, "spiffe://web/host", name))
+    Upstream::https(&node.addr(80, PORT), &issue_cert(&node.web_ca, "spiffe://web/host", name))
 }
 
 pub(crate) fn client_hello(config: &Arc<ClientConfig>, name: &str) -> Vec<u8> {

@@ -3,35 +3,30 @@
 use std::io::Read;
 use std::time::Duration;
 
-use nova_testkit::{GuestStream, Node, NodeOptions, POD_B, POD_X, has_fields, wait_until, yaml_patch};
+use nova_testkit::{GuestStream, Node, NodeOptions, POD_B, POD_X, assert_fields, wait_until, yaml_patch};
 use serde_json::json;
 
-use crate::intercept_support::{
-    ADDED_RULE, INTERCEPTED_HOST, PORT, RULES, client_config, client_hello, fetch_trust_bundle, handshake,
-    install_trust_update, open_tunnel, open_tunnel_from, plan, read_trust_update, send_request, start_upstream,
-    subscribe_trust, write_intermediate_ca,
+use super::support::{
+    ADDED_RULE, INTERCEPTED_HOST, PORT, RULES, client_config, client_hello, connect_tls, fetch_trust_bundle, handshake,
+    install_trust_update, open_tunnel, options, read_trust_update, send_request, start, start_upstream,
+    subscribe_trust, with_offline_root, write_intermediate_ca,
 };
 
-/// Returns a plan with a self-signed pod CA of the given lifetime.
+/// Returns options with a self-signed pod CA of the given lifetime.
 fn with_lifetime(lifetime: &str) -> NodeOptions {
-    NodeOptions { sections: format!("[interception]\nlifetime = \"{lifetime}\"\n"), ..plan() }
-}
-
-fn with_offline_root() -> NodeOptions {
-    let sections = "[interception]\nchain = \"above.pem\"\nkey = \"above.key\"\n".to_owned();
-    NodeOptions { sections, prepare: write_intermediate_ca, ..plan() }
+    NodeOptions { sections: format!("[interception]\nlifetime = \"{lifetime}\"\n"), ..options() }
 }
 
 /// Returns whether a client that trusts `pem` gets a 200 from `name`.
 fn is_served(node: &Node, pem: &str, name: &str) -> bool {
-    handshake(open_tunnel(node, name, PORT), &client_config(pem), name)
+    connect_tls(node, &client_config(pem), name)
         .is_ok_and(|mut tls| send_request(&mut tls, "GET", "/v1/a", &format!("{name}:{PORT}")).status == 200)
 }
 
 #[test]
 fn delivers_ca_before_first_svid() {
     let (agent, _dir, identity) = crate::svids::start_agent();
-    let node = Node::start_with(NodeOptions { identity, ..plan() });
+    let node = Node::start_with(NodeOptions { identity, ..options() });
     let (selector, id) = (format!("nova:pod_uid:{POD_X}"), crate::svids::spiffe_id("x"));
     let _upstream = start_upstream(&node, INTERCEPTED_HOST);
     agent.set_svids(&selector, &[]);
@@ -54,8 +49,7 @@ fn delivers_ca_before_first_svid() {
 fn handshake_limit_is_per_guest() {
     let rule_for_b = json!({"id": "of-b", "from": {"workload": "b"}});
     let rules = yaml_patch::edit_rule(&format!("{RULES}{ADDED_RULE}"), "later", rule_for_b);
-    let node =
-        Node::start_with(NodeOptions { rules, ..plan().edit_endpoint("x", json!({"limits": {"max_handshakes": 4}})) });
+    let node = Node::start_with(NodeOptions { rules, ..options().with_limits("x", json!({"max_handshakes": 4})) });
     let _upstream = start_upstream(&node, INTERCEPTED_HOST);
     let x_ca = fetch_trust_bundle(&node, POD_X).unwrap();
     let b_config = client_config(&fetch_trust_bundle(&node, POD_B).unwrap());
@@ -70,7 +64,7 @@ fn handshake_limit_is_per_guest() {
     let stalled: Vec<GuestStream> =
         (0..20).map(|_| open(&client_hello(&client_config(&x_ca), INTERCEPTED_HOST))).collect();
     for _ in 0..20 {
-        let link = open_tunnel_from(&node, POD_B, "later.test", PORT);
+        let link = node.open_tunnel(POD_B, &format!("later.test:{PORT}"));
         assert!(handshake(link, &b_config, "later.test").is_ok());
     }
     assert!(is_served(&node, &x_ca, INTERCEPTED_HOST), "x should be served after its stalled handshakes");
@@ -80,8 +74,7 @@ fn handshake_limit_is_per_guest() {
 
 #[test]
 fn rotates_ca_before_expiry() {
-    let node = Node::start_with(with_lifetime("16s"));
-    let _upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (node, _upstream) = start(with_lifetime("16s"));
     let mut guest = subscribe_trust(&node, POD_X);
     let first = install_trust_update(&mut guest);
     assert!(is_served(&node, &first, INTERCEPTED_HOST));
@@ -96,8 +89,7 @@ fn rotates_ca_before_expiry() {
         is_served(&node, &next, INTERCEPTED_HOST)
     });
     assert!(!is_served(&node, &first, INTERCEPTED_HOST));
-    let records =
-        node.audit_records().into_iter().filter(|record| record["reason"] == "client_rejected_ca").collect::<Vec<_>>();
+    let records = node.audit_matching(|record| record["reason"] == "client_rejected_ca");
     let detail = records.last().and_then(|record| record["detail"].as_str()).unwrap();
     assert!(detail.contains("restart it if it loaded its trust store before the CA was installed"), "{detail}");
     let later = install_trust_update(&mut guest);
@@ -107,8 +99,7 @@ fn rotates_ca_before_expiry() {
 
 #[test]
 fn warns_when_guest_fails_to_install_ca() {
-    let node = Node::start_with(with_lifetime("6s"));
-    let _upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (node, _upstream) = start(with_lifetime("6s"));
     let mut guest = subscribe_trust(&node, POD_X);
     let first = install_trust_update(&mut guest);
     let both = read_trust_update(&mut guest).unwrap();
@@ -122,35 +113,28 @@ fn warns_when_guest_fails_to_install_ca() {
         node.audit_records().iter().any(|record| record["reason"] == "intercept_needs_restart")
     });
     let record = node.audit_records().into_iter().find(|record| record["reason"] == "intercept_needs_restart").unwrap();
-    assert!(
-        has_fields(&record, &[("detail", "ca_not_installed"), ("verdict", "deny"), ("dest_host", INTERCEPTED_HOST)]),
-        "{record}"
-    );
+    assert_fields(&record, &[("detail", "ca_not_installed"), ("verdict", "deny"), ("dest_host", INTERCEPTED_HOST)]);
 }
 
 #[test]
 fn intercepts_new_host_after_ca_install() {
-    let node = Node::start_with(plan());
-    let _upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (node, _upstream) = start(options());
     let mut guest = subscribe_trust(&node, POD_X);
     let first = install_trust_update(&mut guest);
     node.publish(&format!("{RULES}{ADDED_RULE}"));
     let both = read_trust_update(&mut guest).unwrap();
     assert!(!is_served(&node, &both, "later.test"), "an unconfirmed CA must not sign");
     let record = node.wait_for_record(|record| record["reason"] == "intercept_needs_restart");
-    assert!(has_fields(&record, &[("detail", "ca_not_installed"), ("dest_host", "later.test")]), "{record}");
+    assert_fields(&record, &[("detail", "ca_not_installed"), ("dest_host", "later.test")]);
     guest.send([1]);
     // The upstream's certificate is for another host, so check only the handshake.
-    wait_until("the new host is intercepted", || {
-        handshake(open_tunnel(&node, "later.test", PORT), &client_config(&both), "later.test").is_ok()
-    });
+    wait_until("the new host is intercepted", || connect_tls(&node, &client_config(&both), "later.test").is_ok());
     assert!(is_served(&node, &first, INTERCEPTED_HOST), "existing hosts should keep their CA");
 }
 
 #[test]
 fn restart_replaces_self_signed_ca() {
-    let mut node = Node::start_with(plan());
-    let _upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (mut node, _upstream) = start(options());
     let mut guest = subscribe_trust(&node, POD_X);
     let old_ca = install_trust_update(&mut guest);
     assert!(is_served(&node, &old_ca, INTERCEPTED_HOST));
@@ -158,10 +142,7 @@ fn restart_replaces_self_signed_ca() {
     assert!(guest.is_closed(), "the link should close so that the guest resubscribes");
     assert!(!is_served(&node, &old_ca, INTERCEPTED_HOST));
     let record = node.wait_for_record(|record| record["reason"] == "intercept_needs_restart");
-    assert!(
-        has_fields(&record, &[("detail", "ca_not_requested"), ("verdict", "deny"), ("dest_host", INTERCEPTED_HOST)]),
-        "{record}"
-    );
+    assert_fields(&record, &[("detail", "ca_not_requested"), ("verdict", "deny"), ("dest_host", INTERCEPTED_HOST)]);
     let new_ca = install_trust_update(&mut subscribe_trust(&node, POD_X));
     assert_ne!(new_ca, old_ca);
     assert!(is_served(&node, &new_ca, INTERCEPTED_HOST), "a client with the new CA should succeed");
@@ -176,8 +157,7 @@ fn restart_replaces_self_signed_ca() {
 
 #[test]
 fn offline_root_survives_restart() {
-    let mut node = Node::start_with(with_offline_root());
-    let _upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (mut node, _upstream) = start(with_offline_root());
     let root = install_trust_update(&mut subscribe_trust(&node, POD_X));
     assert!(is_served(&node, &root, INTERCEPTED_HOST));
     node.restart();
@@ -187,8 +167,7 @@ fn offline_root_survives_restart() {
 
 #[test]
 fn reloads_intermediate_only_if_valid() {
-    let node = Node::start_with(with_offline_root());
-    let _upstream = start_upstream(&node, INTERCEPTED_HOST);
+    let (node, _upstream) = start(with_offline_root());
     let mut guest = subscribe_trust(&node, POD_X);
     let root = install_trust_update(&mut guest);
     let chain = node.dir.path().join("above.pem");
@@ -207,15 +186,14 @@ fn reloads_intermediate_only_if_valid() {
     wait_until("the warning is cleared", || !node.warnings().contains("[interception]"));
     assert!(is_served(&node, &root, INTERCEPTED_HOST), "a client with only the old root should still work");
     node.publish(&format!("{RULES}{ADDED_RULE}"));
-    let chains_to =
-        |pem: &str| handshake(open_tunnel(&node, "later.test", PORT), &client_config(pem), "later.test").is_ok();
+    let chains_to = |pem: &str| connect_tls(&node, &client_config(pem), "later.test").is_ok();
     wait_until("the new host chains to the new root", || chains_to(next));
     assert!(!chains_to(&root));
 }
 
 #[test]
 fn closes_trust_link_on_bad_ack_or_drain() {
-    let node = Node::start_with(plan());
+    let node = Node::start_with(options());
     let mut guest = subscribe_trust(&node, POD_X);
     read_trust_update(&mut guest).unwrap();
     guest.send([7]);
@@ -224,14 +202,10 @@ fn closes_trust_link_on_bad_ack_or_drain() {
     install_trust_update(&mut guest);
     guest.send([1]);
     assert!(guest.is_closed(), "an unsolicited ack should close the link");
-    node.wait_for_records(2, |record| {
-        has_fields(record, &[("kind", "connection"), ("workload", "x"), ("close", "malformed")])
-    });
+    node.expect_records(2, &[("kind", "connection"), ("workload", "x"), ("close", "malformed")]);
     let mut guest = subscribe_trust(&node, POD_X);
     install_trust_update(&mut guest);
     node.remove_endpoint("x");
     assert!(matches!(guest.read(&mut [0; 8]), Ok(0)), "expected a clean close");
-    node.wait_for_record(|record| {
-        has_fields(record, &[("kind", "connection"), ("workload", "x"), ("close", "draining")])
-    });
+    node.expect_record(&[("kind", "connection"), ("workload", "x"), ("close", "draining")]);
 }
