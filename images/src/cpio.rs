@@ -21,7 +21,7 @@ pub struct Archive {
     entries: BTreeMap<String, Entry>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Entry {
     mode: u32,
     device: (u32, u32),
@@ -29,9 +29,8 @@ struct Entry {
 }
 
 impl Archive {
-    /// Adds a directory.
     pub fn dir(&mut self, path: &str, mode: u32) {
-        self.add(path, Entry { mode: DIRECTORY | mode, device: (0, 0), data: Vec::new() });
+        self.add(path, Entry { mode: DIRECTORY | mode, ..Entry::default() });
     }
 
     /// Adds a file owned by root.
@@ -39,17 +38,14 @@ impl Archive {
         self.add(path, Entry { mode: FILE | mode, device: (0, 0), data: data.into() });
     }
 
-    /// Adds a symbolic link.
     pub fn link(&mut self, path: &str, target: &str) {
         self.add(path, Entry { mode: LINK | 0o777, device: (0, 0), data: target.into() });
     }
 
-    /// Adds a character device.
     pub fn character_device(&mut self, path: &str, mode: u32, major: u32, minor: u32) {
         self.add(path, Entry { mode: CHARACTER_DEVICE | mode, device: (major, minor), data: Vec::new() });
     }
 
-    /// Returns whether an entry exists at `path`.
     pub fn contains(&self, path: &str) -> bool {
         self.entries.contains_key(path)
     }
@@ -63,19 +59,15 @@ impl Archive {
         for (index, (path, entry)) in self.entries.iter().enumerate() {
             written += write_entry(out, index + 1, path, entry)?;
         }
-        let trailer = Entry { mode: 0, device: (0, 0), data: Vec::new() };
-        written += write_entry(out, 0, TRAILER, &trailer)?;
+        written += write_entry(out, 0, TRAILER, &Entry::default())?;
         pad(out, written, BLOCK_SIZE).map(|_| ())
     }
 
     fn add(&mut self, path: &str, entry: Entry) {
         for (slash, _) in path.match_indices('/') {
             let parent = path.get(..slash).unwrap_or_default();
-            self.entries.entry(parent.to_owned()).or_insert_with(|| Entry {
-                mode: DIRECTORY | 0o755,
-                device: (0, 0),
-                data: Vec::new(),
-            });
+            let dir = Entry { mode: DIRECTORY | 0o755, ..Entry::default() };
+            self.entries.entry(parent.to_owned()).or_insert(dir);
         }
         self.entries.insert(path.to_owned(), entry);
     }
@@ -91,12 +83,8 @@ fn write_entry(out: &mut impl Write, inode: usize, path: &str, entry: &Entry) ->
     let (major, minor) = entry.device;
     // ino mode uid gid nlink mtime filesize devmajor devminor rdevmajor rdevminor namesize check
     let fields = [inode, entry.mode, 0, 0, links, 0, size, 0, 0, major, minor, name_size, 0];
-    let mut header = String::from("070701");
-    for field in fields {
-        header.push_str(&format!("{field:08x}"));
-    }
-    header.push_str(path);
-    header.push('\0');
+    let fields: String = fields.map(|field| format!("{field:08x}")).concat();
+    let header = format!("070701{fields}{path}\0");
     out.write_all(header.as_bytes())?;
     let mut written = header.len() + pad(out, header.len(), 4)?;
     out.write_all(&entry.data)?;

@@ -20,6 +20,10 @@ use std::process::Command;
 
 pub use modules::Machine;
 
+/// UID of `nova-relay` in the guest.
+pub const RELAY_UID: u32 = 64001;
+/// UID of the app in the guest.
+pub const APP_UID: u32 = 64002;
 /// Kernel module directory inside the guest.
 const MODULE_DIR: &str = "nova/modules";
 /// Guest programs copied into the image if present. The first two are required.
@@ -28,26 +32,18 @@ const PROGRAMS: [&str; 4] = ["nova-init", "nova-relay", "nova-shim", "nova-lab"]
 /// An error building the guest image.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// A required file is missing.
     #[error("{path} is missing: {remedy}")]
     Missing { path: PathBuf, remedy: &'static str },
-    /// A module was not found in the kernel's module directory.
     #[error("no module {name} under {dir}: install the guest kernel's modules, or set --modules to their directory")]
     NoModule { name: String, dir: PathBuf },
-    /// An external tool failed.
     #[error("{0} failed: is it installed?")]
     Tool(String),
-    /// A file could not be read or written.
     #[error("cannot read or write {path}")]
-    Io {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Io { path: PathBuf, source: io::Error },
 }
 
 /// Inputs of the base image. Programs are copied along with their shared libraries.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct ImageSpec {
     /// Directory containing the guest programs.
     pub bin_dir: PathBuf,
@@ -104,14 +100,12 @@ impl ImageSpec {
     fn add_programs(&self, archive: &mut cpio::Archive) -> Result<(), ImageError> {
         for (index, program) in PROGRAMS.iter().enumerate() {
             let path = self.bin_dir.join(program);
-            if !path.exists() {
-                if index < 2 {
-                    return Err(ImageError::Missing { path, remedy: "build the guest programs, see --guest-bin-dir" });
-                }
-                continue;
+            if path.exists() {
+                let dest = if *program == "nova-init" { "init".to_owned() } else { format!("nova/{program}") };
+                add_program(archive, &path, &dest)?;
+            } else if index < 2 {
+                return Err(ImageError::Missing { path, remedy: "build the guest programs, see --guest-bin-dir" });
             }
-            let dest = if *program == "nova-init" { "init".to_owned() } else { format!("nova/{program}") };
-            add_program(archive, &path, &dest)?;
         }
         Ok(())
     }
@@ -249,32 +243,21 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> ImageError {
     move |source| ImageError::Io { path, source }
 }
 
-/// UID of `nova-relay` in the guest.
-pub const RELAY_UID: u32 = 64001;
-/// UID of the app in the guest.
-pub const APP_UID: u32 = 64002;
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn spec(dir: &Path) -> ImageSpec {
-        ImageSpec {
-            bin_dir: dir.join("bin"),
-            busybox: dir.join("busybox"),
-            curl: None,
-            ping: None,
-            modules: dir.join("modules"),
-            machine: Machine::Microvm,
-            extra_modules: Vec::new(),
-            extra_files: Vec::new(),
-        }
+    /// Asserts that `archive` contains the libraries of the test program, which include libc.
+    fn assert_has_libraries(archive: &cpio::Archive, program: &Path) {
+        let libraries = elf::libraries(&run(Command::new("ldd").arg(program)).unwrap());
+        assert!(libraries.iter().any(|library| library.contains("libc.so")), "{libraries:?}");
+        assert!(libraries.iter().all(|library| archive.contains(library.trim_start_matches('/'))));
     }
 
     #[test]
     fn reports_missing_guest_program() {
         let dir = tempfile::tempdir().unwrap();
-        let spec = spec(dir.path());
+        let spec = ImageSpec { bin_dir: dir.path().join("bin"), ..ImageSpec::default() };
         let error = spec.build(&dir.path().join("out")).expect_err("build should fail without guest programs");
         assert!(error.to_string().contains("nova-init is missing: build"), "{error}");
     }
@@ -285,9 +268,7 @@ mod tests {
         // `/proc/self/exe` would resolve to `ldd` itself.
         let program = std::env::current_exe().unwrap();
         add_program(&mut archive, &program, "init").unwrap();
-        let libraries = elf::libraries(&run(Command::new("ldd").arg(&program)).unwrap());
-        assert!(libraries.iter().any(|library| library.contains("libc.so")), "{libraries:?}");
-        assert!(libraries.iter().all(|library| archive.contains(library.trim_start_matches('/'))));
+        assert_has_libraries(&archive, &program);
     }
 
     #[test]
@@ -299,9 +280,8 @@ mod tests {
         add_file(&mut archive, &text, "etc/text").unwrap();
         let program = std::env::current_exe().unwrap();
         add_file(&mut archive, &program, "lib/module.so").unwrap();
-        let libraries = elf::libraries(&run(Command::new("ldd").arg(&program)).unwrap());
-        assert!(archive.contains("etc/text") && archive.contains("lib/module.so") && !libraries.is_empty());
-        assert!(libraries.iter().all(|library| archive.contains(library.trim_start_matches('/'))));
+        assert!(archive.contains("etc/text") && archive.contains("lib/module.so"));
+        assert_has_libraries(&archive, &program);
     }
 
     #[test]

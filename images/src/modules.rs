@@ -52,10 +52,8 @@ impl ModuleDir {
         let mut files = BTreeMap::new();
         let kernel = root.join("kernel");
         if !kernel.is_dir() {
-            return Err(ImageError::Missing {
-                path: kernel,
-                remedy: "install the guest kernel's package, see --modules",
-            });
+            let remedy = "install the guest kernel's package, see --modules";
+            return Err(ImageError::Missing { path: kernel, remedy });
         }
         collect_modules(&kernel, &mut files)?;
         let builtin = fs::read_to_string(root.join("modules.builtin")).unwrap_or_default();

@@ -1,12 +1,13 @@
 //! State shared by the agent's servers and background tasks.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::watch;
 
 use crate::capability::MissingCapability;
 use crate::load::{load, print_diagnostics};
+use crate::lock;
 use crate::pods::{Node, Pods};
 
 /// The node agent's shared state.
@@ -36,16 +37,16 @@ impl Agent {
     }
 
     pub(crate) fn pods(&self) -> MutexGuard<'_, Pods> {
-        self.pods.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pods)
     }
 
     pub(crate) fn diagnostics(&self) -> Vec<String> {
-        self.diagnostics.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.diagnostics).clone()
     }
 
     /// Replaces the diagnostics for the current placements.
     pub(crate) fn set_diagnostics(&self, diagnostics: Vec<String>) {
-        *self.diagnostics.lock().unwrap_or_else(PoisonError::into_inner) = diagnostics;
+        *lock(&self.diagnostics) = diagnostics;
     }
 
     pub(crate) fn missing_capabilities(&self) -> &watch::Sender<Vec<MissingCapability>> {

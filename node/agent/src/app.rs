@@ -11,7 +11,6 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use nix::sys::stat::{Mode, umask};
 use nova_daemon::file_watch::{self, FileWatcher};
-use nova_images::ImageSpec;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
@@ -21,7 +20,7 @@ use crate::cli::{GuestKind, RouteMode, RunOptions};
 use crate::dedicated::{self, DedicatedInstance, SecretSources};
 use crate::delivery::SocketDelivery;
 use crate::guest::config::LinkPorts;
-use crate::guest::{GuestRuntime, Microvm, MicrovmOptions, ProcessGuests};
+use crate::guest::{GuestRuntime, Microvm, ProcessGuests};
 use crate::history::{History, now_ms};
 use crate::load::{load, print_diagnostics};
 use crate::net::flows::FlowManager;
@@ -259,12 +258,8 @@ fn sources(options: &RunOptions) -> SecretSources {
 
 fn build_guests(options: &RunOptions) -> anyhow::Result<GuestRuntime> {
     let self_exe = std::env::current_exe().context("failed to locate the agent executable")?;
-    let bin_dir = || {
-        options
-            .guest_bin_dir
-            .clone()
-            .context("set --guest-bin-dir to the directory containing nova-init and nova-relay")
-    };
+    let missing_bin_dir = "set --guest-bin-dir to the directory containing nova-init and nova-relay";
+    let bin_dir = || options.guest_bin_dir.clone().context(missing_bin_dir);
     Ok(match options.guests {
         GuestKind::None => GuestRuntime::None,
         GuestKind::Kata if options.syscalls.is_some() => {
@@ -276,9 +271,8 @@ fn build_guests(options: &RunOptions) -> anyhow::Result<GuestRuntime> {
         GuestKind::Kata => GuestRuntime::Kata(options.kata.build()?),
         GuestKind::Process => {
             let bin_dir = bin_dir()?;
-            for program in
-                ["nova-init", "nova-relay"].into_iter().chain(options.syscalls.is_some().then_some("nova-shim"))
-            {
+            let shim = options.syscalls.is_some().then_some("nova-shim");
+            for program in ["nova-init", "nova-relay"].into_iter().chain(shim) {
                 if !bin_dir.join(program).exists() {
                     bail!("{} is missing: build the guest programs", bin_dir.join(program).display());
                 }
@@ -288,26 +282,9 @@ fn build_guests(options: &RunOptions) -> anyhow::Result<GuestRuntime> {
             GuestRuntime::Process(ProcessGuests { self_exe, bin_dir, hide })
         }
         GuestKind::Microvm => {
-            let vm = &options.microvm;
-            let image = ImageSpec {
-                bin_dir: bin_dir()?,
-                busybox: vm.busybox.clone(),
-                curl: vm.curl.exists().then(|| vm.curl.clone()),
-                ping: vm.ping.exists().then(|| vm.ping.clone()),
-                modules: vm.modules()?,
-                machine: vm.machine,
-                extra_modules: vm.extra_module.clone(),
-                extra_files: vm.extra_file.clone(),
-            };
-            let vm_options = MicrovmOptions {
-                self_exe,
-                qemu: vm.qemu.clone(),
-                vsock: vm.vsock()?,
-                kernel: vm.kernel()?,
-                machine: vm.machine,
-                accel: vm.accel,
-            };
-            GuestRuntime::Microvm(Box::new(Microvm::prepare(vm_options, &image, &options.run_dir)?))
+            let image = options.microvm.image(bin_dir()?)?;
+            let backend = options.microvm.backend(self_exe)?;
+            GuestRuntime::Microvm(Box::new(Microvm::prepare(backend, &image, &options.run_dir)?))
         }
     })
 }
@@ -315,8 +292,8 @@ fn build_guests(options: &RunOptions) -> anyhow::Result<GuestRuntime> {
 /// Creates the run directory and guest root, and locks the run directory. The lock is released when the process exits.
 fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     let run = &options.run_dir;
-    let create = |path: &Path, mode: u32, gid: Option<u32>| {
-        dirs::create(path, mode, None, gid).with_context(|| format!("failed to create {}", path.display()))
+    let create = |path: &Path, mode, uid, gid| {
+        dirs::create(path, mode, uid, gid).with_context(|| format!("failed to create {}", path.display()))
     };
     if fs::metadata(run).is_ok_and(|meta| meta.uid() != nix::unistd::geteuid().as_raw()) {
         bail!("{} is owned by another user: set --run-dir to a directory that you own", run.display());
@@ -324,7 +301,7 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     // VMMs running as their own users must traverse it to reach their files. Everything else in it is inaccessible to
     // them.
     let mode = if options.children.vmm_users.is_some() { 0o711 } else { 0o700 };
-    create(run, mode, None)?;
+    create(run, mode, None, None)?;
     let lock = fs::File::create(run.join("lock")).context("failed to create the lock file")?;
     if lock.try_lock().is_err() {
         bail!("another nova-agent is running in {}: stop it with `nova-agent stop --run-dir {0}`", run.display());
@@ -334,15 +311,14 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     let has_other_users = !options.dedicated.is_empty()
         || options.supervisors.dedicated_users.is_some()
         || options.children.vmm_users.is_some();
-    create(&options.guest_root, if has_other_users { 0o751 } else { 0o750 }, options.supervisor_gid)?;
+    create(&options.guest_root, if has_other_users { 0o751 } else { 0o750 }, None, options.supervisor_gid)?;
     if let [uid] = options.supervisor_uid[..]
         && nix::unistd::geteuid().is_root()
     {
         // The default `[node] run_dir`, which supervisors that start unprivileged cannot create in the guest root.
         let path = options.guest_root.join(".supervisor");
         if !path.exists() {
-            dirs::create(&path, 0o700, Some(uid), None)
-                .with_context(|| format!("failed to create {}", path.display()))?;
+            create(&path, 0o700, Some(uid), None)?;
         }
     }
     let pods = run.join("pods");
@@ -350,7 +326,7 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
         // Remove leftovers from an agent that was killed.
         let _ = fs::remove_dir_all(&pods);
     }
-    create(&pods, mode, None)?;
+    create(&pods, mode, None, None)?;
     Ok(lock)
 }
 

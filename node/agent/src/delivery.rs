@@ -7,11 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use nova_proto::uds::{self, UdsRejectReason};
 use serde::{Deserialize, Serialize};
 
+use crate::lock;
 use crate::placement::Placement;
 
 /// The outcome of a socket request made by a pod or by its workload's policy.
@@ -89,7 +90,7 @@ impl SocketDelivery {
     }
 
     fn record_rejection(&self, pod_uid: &str, reason: UdsRejectReason, requested: &str) {
-        let mut rejections = self.rejections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rejections = lock(&self.rejections);
         if rejections.counted.insert((pod_uid.to_owned(), reason)) {
             *rejections.counts.entry(reason).or_default() += 1;
             tracing::warn!(pod = pod_uid, %reason, requested, "rejected socket request: {}", remedy(reason));
@@ -98,13 +99,12 @@ impl SocketDelivery {
 
     /// Forgets a removed pod, so that a later pod with the same UID is counted again.
     pub(crate) fn forget(&self, pod_uid: &str) {
-        let mut rejections = self.rejections.lock().unwrap_or_else(PoisonError::into_inner);
-        rejections.counted.retain(|(uid, _)| uid != pod_uid);
+        lock(&self.rejections).counted.retain(|(uid, _)| uid != pod_uid);
     }
 
     /// Returns the number of pods rejected so far for each reason, including zeros.
     pub(crate) fn rejection_counts(&self) -> BTreeMap<String, u64> {
-        let rejections = self.rejections.lock().unwrap_or_else(PoisonError::into_inner);
+        let rejections = lock(&self.rejections);
         let count =
             |reason: UdsRejectReason| (reason.to_string(), rejections.counts.get(&reason).copied().unwrap_or(0));
         UdsRejectReason::ALL.into_iter().map(count).collect()

@@ -6,8 +6,9 @@ use crate::guest::GuestError;
 use crate::syscalls::SyscallError;
 
 /// The reason a pod failed. Reports pair it with a human-readable message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr, strum::VariantArray)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 pub enum FailureReason {
     /// The placement is invalid. The message lists all errors.
     InvalidSpec,
@@ -30,31 +31,9 @@ pub enum FailureReason {
 }
 
 impl FailureReason {
-    pub const ALL: [Self; 9] = [
-        Self::InvalidSpec,
-        Self::SyscallProfileMissing,
-        Self::VmBootFailed,
-        Self::GuestEnded,
-        Self::SupervisorUnavailable,
-        Self::SupervisorRefused,
-        Self::SvidTimeout,
-        Self::PolicyMissing,
-        Self::HealthCheckFailed,
-    ];
-
     /// Returns the reason code used in reports and admin responses.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::InvalidSpec => "invalid_spec",
-            Self::SyscallProfileMissing => "syscall_profile_missing",
-            Self::VmBootFailed => "vm_boot_failed",
-            Self::GuestEnded => "guest_ended",
-            Self::SupervisorUnavailable => "supervisor_unavailable",
-            Self::SupervisorRefused => "supervisor_refused",
-            Self::SvidTimeout => "svid_timeout",
-            Self::PolicyMissing => "policy_missing",
-            Self::HealthCheckFailed => "health_check_failed",
-        }
+        self.into()
     }
 
     /// Classifies an error from booting a guest.
@@ -69,13 +48,15 @@ impl FailureReason {
 
 #[cfg(test)]
 mod tests {
+    use strum::VariantArray;
+
     use super::*;
 
     #[test]
     fn reason_codes_match_serde_and_docs() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/novalet.md");
         let page = std::fs::read_to_string(page).unwrap();
-        for failure in FailureReason::ALL {
+        for failure in FailureReason::VARIANTS {
             let name = failure.as_str();
             assert_eq!(serde_json::to_value(failure).unwrap(), name);
             assert!(page.contains(&format!("| `{name}` |")), "{name} is not in docs/novalet.md");

@@ -1,10 +1,12 @@
 //! A bounded log of pod lifecycle events, used by operators, the demo and ordering tests.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use serde::{Deserialize, Serialize};
+
+use crate::lock;
 
 /// Capacity of the event log.
 const MAX_EVENTS: usize = 1000;
@@ -15,9 +17,7 @@ const MAX_EVENTS: usize = 1000;
 pub enum Step {
     /// The pod's IP is held by another pod or is in cooldown.
     WaitingForIp,
-    /// The pod's directories were created.
     DirectoriesCreated,
-    /// The guest was started.
     GuestStarted,
     /// A guest started by a previous agent process was adopted.
     Adopted,
@@ -47,9 +47,7 @@ pub enum Step {
     DrainTimedOut,
     /// The endpoint was removed from the supervisors.
     Removed,
-    /// The pod's OVS flows were removed.
     FlowsRemoved,
-    /// The local route was removed.
     RouteRemoved,
     /// The guest and its helper processes exited.
     GuestStopped,
@@ -68,7 +66,6 @@ pub struct Event {
     /// Pod generation at the time of the event.
     pub generation: u64,
     pub step: Step,
-    /// Human-readable detail.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
 }
@@ -85,7 +82,7 @@ impl History {
         let detail = detail.into();
         tracing::info!(pod = pod_uid, generation, step = ?step, detail, "pod");
         let event = Event { at_ms: now_ms(), pod_uid: pod_uid.to_owned(), generation, step, detail };
-        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = lock(&self.events);
         if events.len() == MAX_EVENTS {
             events.pop_front();
         }
@@ -94,7 +91,7 @@ impl History {
 
     /// Returns the retained events, oldest first.
     pub fn events(&self) -> Vec<Event> {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
+        lock(&self.events).iter().cloned().collect()
     }
 }
 

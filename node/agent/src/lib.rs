@@ -16,7 +16,7 @@
 //! | `dedicated` | SVIDs and credentials for dedicated supervisors |
 //! | `pods`, `ipam`, `history` | Per-pod tasks, address allocation with cooldown, event log |
 //! | `routes`, `flows` | Kernel routes and Open vSwitch flows for workload addresses |
-//! | `guest`, `image`, `mux` | Guests, the guest image and the emulated vsock muxer |
+//! | `guest`, `mux` | Guests and the emulated vsock muxer |
 //! | `launch`, `children` | Sandboxing of child processes, and adopting them after a restart |
 //! | `supervisors` | Supervisors managed by the agent |
 //! | `delivery` | Selection of the container Unix socket that supervisors deliver to |
@@ -54,3 +54,10 @@ pub mod sockets;
 mod supervisors;
 mod syscalls;
 pub mod table;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Locks `mutex`, ignoring poisoning. No update under the agent's locks can panic halfway.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

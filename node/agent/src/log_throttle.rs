@@ -1,7 +1,9 @@
 //! Rate limiting for log messages about rejected requests.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
+
+use crate::lock;
 
 /// Minimum time between messages, so that a compromised supervisor cannot fill the disk.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -16,7 +18,7 @@ pub(crate) struct LogThrottle(Mutex<Option<Instant>>);
 impl LogThrottle {
     /// Returns whether a rejection should be logged now.
     pub(crate) fn should_log(&self) -> bool {
-        let (mut last, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut last, now) = (lock(&self.0), Instant::now());
         let should_log = last.is_none_or(|last| now.duration_since(last) >= LOG_INTERVAL);
         if should_log {
             *last = Some(now);

@@ -20,14 +20,11 @@ use nova_daemon::terminal::print;
 static ALLOCATOR: AccountingAllocator = AccountingAllocator;
 
 fn main() -> ExitCode {
-    match dispatch(Cli::parse().command) {
-        Ok(code) => code,
-        Err(error) => {
-            // stderr may be a closed pipe.
-            let _ = writeln!(stderr(), "nova-agent: {error:#}");
-            ExitCode::FAILURE
-        }
-    }
+    dispatch(Cli::parse().command).unwrap_or_else(|error| {
+        // stderr may be a closed pipe.
+        let _ = writeln!(stderr(), "nova-agent: {error:#}");
+        ExitCode::FAILURE
+    })
 }
 
 fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
@@ -48,8 +45,6 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
         Command::Check { placements } => return check(&placements),
         Command::Status { json, agent } => print_status(&agent.run_dir, json)?,
         Command::Wait { phase, pod, timeout, agent } => {
-            let phase =
-                serde_json::from_value(phase.clone().into()).with_context(|| format!("unknown phase {phase}"))?;
             let timeout_ms = timeout.saturating_mul(1000);
             send_request(&agent.run_dir, &AdminRequest::Wait { phase, pod_uid: pod, timeout_ms })?;
         }
@@ -76,7 +71,8 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 fn check(placements: &Path) -> anyhow::Result<ExitCode> {
     match load::load(placements, None, None) {
         Ok(loaded) => {
-            print(&format!("{} placements, no errors\n", loaded.len()))?;
+            let noun = if loaded.len() == 1 { "placement" } else { "placements" };
+            print(&format!("{} {noun}, no errors\n", loaded.len()))?;
             Ok(ExitCode::SUCCESS)
         }
         Err(report) => {
@@ -89,8 +85,7 @@ fn check(placements: &Path) -> anyhow::Result<ExitCode> {
 fn print_status(run_dir: &Path, json: bool) -> anyhow::Result<()> {
     let Some(status) = send_request(run_dir, &AdminRequest::Status)?.status else { return Ok(()) };
     let text = if json { serde_json::to_string(&status)? } else { display::format_status(&status) };
-    print(&(text + "\n"))?;
-    Ok(())
+    Ok(print(&(text + "\n"))?)
 }
 
 fn send_and_print(run_dir: &Path, request: &AdminRequest, success_message: &str) -> anyhow::Result<()> {
@@ -98,6 +93,5 @@ fn send_and_print(run_dir: &Path, request: &AdminRequest, success_message: &str)
         Some(pod) => format!("{} {success_message}, generation {}\n", pod.pod_uid, pod.generation),
         None => format!("{success_message}\n"),
     };
-    print(&text)?;
-    Ok(())
+    Ok(print(&text)?)
 }

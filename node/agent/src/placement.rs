@@ -145,11 +145,8 @@ impl TryFrom<nova_model::Placement> for Placement {
             Some(Backend::Hybrid { file, half_close, .. }) => (file, half_close),
             Some(_) => {
                 let message = "nova-agent supports only the hybrid vsock backend";
-                return Err(InvalidFieldError::new(
-                    "backend",
-                    message,
-                    "remove backend, or set hybrid: {file: v.sock}",
-                ));
+                let remedy = "remove backend, or set hybrid: {file: v.sock}";
+                return Err(InvalidFieldError::new("backend", message, remedy));
             }
         };
         Ok(Self { endpoint, dedicated, boot_token, socket_file, half_close, guest, socket, source: SourceSpec(spec) })

@@ -16,9 +16,9 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::log_throttle::LogThrottle;
+use crate::log_throttle::{LogThrottle, truncate_for_log};
+use crate::sockets;
 use crate::table::{EndpointTable, SessionId};
-use crate::{log_throttle, sockets};
 
 /// Time allowed for a supervisor to send its hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -57,6 +57,7 @@ async fn serve_connection(stream: UnixStream, server: ControlServer) {
 }
 
 /// Serves the endpoint table to one class of supervisors.
+#[derive(Clone)]
 pub(crate) struct ControlService {
     table: Arc<EndpointTable>,
     dedicated: String,
@@ -72,12 +73,10 @@ impl SupervisorControl for ControlService {
         request: Request<Streaming<SupervisorAck>>,
     ) -> Result<Response<Self::SyncEndpointsStream>, Status> {
         let (update_tx, updates) = mpsc::channel(TRANSPORT_QUEUE_LEN);
-        let (table, dedicated, log_throttle) =
-            (Arc::clone(&self.table), self.dedicated.clone(), Arc::clone(&self.log_throttle));
+        let service = self.clone();
         // Send the response headers without waiting for the hello, since a client may wait for them before sending it.
         tokio::spawn(async move {
-            if let Err(status) = run_session(&table, &dedicated, &log_throttle, request.into_inner(), &update_tx).await
-            {
+            if let Err(status) = run_session(&service, request.into_inner(), &update_tx).await {
                 let _ = update_tx.send(Err(status)).await;
             }
         });
@@ -86,17 +85,15 @@ impl SupervisorControl for ControlService {
 }
 
 async fn run_session(
-    table: &EndpointTable,
-    dedicated: &str,
-    log_throttle: &LogThrottle,
+    ControlService { table, dedicated, log_throttle }: &ControlService,
     mut acks: Streaming<SupervisorAck>,
     update_tx: &mpsc::Sender<Result<EndpointUpdate, Status>>,
 ) -> Result<(), Status> {
     let hello = read_hello(&mut acks).await?;
     // The socket determines which workload a supervisor serves. Its hello is not trusted.
-    if hello.dedicated_workload != dedicated {
+    if hello.dedicated_workload != *dedicated {
         if log_throttle.should_log() {
-            let requested = log_throttle::truncate_for_log(&hello.dedicated_workload);
+            let requested = truncate_for_log(&hello.dedicated_workload);
             tracing::warn!(requested, served = dedicated, "rejected a supervisor on another workload's socket");
         }
         return Err(Status::permission_denied("this socket does not serve supervisors of that workload"));
@@ -123,9 +120,8 @@ async fn pump(
     loop {
         tokio::select! {
             update = updates.recv() => {
-                let Some(update) = update else {
-                    return Err(Status::aborted("session ended: the slot was taken over or the supervisor stopped reading"));
-                };
+                let reason = "session ended: the slot was taken over or the supervisor stopped reading";
+                let update = update.ok_or_else(|| Status::aborted(reason))?;
                 if update_tx.send(Ok(update)).await.is_err() {
                     return Ok(());
                 }

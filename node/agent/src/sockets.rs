@@ -20,21 +20,12 @@ pub enum SocketError {
     /// Other users could replace the socket.
     #[error("{0} is writable by other users: chmod go-w it, or choose a private directory for the socket")]
     InsecureDir(PathBuf),
-    /// Another process is listening on the path.
     #[error("{0} is in use: stop the process listening on it, or choose another path")]
     InUse(PathBuf),
-    /// The path exists and is not a socket.
     #[error("{0} exists and is not a socket: remove it, or choose another path")]
     NotASocket(PathBuf),
-    /// A file system operation failed.
     #[error("cannot {operation} {path}")]
-    Io {
-        /// The failed operation, as a verb phrase.
-        operation: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    Io { operation: &'static str, path: PathBuf, source: io::Error },
 }
 
 /// Binds a listener at `path` with `mode` and, if given, group `gid`. A stale socket is replaced.
@@ -198,8 +189,7 @@ mod tests {
                 }
             }
         };
-        let second = tokio::time::timeout(Duration::from_secs(60), retry).await.unwrap();
-        let _second = second.unwrap();
+        let _second = tokio::time::timeout(Duration::from_secs(60), retry).await.unwrap().unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o660);
     }
 

@@ -1,22 +1,28 @@
 //! Shared test fixtures: a running `nova-agent` and a scriptable mock supervisor.
-#![allow(unreachable_pub, reason = "module shared by several test binaries")]
+#![allow(unreachable_pub, reason = "module of a test binary")]
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_agent::admin::client::{ClientError, send_request};
 use nova_agent::admin::{AdminRequest, AdminResponse, NodeStatus};
+use nova_agent::history::Step;
+use nova_agent::pods::Phase as PodPhase;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::supervisor_control_client::SupervisorControlClient;
-use nova_proto::control::{Endpoint, EndpointStatus, EndpointUpdate, Hello, Phase, SupervisorAck};
+use nova_proto::control::{Endpoint, EndpointStatus, EndpointUpdate, Hello, Phase, State, SupervisorAck};
+use nova_testkit::programs::write_script;
 use nova_testkit::{TIMEOUT, wait_for};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+
+/// Wrapper command that runs the agent as root in a new user namespace, as the demo does.
+pub const ROOTLESS: [&str; 5] = ["unshare", "--user", "--map-root-user", "--net", "--mount"];
 
 /// Renders one entry of the placements file, followed by the `extra` lines.
 pub fn placement(pod: &str, ip: &str, extra: &str) -> String {
@@ -25,6 +31,37 @@ pub fn placement(pod: &str, ip: &str, extra: &str) -> String {
          ports: [{{name: https, port: 443, target_port: 8080, mode: mtls, protocol: http}}]\n    \
          guest: {{command: [/nova/nova-lab, app]}}\n{extra}"
     )
+}
+
+/// Renders an entry whose drain only `DRAINED` can end before the test times out.
+pub fn slow_draining(pod: &str, ip: &str) -> String {
+    placement(pod, ip, "").replace("drain_timeout_ms: 300", "drain_timeout_ms: 600000")
+}
+
+/// Installs `script` as the guest programs under `dir`, and returns their directory.
+pub fn install_guest_script(dir: &Path, script: &str) -> String {
+    let bin = dir.join("bin");
+    fs::create_dir(&bin).unwrap();
+    for program in ["nova-init", "nova-relay"] {
+        write_script(&bin.join(program), script);
+    }
+    bin.display().to_string()
+}
+
+pub fn agent_command() -> Command {
+    Command::new(env!("CARGO_BIN_EXE_nova-agent"))
+}
+
+pub fn send_signal(pid: u32, signal: Signal) {
+    kill(Pid::from_raw(pid.cast_signed()), signal).unwrap();
+}
+
+pub fn phase(status: &NodeStatus, pod: &str) -> Option<PodPhase> {
+    status.pods.iter().find(|entry| entry.status.pod_uid == pod).map(|entry| entry.status.phase)
+}
+
+pub fn steps(status: &NodeStatus, pod: &str) -> Vec<Step> {
+    status.history.iter().filter(|event| event.pod_uid == pod).map(|event| event.step).collect()
 }
 
 /// An agent process in its own temporary directory. Killed on drop.
@@ -37,8 +74,7 @@ impl Agent {
     /// Starts an agent with the `placements` entries and `extra` arguments. No guests are launched unless `extra`
     /// contains `--guests`.
     pub fn start(placements: &str, extra: &[&str]) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        Self::start_with(dir, &[], placements, extra)
+        Self::start_with(tempfile::tempdir().unwrap(), &[], placements, extra)
     }
 
     /// Like [`Self::start`], but in `dir` and through `wrapper`, a command that executes its arguments.
@@ -52,6 +88,15 @@ impl Agent {
     pub fn kill(&mut self) {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
+    }
+
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
+        wait_for("the agent to exit", || self.child.try_wait().unwrap())
+    }
+
+    /// Connects a mock supervisor in slot 0.
+    pub async fn supervisor(&self) -> MockSupervisor {
+        MockSupervisor::connect(&self.path("control.sock"), 0).await
     }
 
     /// Starts a new agent in the same directory after the previous one has exited.
@@ -113,6 +158,14 @@ impl Agent {
         }
     }
 
+    pub async fn eventually_in_phase(&self, pod: &str, expected: PodPhase) -> NodeStatus {
+        self.eventually(&format!("pod {pod} to be {expected:?}"), |status| phase(status, pod) == Some(expected)).await
+    }
+
+    pub fn until_in_phase(&self, pod: &str, expected: PodPhase) -> NodeStatus {
+        self.until(&format!("pod {pod} to be {expected:?}"), |status| phase(status, pod) == Some(expected))
+    }
+
     /// Polls the status until it satisfies `predicate`.
     pub fn until(&self, name: &str, predicate: impl Fn(&NodeStatus) -> bool) -> NodeStatus {
         let deadline = Instant::now() + TIMEOUT;
@@ -141,12 +194,16 @@ impl Drop for Agent {
 /// Returns the PIDs of processes with `dir` on their command line, which covers guests, muxers, supervisors and
 /// launchers.
 pub fn leftover_pids(dir: &Path) -> Vec<i32> {
-    let name = dir.display().to_string().into_bytes();
+    pids_with("cmdline", dir.display().to_string().as_bytes())
+}
+
+/// Returns the PIDs of processes whose `/proc/<pid>/<file>` contains `needle`.
+pub fn pids_with(file: &str, needle: &[u8]) -> Vec<i32> {
     let processes = fs::read_dir("/proc").unwrap().flatten();
     let matching = processes.filter_map(|entry| {
         let pid = entry.file_name().to_str()?.parse().ok()?;
-        let cmdline = fs::read(entry.path().join("cmdline")).ok()?;
-        cmdline.windows(name.len()).any(|window| window == name).then_some(pid)
+        let content = fs::read(entry.path().join(file)).ok()?;
+        content.windows(needle.len()).any(|window| window == needle).then_some(pid)
     });
     matching.collect()
 }
@@ -204,13 +261,17 @@ impl MockSupervisor {
         }
     }
 
+    /// Expects a `DRAINING` endpoint, reports it as drained and returns it.
+    pub async fn complete_drain(&mut self) -> Endpoint {
+        let draining = self.next_upsert().await;
+        assert_eq!(draining.state(), State::Draining, "{draining:?}");
+        self.ack(&draining, Phase::Drained).await;
+        draining
+    }
+
     pub async fn ack(&self, endpoint: &Endpoint, phase: Phase) {
-        let status = EndpointStatus {
-            pod_uid: endpoint.pod_uid.clone(),
-            generation: endpoint.generation,
-            phase: phase as i32,
-            ..EndpointStatus::default()
-        };
+        let (pod_uid, generation) = (endpoint.pod_uid.clone(), endpoint.generation);
+        let status = EndpointStatus { pod_uid, generation, phase: phase as i32, ..EndpointStatus::default() };
         self.send(Kind::Status(status)).await;
     }
 

@@ -1,6 +1,6 @@
 //! Tests for `conform`: the node agent passes every rule, and deliberately broken agents are detected.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use nova_agent::admin::{AdminRequest, NodeStatus};
 use nova_agent::conform::{self, ConformOptions, Outcome, Rule, Scenario};
@@ -11,12 +11,13 @@ use nova_proto::control::supervisor_control_server::{SupervisorControl, Supervis
 use nova_proto::control::{Endpoint, EndpointKey, EndpointUpdate, HybridVsock, Snapshot, State, SupervisorAck};
 use nova_testkit::programs::KillOnDrop;
 use serde_json::Value;
+use strum::VariantArray;
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::common::{Agent, placement};
+use crate::common::{Agent, agent_command, placement, slow_draining};
 
 fn is_running(status: &NodeStatus, pod: &str, generation: u64) -> bool {
     status.pods.iter().any(|entry| {
@@ -27,11 +28,9 @@ fn is_running(status: &NodeStatus, pod: &str, generation: u64) -> bool {
 
 #[test]
 fn node_agent_passes_all_rules() {
-    // A long drain timeout makes removal wait for `DRAINED`, even on a slow machine.
-    let a = placement("a", "10.64.3.21", "").replace("drain_timeout_ms: 300", "drain_timeout_ms: 600000");
-    let agent = Agent::start(&a, &[]);
+    let agent = Agent::start(&slow_draining("a", "10.64.3.21"), &[]);
     agent.status();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nova-agent"));
+    let mut command = agent_command();
     command.args(["conform", "--json", "--complete", "--seconds", "240", "--control-socket"]);
     // The checker measures the IP cooldown on receipt, which is unreliable under load. A unit test covers it with a
     // fake clock.
@@ -48,7 +47,7 @@ fn node_agent_passes_all_rules() {
     agent.write_placements(&placement("b", "10.64.3.21", ""));
     let report: Value = serde_json::from_reader(conform.0.stdout.take().unwrap()).unwrap();
     assert!(conform.0.wait().unwrap().success(), "{report:#}");
-    assert_eq!(report["rules"].as_array().map(Vec::len), Some(Rule::ALL.len()));
+    assert_eq!(report["rules"].as_array().map(Vec::len), Some(Rule::VARIANTS.len()));
 }
 
 /// An agent that sends the same updates to every supervisor and ignores acknowledgements.
@@ -134,8 +133,7 @@ async fn detects_nonconforming_agent() {
 
 #[test]
 fn prints_remedy_when_agent_is_unreachable() {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nova-agent"));
-    let output = command.args(["conform", "--control-socket", "/nowhere/control.sock"]).output().unwrap();
+    let output = agent_command().args(["conform", "--control-socket", "/nowhere/control.sock"]).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && stderr.contains("--control-socket"), "{stderr}");
 }

@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
+use nova_proto::control::UdsCarrier;
 use nova_proto::control::endpoint::Backend;
-use nova_proto::control::{Phase, State, UdsCarrier};
 
-use crate::common::{Agent, MockSupervisor, placement};
+use crate::common::{Agent, placement};
 use crate::test_node::TestNode;
 
 const POLICY: &str = "socket_policies: [{name: all, workload_id: a, uds_socket: uds/app.sock}]\n";
@@ -33,26 +33,20 @@ fn container_placement() -> String {
 async fn keeps_socket_until_policy_is_removed() {
     let args = ["--uds-root", "/run/aether/uds", "--keep"];
     let mut agent = Agent::start(&format!("{}{POLICY}", container_placement()), &args);
-    let control = agent.path("control.sock");
-    let mut supervisor = MockSupervisor::connect(&control, 0).await;
+    let mut supervisor = agent.supervisor().await;
     let first = supervisor.first_endpoint().await;
     assert_eq!(first.backend, Some(Backend::Uds(UdsCarrier { file: "app.sock".into() })));
     assert_eq!(first.delivery, "uds/app.sock");
 
     agent.kill();
     agent.respawn(&[], &args);
-    let mut supervisor = MockSupervisor::connect(&control, 0).await;
+    let mut supervisor = agent.supervisor().await;
     let restored = supervisor.first_endpoint().await;
-    assert_eq!(
-        (restored.generation, &restored.backend),
-        (first.generation, &first.backend),
-        "backend should survive an agent restart"
-    );
+    assert_eq!(restored.generation, first.generation);
+    assert_eq!(restored.backend, first.backend, "backend should survive an agent restart");
 
     agent.write_placements(&container_placement());
-    let draining = supervisor.next_upsert().await;
-    assert_eq!((draining.state(), &draining.backend), (State::Draining, &first.backend));
-    supervisor.ack(&draining, Phase::Drained).await;
+    assert_eq!(supervisor.complete_drain().await.backend, first.backend);
     let next = supervisor.next_upsert().await;
     assert!(next.generation > first.generation, "a new generation should close connections to the socket");
     assert!(matches!(next.backend, Some(Backend::Hybrid(_))), "expected the vsock backend: {next:?}");
@@ -61,7 +55,7 @@ async fn keeps_socket_until_policy_is_removed() {
 #[tokio::test]
 async fn reports_disabled_socket_delivery() {
     let agent = Agent::start(&format!("{}{POLICY}", container_placement()), &[]);
-    let mut supervisor = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
+    let mut supervisor = agent.supervisor().await;
     let endpoint = supervisor.first_endpoint().await;
     assert!(matches!(endpoint.backend, Some(Backend::Hybrid(_))), "{endpoint:?}");
     let status = agent.status();

@@ -1,7 +1,7 @@
 //! Tests for controller-driven placement and the status reports sent back.
 
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::{Arc, Mutex};
 
 use nova_agent::capability::LABEL;
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::common::{Agent, MockSupervisor};
+use crate::common::{Agent, MockSupervisor, agent_command};
 
 type Updates = mpsc::Receiver<Result<Assignments, Status>>;
 
@@ -60,12 +60,7 @@ struct FakeController {
 
 impl FakeController {
     /// Starts the controller and its agent. The node registers after `timeout_ms` even if it cannot run pods.
-    fn start(timeout_ms: &str) -> Self {
-        Self::start_with(timeout_ms, &[])
-    }
-
-    /// Like [`Self::start`], with extra agent arguments.
-    fn start_with(timeout_ms: &str, extra_args: &[&str]) -> Self {
+    fn start(timeout_ms: &str, extra_args: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (updates, outgoing) = mpsc::channel(16);
         let (reports, incoming) = mpsc::channel(1024);
@@ -117,12 +112,11 @@ impl FakeController {
     }
 
     async fn wait_for_node(&mut self, can_run: bool) -> Node {
-        let matches = |node: &Node| node.labels.contains_key(LABEL) == can_run;
-        self.wait_for_report("node labels", |kind| match kind {
-            Kind::Node(node) if matches(&node) => Some(node),
+        let filter = |kind| match kind {
+            Kind::Node(node) if node.labels.contains_key(LABEL) == can_run => Some(node),
             _ => None,
-        })
-        .await
+        };
+        self.wait_for_report("node labels", filter).await
     }
 
     /// Waits for `pod` to reach `target`. Returns every state reported on the way, and the final report.
@@ -141,7 +135,7 @@ impl FakeController {
 
     /// Connects a fake supervisor and acknowledges its first snapshot.
     async fn connect_supervisor(&self) -> MockSupervisor {
-        let mut supervisor = MockSupervisor::connect(&self.agent.path("control.sock"), 0).await;
+        let mut supervisor = self.agent.supervisor().await;
         let revision = supervisor.next().await.revision;
         supervisor.send(AckKind::Applied(Applied { revision })).await;
         supervisor
@@ -151,7 +145,7 @@ impl FakeController {
 /// Spawns the agent. `DIR` in `extra_args` is replaced with `dir`.
 fn spawn_agent(dir: &Path, timeout_ms: &str, extra_args: &[&str]) -> Child {
     let path = |name: &str| dir.join(name);
-    let mut command = Command::new(env!("CARGO_BIN_EXE_nova-agent"));
+    let mut command = agent_command();
     command.args(["run", "--keep", "--guests", "none", "--node", "node-1", "--node-label", "zone=a"]);
     command.args(["--start-timeout-ms", timeout_ms, "--ip-cooldown-ms", "300"]);
     command.arg("--controller").arg(path("controller.sock")).arg("--control-socket").arg(path("control.sock"));
@@ -188,7 +182,7 @@ fn pod(name: &str, ip: &str) -> PodAssignment {
 
 #[tokio::test]
 async fn reports_pod_lifecycle() {
-    let mut controller = FakeController::start("600000");
+    let mut controller = FakeController::start("600000", &[]);
     let mut supervisor = controller.connect_supervisor().await;
     let node = controller.wait_for_node(true).await;
     assert_eq!((node.name.as_str(), node.labels.get("zone").map(String::as_str)), ("node-1", Some("a")));
@@ -211,22 +205,20 @@ async fn reports_pod_lifecycle() {
 
 #[tokio::test]
 async fn restart_stops_only_unassigned_pods() {
-    let mut controller = FakeController::start("600000");
+    let mut controller = FakeController::start("600000", &[]);
     let mut supervisor = controller.connect_supervisor().await;
     controller.wait_for_node(true).await;
     controller.assign(vec![pod("a", "10.64.3.21"), pod("b", "10.64.3.22")]).await;
     let before = [supervisor.next_upsert().await, supervisor.next_upsert().await];
     controller.restart_agent("600000");
-    let mut supervisor = MockSupervisor::connect(&controller.agent.path("control.sock"), 0).await;
+    let mut supervisor = controller.agent.supervisor().await;
     let first = supervisor.next().await;
     let Some(UpdateOp::Snapshot(snapshot)) = first.op else { panic!("expected a snapshot") };
     assert_eq!(snapshot.endpoints, before, "pods should be kept until the controller sends a snapshot");
     supervisor.send(AckKind::Applied(Applied { revision: first.revision })).await;
     controller.accept_stream();
     controller.assign(vec![pod("b", "10.64.3.22")]).await;
-    let draining = supervisor.next_upsert().await;
-    assert_eq!((draining.pod_uid.as_str(), draining.state()), ("a", State::Draining));
-    supervisor.ack(&draining, Phase::Drained).await;
+    assert_eq!(supervisor.complete_drain().await.pod_uid, "a");
     assert!(matches!(supervisor.next().await.op, Some(UpdateOp::Remove(key)) if key.pod_uid == "a"));
     controller.wait_for_state("a", PodState::Stopped).await;
     let status = controller.agent.status();
@@ -235,7 +227,7 @@ async fn restart_stops_only_unassigned_pods() {
 
 #[tokio::test]
 async fn fails_new_pods_without_supervisor() {
-    let mut controller = FakeController::start("600000");
+    let mut controller = FakeController::start("600000", &[]);
     let supervisor = controller.connect_supervisor().await;
     controller.wait_for_node(true).await;
     drop(supervisor);
@@ -254,7 +246,7 @@ async fn fails_new_pods_without_supervisor() {
 async fn accepts_dedicated_pod_when_configured() {
     // The dedicated supervisor exits immediately, which does not matter for this test.
     let args = ["--dedicated-config", "/dev/null", "--dedicated-dir", "DIR/own", "--supervisor-program", "/bin/false"];
-    let mut controller = FakeController::start_with("600000", &args);
+    let mut controller = FakeController::start("600000", &args);
     let _shared = controller.connect_supervisor().await;
     controller.wait_for_node(true).await;
     let mut dedicated = pod("a", "10.64.3.21");
@@ -266,7 +258,7 @@ async fn accepts_dedicated_pod_when_configured() {
 
 #[tokio::test]
 async fn reports_all_spec_errors_without_secrets() {
-    let mut controller = FakeController::start("1");
+    let mut controller = FakeController::start("1", &[]);
     controller.wait_for_node(false).await;
     let mut invalid = pod("a", "10.64.3.21");
     let spec = invalid.spec.as_mut().unwrap();

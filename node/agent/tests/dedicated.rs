@@ -10,13 +10,14 @@ use nova_agent::sockets;
 use nova_agent::table::EndpointTable;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_ack::Kind;
-use nova_proto::control::{Endpoint, Hello, Phase, State};
+use nova_proto::control::{Endpoint, Hello};
 use nova_proto::delegated_identity::delegated_identity_client::DelegatedIdentityClient;
 use nova_proto::delegated_identity::{
     FetchJwtsviDsRequest, Selector, SubscribeToJwtBundlesRequest, SubscribeToX509BundlesRequest,
-    SubscribeToX509sviDsRequest,
+    SubscribeToX509sviDsRequest, X509SvidWithKey,
 };
-use nova_testkit::{TIMEOUT, wait_for};
+use nova_testkit::fake_spire::{FakeSpireAgent, SvidResponse};
+use nova_testkit::{TIMEOUT, wait_until};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -25,7 +26,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use crate::common::{Agent, MockSupervisor, placement};
-use crate::spire::FakeSpireAgent;
+
+/// The selector of the pod of `service-a`.
+const OWN_SELECTOR: &str = "nova:pod_uid:pod-service-a";
 
 /// A delegation server for the dedicated supervisor of `service-a`.
 ///
@@ -43,14 +46,13 @@ impl Fixture {
         for (workload, isolation) in [("service-a", "dedicated"), ("service-b", "dedicated"), ("c", "shared")] {
             table.upsert(endpoint(workload, isolation));
         }
-        let spire = FakeSpireAgent::start(&dir.path().join("spire.sock"));
+        let spire = FakeSpireAgent::start(&dir.path().join("spire.sock"), "nova.test");
+        spire.set_response(OWN_SELECTOR, own_svid());
         let socket = dir.path().join("a.sock");
         let listener = sockets::listen(&socket, 0o600, None).unwrap();
         let instance = DedicatedInstance { workload: "service-a".parse().unwrap(), uid, gid: 0, socket };
-        let sources = SecretSources {
-            spire: Some(dir.path().join("spire.sock")),
-            credentials: Some(dir.path().join("credentials")),
-        };
+        let sources =
+            SecretSources { spire: Some(spire.socket.clone()), credentials: Some(dir.path().join("credentials")) };
         tokio::spawn(dedicated::serve(listener, instance, sources, Arc::clone(&table)));
         Self { dir, table, spire }
     }
@@ -118,6 +120,19 @@ async fn next_message<T>(stream: &mut Streaming<T>) -> Result<Option<T>, Status>
     timeout(TIMEOUT, stream.message()).await.unwrap()
 }
 
+fn own_svid() -> SvidResponse {
+    SvidResponse::Svids(vec![X509SvidWithKey { x509_svid: None, x509_svid_key: b"own key".to_vec() }], Vec::new())
+}
+
+fn hello(workload: &str) -> Kind {
+    Kind::Hello(Hello { dedicated_workload: workload.into(), ..Hello::default() })
+}
+
+/// Returns the `--dedicated` argument for the workload `own` and the current user.
+fn own_instance(socket: &Path) -> String {
+    format!("own={}:{}:{}", current_uid(), nix::unistd::getegid(), socket.display())
+}
+
 fn own_selectors() -> Vec<Selector> {
     vec![selector("nova", "pod_uid:pod-service-a")]
 }
@@ -125,10 +140,11 @@ fn own_selectors() -> Vec<Selector> {
 #[tokio::test]
 async fn forwards_only_own_svid_requests() {
     let fixture = Fixture::start();
+    fixture.spire.set_jwt_svid("spiffe://nova.test/t/t/w/service-a", "own token");
     let mut client = fixture.identity_client().await;
     let mut stream = client.subscribe_to_x509svi_ds(svid_request(own_selectors())).await.unwrap().into_inner();
     let first = next_message(&mut stream).await.unwrap().unwrap();
-    assert_eq!(first.x509_svids[0].x509_svid_key, b"key of nova:pod_uid:pod-service-a");
+    assert_eq!(first.x509_svids[0].x509_svid_key, b"own key");
     let forbidden = [
         svid_request(vec![selector("nova", "pod_uid:pod-service-b")]),
         svid_request(vec![selector("nova", "pod_uid:pod-c")]),
@@ -151,8 +167,8 @@ async fn forwards_only_own_svid_requests() {
     }
     let jwt_request = FetchJwtsviDsRequest { audience: vec!["vault".to_owned()], selectors: own_selectors(), pid: 0 };
     let tokens = client.fetch_jwtsvi_ds(jwt_request).await.unwrap().into_inner();
-    assert_eq!(tokens.svids[0].token, "token of nova:pod_uid:pod-service-a");
-    assert_eq!(fixture.spire.requests(), ["nova:pod_uid:pod-service-a", "nova:pod_uid:pod-service-a"]);
+    assert_eq!(tokens.svids[0].token, "own token");
+    assert_eq!(fixture.spire.requests(), [OWN_SELECTOR; 2]);
 }
 
 #[tokio::test]
@@ -161,9 +177,10 @@ async fn ends_stream_on_spire_error_or_pod_change() {
     let mut client = fixture.identity_client().await;
     let mut stream = client.subscribe_to_x509svi_ds(svid_request(own_selectors())).await.unwrap().into_inner();
     next_message(&mut stream).await.unwrap().unwrap();
-    fixture.spire.fail(Status::unavailable("the agent restarts")).await;
+    fixture.spire.set_response(OWN_SELECTOR, SvidResponse::Error(Code::Unavailable));
     let error = next_message(&mut stream).await.unwrap_err();
-    assert_eq!((error.code(), error.message()), (Code::Unavailable, "the agent restarts"));
+    assert_eq!((error.code(), error.message()), (Code::Unavailable, "injected error"));
+    fixture.spire.set_response(OWN_SELECTOR, own_svid());
 
     let mut stream = client.subscribe_to_x509svi_ds(svid_request(own_selectors())).await.unwrap().into_inner();
     next_message(&mut stream).await.unwrap().unwrap();
@@ -176,6 +193,8 @@ async fn ends_stream_on_spire_error_or_pod_change() {
 #[tokio::test]
 async fn forwards_trust_bundles() {
     let fixture = Fixture::start();
+    fixture.spire.set_bundles(&[("nova.test", b"roots".to_vec())]);
+    fixture.spire.set_jwt_bundle("nova.test", b"keys");
     let mut client = fixture.identity_client().await;
     let mut bundles = client.subscribe_to_x509_bundles(SubscribeToX509BundlesRequest {}).await.unwrap().into_inner();
     let first = next_message(&mut bundles).await.unwrap().unwrap();
@@ -227,11 +246,8 @@ async fn serves_only_listed_credentials() {
         assert!(!response.to_string().contains("secret of"), "{response}");
     }
     assert_eq!(fixture.vault_request("DELETE", "/v1/secret/data/nova/t/service-a/db").await.0, "403");
-    assert_eq!(
-        fixture.vault_request("GET", "/v1/secret/data/nova/t/service-a/lost").await.0,
-        "404",
-        "listed credential has no file"
-    );
+    let (status, _) = fixture.vault_request("GET", "/v1/secret/data/nova/t/service-a/lost").await;
+    assert_eq!(status, "404", "listed credential has no file");
 }
 
 /// Returns whether the writable memory of process `pid` contains `needle`.
@@ -258,31 +274,29 @@ async fn wipes_served_credential_from_memory() {
     // The file is padded below because its first bytes are read through a stack buffer.
     let secret = "kept-out-of-memory-7d1c".repeat(10);
     std::fs::write(credentials.join("t/own/db"), format!("{}{secret}", "-".repeat(100))).unwrap();
-    let instance = format!("own={}:{}:{}", current_uid(), nix::unistd::getegid(), socket.display());
+    let instance = own_instance(&socket);
     let placements = placement("own", "10.64.3.21", "    isolation: dedicated\n    credentials: [db]\n");
     let credentials = credentials.display().to_string();
     let args = ["--dedicated", instance.as_str(), "--credentials-dir", credentials.as_str()];
     let agent = Agent::start_with(dir, &[], &placements, &args);
-    let hello = Kind::Hello(Hello { dedicated_workload: "own".into(), ..Hello::default() });
-    let mut dedicated = MockSupervisor::connect_with(&socket, hello).await.unwrap();
+    let mut dedicated = MockSupervisor::connect_with(&socket, hello("own")).await.unwrap();
     dedicated.first_endpoint().await;
     let (status, body) = send_vault_request(&socket, "GET", "/v1/secret/data/nova/t/own/db").await;
     assert!(status == "200" && body.to_string().contains(&secret), "{status}");
     // Positive control: the scan must find the socket path.
     let pid = agent.child.id();
     assert!(memory_contains(pid, socket.display().to_string().as_bytes()));
-    wait_for("credential is wiped", || (!memory_contains(pid, secret.as_bytes())).then_some(()));
+    wait_until("credential is wiped", || !memory_contains(pid, secret.as_bytes()));
 }
 
 #[tokio::test]
 async fn scopes_endpoints_to_dedicated_socket() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("own.sock");
-    let instance = format!("own={}:{}:{}", current_uid(), nix::unistd::getegid(), socket.display());
+    let instance = own_instance(&socket);
     let placements =
         placement("own", "10.64.3.21", "    isolation: dedicated\n") + &placement("other", "10.64.3.22", "");
     let agent = Agent::start_with(dir, &[], &placements, &["--dedicated", &instance]);
-    let hello = |workload: &str| Kind::Hello(Hello { dedicated_workload: workload.into(), ..Hello::default() });
     let mut dedicated = MockSupervisor::connect_with(&socket, hello("own")).await.unwrap();
     assert_eq!(dedicated.first_endpoint().await.pod_uid, "own");
     let metadata = std::fs::metadata(&socket).unwrap();
@@ -291,7 +305,7 @@ async fn scopes_endpoints_to_dedicated_socket() {
         let mut session = MockSupervisor::connect_with(socket, hello(claim)).await.unwrap();
         assert_eq!(session.try_next().await.unwrap_err().code(), Code::PermissionDenied, "{claim:?}");
     }
-    let mut shared = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
+    let mut shared = agent.supervisor().await;
     loop {
         let pods = match shared.next().await.op {
             Some(Op::Snapshot(snapshot)) => snapshot.endpoints,
@@ -309,20 +323,17 @@ async fn scopes_endpoints_to_dedicated_socket() {
 async fn recreates_pod_when_it_becomes_dedicated() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("own.sock");
-    let instance = format!("own={}:{}:{}", current_uid(), nix::unistd::getegid(), socket.display());
+    let instance = own_instance(&socket);
     let placements = placement("own", "10.64.3.21", "");
     let agent = Agent::start_with(dir, &[], &placements, &["--dedicated", &instance]);
-    let mut shared = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
+    let mut shared = agent.supervisor().await;
     let before = shared.first_endpoint().await;
     let stale_file = agent.path("guests/own/left");
     std::fs::write(&stale_file, "").unwrap();
     agent.write_placements(&format!("{placements}    isolation: dedicated\n"));
-    let draining = shared.next_upsert().await;
-    assert_eq!((draining.state(), draining.generation), (State::Draining, before.generation));
-    shared.ack(&draining, Phase::Drained).await;
+    assert_eq!(shared.complete_drain().await.generation, before.generation);
     assert!(matches!(shared.next().await.op, Some(Op::Remove(key)) if key.pod_uid == "own"));
-    let hello = Kind::Hello(Hello { dedicated_workload: "own".into(), ..Hello::default() });
-    let mut dedicated = MockSupervisor::connect_with(&socket, hello).await.unwrap();
+    let mut dedicated = MockSupervisor::connect_with(&socket, hello("own")).await.unwrap();
     let after = dedicated.first_endpoint().await;
     assert!(after.generation > before.generation);
     assert_ne!(after.boot_token, before.boot_token, "boot token known to the shared supervisor was reused");

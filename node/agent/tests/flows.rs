@@ -1,13 +1,10 @@
 //! Tests for Open vSwitch flows across an agent restart. Shell scripts stand in for `ovs-ofctl` and `ip`.
 
-use std::fs;
-use std::os::unix::fs::PermissionsExt;
-
-use nova_agent::admin::NodeStatus;
 use nova_agent::history::Step;
 use nova_proto::control::{Phase, State};
+use nova_testkit::programs::write_script;
 
-use crate::common::{Agent, MockSupervisor, placement};
+use crate::common::{Agent, placement, steps};
 
 const AGENT_ARGS: [&str; 7] =
     ["--keep", "--ovs-bridge", "br-wl", "--ovs-gateway-mac", "02:00:00:00:00:01", "--ovs-resolver", "10.64.99.53"];
@@ -20,33 +17,27 @@ case "$*" in
 esac
 "#;
 
-fn has_step(status: &NodeStatus, pod: &str, step: Step) -> bool {
-    status.history.iter().any(|event| event.pod_uid == pod && event.step == step)
-}
-
 #[tokio::test]
 async fn removes_flows_added_by_previous_agent() {
     let dir = tempfile::tempdir().unwrap();
     for (program, script) in [("ovs-ofctl", FAKE_OVS_OFCTL), ("ip", FAKE_IP)] {
-        let path = dir.path().join(program);
-        fs::write(&path, script).unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+        write_script(&dir.path().join(program), script);
     }
     let path = format!("PATH={}:{}", dir.path().display(), std::env::var("PATH").unwrap_or_default());
     let wrapper = ["env", path.as_str()];
     let mut agent = Agent::start_with(dir, &wrapper, &placement("a", "10.64.3.21", ""), &AGENT_ARGS);
-    let mut supervisor = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
+    let mut supervisor = agent.supervisor().await;
     let endpoint = supervisor.first_endpoint().await;
     supervisor.ack(&endpoint, Phase::SvidReady).await;
-    agent.eventually("flows are added", |status| has_step(status, "a", Step::FlowsAdded)).await;
+    agent.eventually("flows are added", |status| steps(status, "a").contains(&Step::FlowsAdded)).await;
 
     agent.kill();
     agent.write_placements(&placement("b", "10.64.3.22", ""));
     agent.respawn(&wrapper, &AGENT_ARGS);
-    let mut supervisor = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
+    let mut supervisor = agent.supervisor().await;
     let endpoint = supervisor.first_endpoint().await;
     assert_eq!((endpoint.pod_uid.as_str(), endpoint.state()), ("a", State::Draining));
-    agent.eventually("flows are limited", |status| has_step(status, "a", Step::FlowsLimited)).await;
+    agent.eventually("flows are limited", |status| steps(status, "a").contains(&Step::FlowsLimited)).await;
     supervisor.ack(&endpoint, Phase::Drained).await;
-    agent.eventually("flows are removed", |status| has_step(status, "a", Step::FlowsRemoved)).await;
+    agent.eventually("flows are removed", |status| steps(status, "a").contains(&Step::FlowsRemoved)).await;
 }

@@ -4,34 +4,27 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use nova_agent::admin::AdminRequest;
 use nova_agent::history::Step;
 use nova_agent::launch::Launch;
 use nova_agent::pods::Phase as PodPhase;
 use nova_proto::control::Phase;
-use nova_testkit::programs::write_script;
-use nova_testkit::wait_for;
+use nova_testkit::{wait_for, wait_until};
 
-use crate::common::{Agent, MockSupervisor, placement};
+use crate::common::{Agent, ROOTLESS, install_guest_script, pids_with, placement, send_signal, slow_draining};
 use crate::test_node::TestNode;
-
-/// Wrapper command that runs the agent as root in a new user namespace, as the demo does.
-const ROOTLESS: [&str; 5] = ["unshare", "--user", "--map-root-user", "--net", "--mount"];
 
 #[tokio::test]
 #[ignore = "interop: needs busybox and user namespaces"]
 async fn external_route_spans_svid_to_removal() {
     let dir = tempfile::tempdir().unwrap();
     let wrapper = [&ROOTLESS[..], &["sh", "-c", "busybox ip link set lo up && exec \"$@\"", "sh"]].concat();
-    // With this timeout, only `DRAINED` can end the drain before the test times out.
-    let a = placement("a", "10.64.3.21", "").replace("drain_timeout_ms: 300", "drain_timeout_ms: 600000");
-    let agent = Agent::start_with(dir, &wrapper, &a, &["--routes", "external"]);
+    let agent = Agent::start_with(dir, &wrapper, &slow_draining("a", "10.64.3.21"), &["--routes", "external"]);
     agent.status();
     let fib_trie = Path::new("/proc").join(agent.child.id().to_string()).join("net/fib_trie");
     let has_route = || fs::read_to_string(&fib_trie).unwrap().contains("10.64.3.21");
-    let mut supervisor = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
+    let mut supervisor = agent.supervisor().await;
     let endpoint = supervisor.first_endpoint().await;
     assert!(!has_route());
     supervisor.ack(&endpoint, Phase::SvidReady).await;
@@ -65,7 +58,7 @@ fn stops_app_gracefully() {
     let mut node = TestNode::start(&[("a", 21, &app)], &[]);
     let log = node.agent.path("run/pods/a/guest.log");
     let read_log = || fs::read_to_string(&log).unwrap_or_default();
-    wait_for("app has started", || read_log().contains("begun").then_some(()));
+    wait_until("app has started", || read_log().contains("begun"));
     node.agent.admin_request(&AdminRequest::Drain { pod_uid: "a".into() }).unwrap();
     assert!(read_log().contains("finished"), "{}", read_log());
     node.stop();
@@ -94,32 +87,24 @@ fn muxer_ignores_symlinks_in_pod_dir() {
 
 /// Starts an agent with one process guest whose init is `script`.
 fn start_agent(script: &str) -> Agent {
-    let dir = tempfile::tempdir().unwrap();
-    let bin = dir.path().join("bin");
-    fs::create_dir(&bin).unwrap();
-    for program in ["nova-init", "nova-relay"] {
-        write_script(&bin.join(program), script);
-    }
-    let bin = bin.display().to_string();
-    Agent::start_with(
-        dir,
-        &ROOTLESS,
-        &placement("a", "10.64.3.21", ""),
-        &["--guests", "process", "--guest-bin-dir", &bin],
-    )
+    start_agent_in(tempfile::tempdir().unwrap(), script)
+}
+
+fn start_agent_in(dir: tempfile::TempDir, script: &str) -> Agent {
+    let bin = install_guest_script(dir.path(), script);
+    let args = ["--guests", "process", "--guest-bin-dir", &bin];
+    Agent::start_with(dir, &ROOTLESS, &placement("a", "10.64.3.21", ""), &args)
+}
+
+/// Waits for the guest's script to print `done` and returns its output.
+fn script_output(agent: &Agent) -> String {
+    let log = agent.path("run/pods/a/guest.log");
+    wait_for("guest script has finished", || fs::read_to_string(&log).ok().filter(|text| text.contains("done")))
 }
 
 /// Returns the agent in `dir` and all of its descendants, identified by an inherited environment variable.
 fn marked_processes(dir: &Path) -> Vec<i32> {
-    let mark = format!("NOVA_TEST_MARK={}\0", dir.display()).into_bytes();
-    let processes = fs::read_dir("/proc").unwrap().flatten();
-    processes
-        .filter_map(|entry| {
-            let pid = entry.file_name().to_str()?.parse().ok()?;
-            let environment = fs::read(entry.path().join("environ")).ok()?;
-            environment.windows(mark.len()).any(|window| window == mark).then_some(pid)
-        })
-        .collect()
+    pids_with("environ", format!("NOVA_TEST_MARK={}\0", dir.display()).as_bytes())
 }
 
 const FORKING_INIT: &str = "#!/bin/sh\nsleep 1000 &\n(trap '' TERM; sleep 1000) &\nsleep 1000\n";
@@ -128,23 +113,21 @@ const FORKING_INIT: &str = "#!/bin/sh\nsleep 1000 &\n(trap '' TERM; sleep 1000) 
 #[ignore = "userns: needs user namespaces"]
 fn sigkill_leaves_no_processes() {
     let agent = start_agent(FORKING_INIT);
-    agent.until("pod is pending", |status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Pending));
+    agent.until_in_phase("a", PodPhase::Pending);
     let dir = agent.dir.path().to_path_buf();
-    wait_for("guest, its children, muxer and launcher are running", || {
-        (marked_processes(&dir).len() >= 7).then_some(())
-    });
-    kill(Pid::from_raw(i32::try_from(agent.child.id()).unwrap()), Signal::SIGKILL).unwrap();
+    wait_until("guest, its children, muxer and launcher are running", || marked_processes(&dir).len() >= 7);
+    send_signal(agent.child.id(), Signal::SIGKILL);
     // The unreaped agent remains as a zombie, but its environment is empty.
-    wait_for("all processes have exited", || marked_processes(&dir).is_empty().then_some(()));
+    wait_until("all processes have exited", || marked_processes(&dir).is_empty());
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn sigterm_stops_guests_before_exit() {
     let mut agent = start_agent(FORKING_INIT);
-    agent.until("pod is pending", |status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Pending));
-    kill(Pid::from_raw(i32::try_from(agent.child.id()).unwrap()), Signal::SIGTERM).unwrap();
-    assert!(wait_for("agent exits", || agent.child.try_wait().unwrap()).success());
+    agent.until_in_phase("a", PodPhase::Pending);
+    send_signal(agent.child.id(), Signal::SIGTERM);
+    assert!(agent.wait_for_exit().success());
     assert_eq!(marked_processes(agent.dir.path()), Vec::<i32>::new());
     assert!(!agent.path("guests/a").exists());
     assert!(!agent.path("run/pods/a/guest.json").exists(), "boot token should be removed");
@@ -154,8 +137,7 @@ fn sigterm_stops_guests_before_exit() {
 #[ignore = "userns: needs user namespaces"]
 fn reports_exited_guest_without_restart() {
     let agent = start_agent("#!/bin/sh\nexit 3\n");
-    let status =
-        agent.until("pod has failed", |status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Failed));
+    let status = agent.until_in_phase("a", PodPhase::Failed);
     let pod = &status.pods[0].status;
     assert!(pod.reason.contains("exit status: 3") && pod.reason.contains("nova-agent restart a"), "{}", pod.reason);
     assert!(pod.pids.is_empty());
@@ -169,19 +151,10 @@ fn isolates_guest_network_and_filesystem() {
     // The guest gets a fresh /tmp, which would hide the directory anyway. target/ may be under /tmp, or too long for a socket path.
     let dir = tempfile::tempdir_in("/var/tmp").unwrap();
     let hosts = fs::read_to_string("/etc/hosts").unwrap();
-    let bin = dir.path().join("bin");
-    fs::create_dir(&bin).unwrap();
     let root = dir.path().display().to_string();
     let script = script.replace("@ROOT@", &format!("{root}/guests")).replace("@RUN@", &format!("{root}/run"));
-    for program in ["nova-init", "nova-relay"] {
-        write_script(&bin.join(program), &script);
-    }
-    let bin = bin.display().to_string();
-    let args = ["--guests", "process", "--guest-bin-dir", bin.as_str()];
-    let agent = Agent::start_with(dir, &ROOTLESS, &placement("a", "10.64.3.21", ""), &args);
-    let log = agent.path("run/pods/a/guest.log");
-    let text =
-        wait_for("guest script has finished", || fs::read_to_string(&log).ok().filter(|text| text.contains("done")));
+    let agent = start_agent_in(dir, &script);
+    let text = script_output(&agent);
     assert!(!text.contains("eth0") && text.contains("lo:"), "{text}");
     assert!(text.contains("written\n1\n") && text.contains("read-only"), "{text}");
     assert!(!text.contains("novalet.sock") && !text.contains("base.cpio") && !text.contains("No such file"), "{text}");
@@ -196,9 +169,7 @@ fn hardens_app_socket_dir() {
          echo data > /run/nova/file; ln -s ../file /run/nova/sockets/link; cat /run/nova/file /run/nova/sockets/link\n\
          echo done; sleep 1000\n",
     );
-    let log = agent.path("run/pods/a/guest.log");
-    let text =
-        wait_for("guest script has finished", || fs::read_to_string(&log).ok().filter(|text| text.contains("done")));
+    let text = script_output(&agent);
     for expected in ["nosymfollow", "nosuid", "nodev", "noexec", "nr_inodes=64", "mode 2770"] {
         assert!(text.contains(expected), "{expected}: {text}");
     }

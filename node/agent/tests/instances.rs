@@ -4,7 +4,7 @@ use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
-use nova_testkit::wait_for;
+use nova_testkit::wait_until;
 
 use crate::common::leftover_pids;
 use crate::test_node::TestNode;
@@ -46,7 +46,7 @@ fn runs_separate_supervisor_for_dedicated_pod() {
     node.agent
         .until("supervisor is removed with its pod", |status| status.pods.len() == 1 && status.supervisors.len() == 1);
     let dir = node.agent.path("instances/own");
-    wait_for("supervisor has exited", || leftover_pids(&dir).is_empty().then_some(()));
+    wait_until("supervisor has exited", || leftover_pids(&dir).is_empty());
 
     // The supervisor returns under a new UID, and must still be able to use its audit log and bundle store.
     node.set_pods(&[SHARED, DEDICATED]);
@@ -65,7 +65,7 @@ fn kills_leftover_processes_before_uid_reuse() {
     let mut node = TestNode::start(&[DEDICATED], &[&DEDICATED_ARGS[..], &["--dedicated-users", &users]].concat());
     node.wait_until_running();
     node.agent.kill();
-    wait_for("supervisor has exited", || leftover_pids(node.agent.dir.path()).is_empty().then_some(()));
+    wait_until("supervisor has exited", || leftover_pids(node.agent.dir.path()).is_empty());
     let mut leftover = Command::new("cat").stdin(Stdio::piped()).uid(uid).gid(uid).spawn().unwrap();
     node.set_pods(&[NEXT]);
     node.restart_agent();

@@ -11,13 +11,13 @@ use nova_agent::failure::FailureReason;
 use nova_agent::history::Step;
 use nova_agent::mux::Mux;
 use nova_agent::pods::Phase as PodPhase;
+use nova_proto::control::State;
 use nova_proto::control::endpoint_update::Op;
-use nova_proto::control::{Phase, State};
 use nova_testkit::programs::WaitingInit;
 use nova_testkit::workspace_binary;
 use serde_json::json;
 
-use crate::common::{Agent, MockSupervisor, placement};
+use crate::common::{Agent, placement};
 
 /// Spawns a fake Kata shim for a sandbox whose VM is reachable through `muxer`.
 fn spawn_fake_shim(dir: &Path, muxer: &Path) {
@@ -57,9 +57,8 @@ async fn starts_containers_only_in_fresh_guest() {
     let [shims, settings] = ["shims", "settings.json"].map(|name| path(name).display().to_string());
     let args = ["--guests", "kata", "--kata-shims", shims.as_str(), "--kata-settings", settings.as_str()];
     let agent = Agent::start_with(dir, &[], &placement("a", "10.64.3.21", ""), &args);
-    let in_phase = |phase: PodPhase| move |status: &NodeStatus| status.pods.iter().any(|pod| pod.status.phase == phase);
-    agent.eventually("pod is waiting for its sandbox", in_phase(PodPhase::Starting)).await;
-    let mut supervisor = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
+    agent.eventually_in_phase("a", PodPhase::Starting).await;
+    let mut supervisor = agent.supervisor().await;
     assert!(matches!(supervisor.next().await.op, Some(Op::Snapshot(snapshot)) if snapshot.endpoints.is_empty()));
 
     let _guest = WaitingInit::start(&path("guest/guest_15079"));
@@ -79,14 +78,12 @@ async fn starts_containers_only_in_fresh_guest() {
 
     // Reuse the same VM, which is still running with the first configuration.
     let attach = attach_sandbox("two");
-    let draining = supervisor.next_upsert().await;
-    assert_eq!(draining.state(), State::Draining);
-    supervisor.ack(&draining, Phase::Drained).await;
+    supervisor.complete_drain().await;
     assert_eq!(supervisor.next_upsert().await.generation, 2);
     let error = attach.await.unwrap().unwrap_err().to_string();
     assert!(error.contains("destroy its VM"), "{error}");
     assert!(matches!(supervisor.next().await.op, Some(Op::Remove(_))));
-    let status = agent.eventually("pod has failed", in_phase(PodPhase::Failed)).await;
+    let status = agent.eventually_in_phase("a", PodPhase::Failed).await;
     assert_eq!(status.pods[0].status.failure, Some(FailureReason::VmBootFailed));
 }
 

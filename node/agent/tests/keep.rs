@@ -2,25 +2,27 @@
 
 use std::fs;
 
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
 use nova_agent::admin::{AdminRequest, NodeStatus};
 use nova_agent::history::{Event, Step};
 use nova_agent::pods::Phase as PodPhase;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Endpoint, Phase, State};
-use nova_testkit::programs::write_script;
-use nova_testkit::wait_for;
+use nova_testkit::wait_until;
 
-use crate::common::{Agent, MockSupervisor, leftover_pids, placement};
+use crate::common::{
+    Agent, MockSupervisor, ROOTLESS, install_guest_script, leftover_pids, placement, send_signal, slow_draining,
+};
 use crate::test_node::TestNode;
-
-/// Wrapper command that runs the agent as root in a new user namespace, as the demo does.
-const ROOTLESS: [&str; 5] = ["unshare", "--user", "--map-root-user", "--net", "--mount"];
 
 fn pids(status: &NodeStatus) -> Vec<(String, u32)> {
     let pod_pids = status.pods.iter().flat_map(|pod| pod.status.pids.clone());
     pod_pids.chain(status.supervisors.iter().map(|supervisor| (supervisor.name.clone(), supervisor.pid))).collect()
+}
+
+/// Returns whether there are exactly `count` pods, all of them pending.
+fn all_pending(status: &NodeStatus, count: usize) -> bool {
+    status.pods.len() == count && status.pods.iter().all(|pod| pod.status.phase == PodPhase::Pending)
 }
 
 fn has_step(status: &NodeStatus, step: Step) -> bool {
@@ -52,7 +54,7 @@ fn restarts_crashed_supervisor() {
     let mut node = TestNode::start(&[("a", 21, "")], &["--keep"]);
     let before = node.wait_until_running();
     let old_pid = TestNode::supervisor_pid(&before, "shared-0");
-    kill(Pid::from_raw(i32::try_from(old_pid).unwrap()), Signal::SIGKILL).unwrap();
+    send_signal(old_pid, Signal::SIGKILL);
     node.agent.until("supervisor is restarted", |status| {
         ![0, old_pid].contains(&TestNode::supervisor_pid(status, "shared-0"))
     });
@@ -70,7 +72,7 @@ fn supervisor_dies_with_agent_without_keep() {
     let mut node = TestNode::start(&[("a", 21, "")], &[]);
     node.wait_until_running();
     node.agent.kill();
-    wait_for("all processes have exited", || leftover_pids(node.agent.dir.path()).is_empty().then_some(()));
+    wait_until("all processes have exited", || leftover_pids(node.agent.dir.path()).is_empty());
 }
 
 #[test]
@@ -108,14 +110,14 @@ fn toggling_keep_restarts_all_processes() {
         node.set_keep(keep);
         node.restart_agent();
         node.wait_until_running();
-        wait_for("previous processes have exited", || before.iter().all(|(_, pid)| !is_alive(*pid)).then_some(()));
+        wait_until("previous processes have exited", || before.iter().all(|(_, pid)| !is_alive(*pid)));
         node.connect(21).echo("still serving");
     }
     node.stop();
 }
 
 async fn connect_and_snapshot(agent: &Agent) -> (MockSupervisor, Vec<Endpoint>) {
-    let mut supervisor = MockSupervisor::connect(&agent.path("control.sock"), 0).await;
+    let mut supervisor = agent.supervisor().await;
     match supervisor.next().await.op {
         Some(Op::Snapshot(snapshot)) => (supervisor, snapshot.endpoints),
         _ => (supervisor, Vec::new()),
@@ -125,34 +127,22 @@ async fn connect_and_snapshot(agent: &Agent) -> (MockSupervisor, Vec<Endpoint>) 
 #[tokio::test]
 async fn restores_snapshot_after_restart() {
     let mut agent = Agent::start(&placement("a", "10.64.3.21", ""), &["--keep"]);
-    agent
-        .eventually("pod is pending", |status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Pending))
-        .await;
+    agent.eventually_in_phase("a", PodPhase::Pending).await;
     let (mut supervisor, endpoints) = connect_and_snapshot(&agent).await;
     supervisor.ack(&endpoints[0], Phase::Healthy).await;
     let ready = supervisor.next_upsert().await;
     agent.kill();
     agent.respawn(&[], &["--keep"]);
     let (supervisor, endpoints) = connect_and_snapshot(&agent).await;
-    assert_eq!(
-        endpoints,
-        std::slice::from_ref(&ready),
-        "endpoint must be in the first snapshot, or supervisors drop it"
-    );
+    assert_eq!(endpoints, std::slice::from_ref(&ready), "supervisors drop endpoints that the first snapshot lacks");
     supervisor.ack(&ready, Phase::Serving).await;
-    agent
-        .eventually("pod is running", |status| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Running))
-        .await;
+    agent.eventually_in_phase("a", PodPhase::Running).await;
 }
 
 #[tokio::test]
 async fn drains_pods_changed_while_agent_was_down() {
-    // With this timeout, only `DRAINED` can end the drain before the test times out.
-    let slow_draining =
-        |pod: &str, ip: &str| placement(pod, ip, "").replace("drain_timeout_ms: 300", "drain_timeout_ms: 600000");
     let mut agent = Agent::start(&(slow_draining("a", "10.64.3.21") + &slow_draining("b", "10.64.3.22")), &["--keep"]);
-    let all_pending = |status: &NodeStatus| status.pods.iter().all(|pod| pod.status.phase == PodPhase::Pending);
-    agent.eventually("both pods are pending", |status| status.pods.len() == 2 && all_pending(status)).await;
+    agent.eventually("both pods are pending", |status| all_pending(status, 2)).await;
     agent.kill();
     agent.write_placements(&slow_draining("a", "10.64.3.23"));
     agent.respawn(&[], &["--keep"]);
@@ -162,8 +152,7 @@ async fn drains_pods_changed_while_agent_was_down() {
     for endpoint in &endpoints {
         supervisor.ack(endpoint, Phase::Drained).await;
     }
-    let status =
-        agent.eventually("only pod a remains, recreated", |status| status.pods.len() == 1 && all_pending(status)).await;
+    let status = agent.eventually("only pod a remains, recreated", |status| all_pending(status, 1)).await;
     let a = &status.pods[0].status;
     assert_eq!((a.workload_ip.as_str(), a.generation), ("10.64.3.23", 2));
     let is_cooldown = |event: &Event| event.step == Step::IpCooling && event.detail == "10.64.3.21";
@@ -178,9 +167,7 @@ fn drained_pod_stays_stopped_after_restart() {
     agent.kill();
     agent.write_placements(&(a + &placement("b", "10.64.3.22", "")));
     agent.respawn(&[], &["--keep"]);
-    let status = agent.until("pod b starts", |status| {
-        status.pods.iter().any(|pod| pod.status.pod_uid == "b" && pod.status.phase == PodPhase::Pending)
-    });
+    let status = agent.until_in_phase("b", PodPhase::Pending);
     let a = &status.pods[0].status;
     assert_eq!((a.pod_uid.as_str(), a.phase, a.generation), ("a", PodPhase::Stopped, 1));
     let started = agent.admin_request(&AdminRequest::Restart { pod_uid: "a".into() }).unwrap().pod.unwrap();
@@ -189,9 +176,8 @@ fn drained_pod_stays_stopped_after_restart() {
 
 #[test]
 fn never_reuses_generation() {
-    let is_pending = |status: &NodeStatus| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Pending);
     let mut agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
-    let generation = |agent: &Agent| agent.until("pod is pending", is_pending).pods[0].status.generation;
+    let generation = |agent: &Agent| agent.until_in_phase("a", PodPhase::Pending).pods[0].status.generation;
     assert_eq!(generation(&agent), 1);
     agent.kill();
     let record = fs::read_to_string(agent.path("run/state/pods/a.json")).unwrap();
@@ -199,7 +185,7 @@ fn never_reuses_generation() {
     agent.respawn(&[], &["--keep"]);
     assert_eq!(generation(&agent), 2, "guest should not be adopted");
     agent.admin_request(&AdminRequest::Stop).unwrap();
-    wait_for("agent exits", || agent.child.try_wait().unwrap());
+    agent.wait_for_exit();
     agent.respawn(&[], &[]);
     assert_eq!(generation(&agent), 3);
 }
@@ -207,42 +193,28 @@ fn never_reuses_generation() {
 #[test]
 fn restarts_guest_when_host_port_changes() {
     let mut agent = Agent::start(&placement("a", "10.64.3.21", ""), &["--keep"]);
-    let is_pending = |status: &NodeStatus| status.pods.iter().any(|pod| pod.status.phase == PodPhase::Pending);
-    agent.until("pod is pending", is_pending);
+    agent.until_in_phase("a", PodPhase::Pending);
     agent.kill();
     agent.respawn(&[], &["--keep", "--host-port", "15003"]);
-    let status = agent.until("pod is pending again", is_pending);
+    let status = agent.until_in_phase("a", PodPhase::Pending);
     assert_eq!(status.pods[0].status.generation, 2, "{:?}", status.history);
-}
-
-/// Starts an agent with two process guests that only sleep. Also returns its arguments.
-fn start_with_guests() -> (Agent, Vec<String>) {
-    let dir = tempfile::tempdir().unwrap();
-    let bin = dir.path().join("bin");
-    fs::create_dir(&bin).unwrap();
-    for program in ["nova-init", "nova-relay"] {
-        write_script(&bin.join(program), "#!/bin/sh\nsleep 1000\n");
-    }
-    let args = ["--keep", "--guests", "process", "--guest-bin-dir"].map(String::from);
-    let args = [&args[..], &[bin.display().to_string()]].concat();
-    let placements = placement("a", "10.64.3.21", "") + &placement("b", "10.64.3.22", "");
-    let arg_refs: Vec<&str> = args.iter().map(String::as_str).collect();
-    (Agent::start_with(dir, &ROOTLESS, &placements, &arg_refs), args)
 }
 
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn reconciles_dead_and_removed_guests() {
-    let (mut agent, args) = start_with_guests();
-    let arg_refs: Vec<&str> = args.iter().map(String::as_str).collect();
-    let all_pending = |status: &NodeStatus| status.pods.iter().all(|pod| pod.status.phase == PodPhase::Pending);
-    let before = agent.until("both are pending", |status| status.pods.len() == 2 && all_pending(status));
+    let dir = tempfile::tempdir().unwrap();
+    let bin = install_guest_script(dir.path(), "#!/bin/sh\nsleep 1000\n");
+    let args = ["--keep", "--guests", "process", "--guest-bin-dir", &bin];
+    let placements = placement("a", "10.64.3.21", "") + &placement("b", "10.64.3.22", "");
+    let mut agent = Agent::start_with(dir, &ROOTLESS, &placements, &args);
+    let before = agent.until("both are pending", |status| all_pending(status, 2));
     let [a, b] = [0, 1].map(|pod: usize| before.pods[pod].status.pids.clone());
     agent.kill();
-    kill(Pid::from_raw(i32::try_from(a[0].1).unwrap()), Signal::SIGKILL).unwrap();
-    wait_for("guest a has exited", || (!is_alive(a[0].1)).then_some(()));
-    agent.respawn(&ROOTLESS, &arg_refs);
-    let after = agent.until("both are pending again", |status| status.pods.len() == 2 && all_pending(status));
+    send_signal(a[0].1, Signal::SIGKILL);
+    wait_until("guest a has exited", || !is_alive(a[0].1));
+    agent.respawn(&ROOTLESS, &args);
+    let after = agent.until("both are pending again", |status| all_pending(status, 2));
     assert_eq!((after.pods[0].status.generation, after.pods[1].status.generation), (2, 1));
     assert_eq!(after.pods[1].status.pids, b);
     let stopped = after.history.iter().find(|event| event.step == Step::GuestStopped).unwrap();
@@ -250,11 +222,11 @@ fn reconciles_dead_and_removed_guests() {
 
     agent.kill();
     agent.write_placements(&placement("a", "10.64.3.21", ""));
-    agent.respawn(&ROOTLESS, &arg_refs);
-    agent.until("only pod a remains", |status| status.pods.len() == 1 && all_pending(status));
-    wait_for("guest b has exited", || b.iter().all(|(_, pid)| !is_alive(*pid)).then_some(()));
+    agent.respawn(&ROOTLESS, &args);
+    agent.until("only pod a remains", |status| all_pending(status, 1));
+    wait_until("guest b has exited", || b.iter().all(|(_, pid)| !is_alive(*pid)));
     agent.admin_request(&AdminRequest::Stop).unwrap();
-    wait_for("agent exits", || agent.child.try_wait().unwrap());
+    agent.wait_for_exit();
     assert_eq!(leftover_pids(agent.dir.path()), Vec::<i32>::new());
 }
 

@@ -15,6 +15,5 @@ mod kata;
 mod keep;
 mod microvm;
 mod server;
-mod spire;
 mod test_node;
 mod vmm;

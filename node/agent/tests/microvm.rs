@@ -57,8 +57,7 @@ fn with_options<T>(extra: &[&str], start: impl FnOnce(&[&str]) -> T) -> T {
 }
 
 fn qemu_pid(agent: &Agent) -> Pid {
-    let status =
-        agent.until("the pod is pending", |status| status.pods.iter().any(|pod| pod.status.phase == Phase::Pending));
+    let status = agent.until_in_phase("a", Phase::Pending);
     let (_, pid) = status.pods[0].status.pids.iter().find(|(name, _)| name == "qemu").unwrap();
     Pid::from_raw(i32::try_from(*pid).unwrap())
 }

@@ -1,5 +1,5 @@
 //! A test node whose agent runs real supervisors and guests on a private range of loopback addresses.
-#![allow(unreachable_pub, reason = "module shared by several test binaries")]
+#![allow(unreachable_pub, reason = "module of a test binary")]
 
 use std::fs;
 use std::io::{Read, Write};
@@ -11,25 +11,15 @@ use std::time::Duration;
 use nova_agent::admin::{AdminRequest, NodeStatus};
 use nova_agent::pods::Phase;
 use nova_testkit::bundles::Signer;
-use nova_testkit::{profile_dir, wait_for};
+use nova_testkit::profile_dir;
 
 use crate::common::{Agent, leftover_pids};
 
 /// Wrapper command that runs the agent as root in a new user namespace. The network namespace is shared so that tests
 /// can connect.
 const ROOTLESS: [&str; 4] = ["unshare", "--user", "--map-root-user", "--mount"];
-/// Like [`ROOTLESS`], with a separate network namespace for tests that add routes.
-const ROOTLESS_NETNS: [&str; 9] = [
-    "unshare",
-    "--user",
-    "--map-root-user",
-    "--mount",
-    "--net",
-    "sh",
-    "-c",
-    "busybox ip link set lo up && exec \"$@\"",
-    "sh",
-];
+/// Extends [`ROOTLESS`] with a separate network namespace for tests that add routes.
+const NETNS: [&str; 5] = ["--net", "sh", "-c", "busybox ip link set lo up && exec \"$@\"", "sh"];
 /// The greeting that the test apps send on each connection.
 const GREETING: &str = "the server speaks first\n";
 
@@ -50,7 +40,8 @@ impl TestNode {
     /// Like [`Self::start`], in a separate network namespace where the agent adds a route for each address. Tests
     /// cannot connect to its pods.
     pub fn start_in_netns(pods: &[(&str, u8, &str)]) -> Self {
-        Self::start_in(&ROOTLESS_NETNS, "10.64.3".to_owned(), "external", pods, &["--routes", "external"])
+        let wrapper = [&ROOTLESS[..], &NETNS].concat();
+        Self::start_in(&wrapper, "10.64.3".to_owned(), "external", pods, &["--routes", "external"])
     }
 
     fn start_in(wrapper: &[&str], net: String, routes: &str, pods: &[(&str, u8, &str)], extra: &[&str]) -> Self {
@@ -128,7 +119,7 @@ impl TestNode {
     /// Stops the node through the admin socket and asserts that no process remains.
     pub fn stop(&mut self) {
         self.agent.admin_request(&AdminRequest::Stop).unwrap();
-        assert!(wait_for("agent exits", || self.agent.child.try_wait().unwrap()).success());
+        assert!(self.agent.wait_for_exit().success());
         assert_eq!(leftover_pids(self.agent.dir.path()), Vec::<i32>::new());
     }
 }

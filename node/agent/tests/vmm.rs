@@ -3,12 +3,14 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use nova_agent::children::{IdRange, UidAllocator};
 use nova_agent::guest::PodDirs;
 use nova_agent::launch::Launch;
+
+use crate::common::{ROOTLESS, agent_command};
 
 /// UIDs of two VMMs.
 const VMM_UIDS: [u32; 2] = [70_011, 70_012];
@@ -28,12 +30,11 @@ fn lossy(bytes: &[u8]) -> String {
 #[test]
 #[ignore = "userns: needs user namespaces"]
 fn enforces_seccomp_filter() {
-    let rootless = ["unshare", "--user", "--map-root-user", "--net", "--mount"];
-    let status = run_as_vmm(&rootless, None, &["/bin/cat", "/proc/self/status"]);
+    let status = run_as_vmm(&ROOTLESS, None, &["/bin/cat", "/proc/self/status"]);
     let stdout = lossy(&status.stdout);
     assert!(stdout.contains("Seccomp:\t2") && stdout.contains("NoNewPrivs:\t1"), "{stdout}{}", lossy(&status.stderr));
     // `unshare` is blocked by the filter, and harmless if it is not.
-    let namespace = run_as_vmm(&rootless, None, &["/usr/bin/unshare", "--uts", "/bin/true"]);
+    let namespace = run_as_vmm(&ROOTLESS, None, &["/usr/bin/unshare", "--uts", "/bin/true"]);
     assert!(!namespace.status.success() && lossy(&namespace.stderr).contains("not permitted"), "{namespace:?}");
 }
 
@@ -46,7 +47,7 @@ fn passes_open_device_to_vmm() {
     let path = device.path().to_str().unwrap();
     let command = ["/bin/sh", "-c", "cat; test -r \"$0\" || echo closed", path].map(str::to_owned).to_vec();
     let launch = Launch::with_private_network(command).as_vmm(Some(VMM_UIDS[0])).with_device(device.path());
-    let output = Command::new(env!("CARGO_BIN_EXE_nova-agent")).args(launch.to_args()).output().unwrap();
+    let output = agent_command().args(launch.to_args()).output().unwrap();
     assert_eq!(lossy(&output.stdout), "the device\nclosed\n", "{}", lossy(&output.stderr));
 }
 
@@ -85,11 +86,8 @@ fn restricts_vmm_to_own_dirs() {
         fs::set_permissions(root.join(parent), fs::Permissions::from_mode(0o711)).unwrap();
     }
     let admin_socket = root.join("run/novalet.sock");
-    let sockets: Vec<PathBuf> =
-        [own.shared.join("v.sock"), other.shared.join("v.sock"), other.vmm_dir().join("vhost.sock")]
-            .into_iter()
-            .chain([admin_socket.clone()])
-            .collect();
+    let vhost_socket = other.vmm_dir().join("vhost.sock");
+    let sockets = [own.shared.join("v.sock"), other.shared.join("v.sock"), vhost_socket, admin_socket.clone()];
     let _listeners: Vec<_> = sockets.iter().map(|path| std::os::unix::net::UnixListener::bind(path).unwrap()).collect();
     fs::set_permissions(&admin_socket, fs::Permissions::from_mode(0o600)).unwrap();
     std::os::unix::fs::chown(&sockets[0], Some(VMM_UIDS[0]), None).unwrap();

@@ -52,7 +52,6 @@ pub(crate) struct SocketPaths {
 }
 
 impl SocketPaths {
-    /// Returns the path of the CSI socket.
     pub(crate) fn csi(&self) -> PathBuf {
         self.kubelet.join("plugins").join(&self.driver).join("csi.sock")
     }
@@ -62,7 +61,6 @@ impl SocketPaths {
         self.kubelet.join("plugins_registry").join(format!("{}-reg.sock", self.driver))
     }
 
-    /// Returns the path of the admin socket.
     pub(crate) fn admin(&self) -> PathBuf {
         self.csi().with_file_name("admin.sock")
     }
@@ -72,7 +70,7 @@ impl SocketPaths {
 pub(crate) async fn run(config: Config) -> Result<(), AppError> {
     let mut shutdown = ShutdownSignal::install().map_err(AppError::Signals)?;
     let Config { paths, node, provisioner, broker: broker_options } = config;
-    let (metrics, mut servers) = (Arc::new(DriverMetrics::default()), Servers::new());
+    let (metrics, mut servers) = (Arc::new(DriverMetrics::default()), Servers::default());
     // Bind the admin socket first. If another instance is running, this fails before its other sockets are replaced.
     servers.serve_admin(&paths.admin(), ComponentRegistry::new(vec![Arc::clone(&metrics) as _]))?;
     warn_about_private_mounts([&provisioner.root, &paths.kubelet.join("pods")]);
@@ -92,7 +90,7 @@ pub(crate) async fn run(config: Config) -> Result<(), AppError> {
     };
 
     if let Some(path) = broker_options.broker_socket {
-        servers.broker(&path, broker_options.supervisor_gid, broker)?;
+        servers.serve_broker(&path, broker_options.supervisor_gid, broker)?;
     }
     let csi_socket = servers.serve_csi(&paths.csi(), plugin)?;
     // Register last, since the kubelet calls the driver as soon as it finds this socket.

@@ -1,5 +1,6 @@
 //! Command-line interface.
 
+use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -67,7 +68,7 @@ fn dispatch(options: Options) -> Result<ExitCode, CliError> {
     let admin = AdminClient { socket: vec![paths.admin()], json: false };
     if options.probe {
         // Send a real request, since the kernel accepts connections even if the driver hangs.
-        return admin.show(&AdminRequest::Metrics, |_| Ok(String::new()));
+        return admin.show(&AdminRequest::Metrics, |_| Ok(String::new())).map_err(|error| probe_error(&paths, error));
     }
     if options.ready {
         let render = |problem: &Value| Ok(problem.as_str().map_or_else(String::new, |problem| format!("{problem}\n")));
@@ -87,6 +88,13 @@ fn dispatch(options: Options) -> Result<ExitCode, CliError> {
     let runtime = runtime.map_err(|error| CliError::Failure(format!("failed to start the Tokio runtime: {error}")))?;
     let result = runtime.block_on(app::run(Config { paths, node, provisioner, broker: options.broker }));
     result.map(|()| ExitCode::SUCCESS).map_err(|error| CliError::Failure(format_error_chain(&error)))
+}
+
+/// Replaces the admin client's remedy for an unreachable socket, which names options that the driver does not have.
+fn probe_error(paths: &SocketPaths, error: CliError) -> CliError {
+    let Err(cause) = UnixStream::connect(paths.admin()) else { return error };
+    let remedy = "start the driver, and probe it as root with the same --kubelet-root and --driver";
+    CliError::Failure(format!("cannot reach {}: {cause} (remedy: {remedy})", paths.admin().display()))
 }
 
 /// Parses a node ID. The CSI specification limits it to 256 bytes.
@@ -127,20 +135,13 @@ mod tests {
 
     #[test]
     fn validates_limits_and_names() {
-        assert_eq!(
-            (parse_size("1Mi"), parse_size("64Ki"), parse_size("1Gi"), parse_size("4096")),
-            (Ok(1 << 20), Ok(1 << 16), Ok(1 << 30), Ok(4096))
-        );
+        assert_eq!(["1Mi", "64Ki", "1Gi", "4096"].map(parse_size), [1 << 20, 1 << 16, 1 << 30, 4096].map(Ok));
         for invalid in ["0", "0Mi", "2Gi", "1073741825", "1M", "-1", "", "Mi", "18446744073709551615Gi"] {
             assert!(parse_size(invalid).is_err(), "{invalid:?}");
         }
         let accepts = |option: &str, value: &str| Options::try_parse_from(["nova-uds-csi", option, value]).is_ok();
-        assert!(
-            accepts("--inodes", "8")
-                && !accepts("--inodes", "7")
-                && !accepts("--inodes", "0")
-                && !accepts("--size", "0")
-        );
+        assert!(accepts("--inodes", "8") && !accepts("--inodes", "7") && !accepts("--inodes", "0"));
+        assert!(!accepts("--size", "0"));
         assert!(accepts("--driver", "csi.example.org") && !accepts("--driver", "../x") && !accepts("--driver", ""));
         assert!(accepts("--kubelet-root", "/k") && !accepts("--kubelet-root", "k"));
     }

@@ -19,14 +19,8 @@ pub(crate) struct KubeletStream {
     names: AuthorityRewriter,
 }
 
-impl KubeletStream {
-    /// Returns the stream of connections accepted on `listener`.
-    pub(crate) fn incoming(listener: UnixListener) -> impl Stream<Item = io::Result<Self>> {
-        KubeletListener(listener)
-    }
-}
-
-struct KubeletListener(UnixListener);
+/// The stream of connections accepted on a listener.
+pub(crate) struct KubeletListener(pub(crate) UnixListener);
 
 impl Stream for KubeletListener {
     type Item = io::Result<KubeletStream>;

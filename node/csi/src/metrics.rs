@@ -28,9 +28,8 @@ pub(crate) struct DriverMetrics {
 impl Default for DriverMetrics {
     /// Initializes every series to zero, so that the first increment is visible as a change.
     fn default() -> Self {
-        let series = [VolumeOp::Publish, VolumeOp::Unpublish]
-            .into_iter()
-            .flat_map(|call| STATUS_CODES.map(|code| ((call, code), 0)));
+        let calls = [VolumeOp::Publish, VolumeOp::Unpublish].into_iter();
+        let series = calls.flat_map(|call| STATUS_CODES.map(|code| ((call, code), 0)));
         let unregistered = Some("the kubelet has not discovered the driver yet".to_owned());
         Self { calls: Mutex::new(series.collect()), unregistered: Mutex::new(unregistered) }
     }
@@ -71,12 +70,8 @@ impl Component for DriverMetrics {
                 VolumeOp::Unpublish => "unpublish",
             };
             let labels: [(&str, &dyn std::fmt::Display); 2] = [("call", &call), ("code", &format!("{code:?}"))];
-            snapshot.counter(
-                "nova_csi_calls_total",
-                "Publish and unpublish requests from the kubelet.",
-                &labels,
-                *count,
-            );
+            let help = "Publish and unpublish requests from the kubelet.";
+            snapshot.counter("nova_csi_calls_total", help, &labels, *count);
         }
         let is_registered = self.unregistered().is_none().into();
         snapshot.gauge("nova_csi_registered", "Whether the driver is registered with the kubelet.", &[], is_registered);

@@ -46,10 +46,8 @@ impl MountTable {
     /// Returns the mount that contains `path`.
     pub(crate) fn containing(&self, path: &Path) -> Option<&Mount> {
         let canonical = canonicalize(path);
-        self.0
-            .iter()
-            .filter(|mount| canonical.starts_with(&mount.mount_point))
-            .max_by_key(|mount| mount.mount_point.as_os_str().len())
+        let ancestors = self.0.iter().filter(|mount| canonical.starts_with(&mount.mount_point));
+        ancestors.max_by_key(|mount| mount.mount_point.as_os_str().len())
     }
 }
 
@@ -127,9 +125,6 @@ mod tests {
         assert_eq!(other_mounts[0].options, "rw,size=1024k,mode=2770,gid=7");
         assert!(table.at(Path::new("/nowhere")).is_none(), "a plain directory is not a mount point");
         assert_eq!(table.containing(Path::new("/nowhere/other/x")), Some(other));
-        assert_eq!(
-            table.containing(Path::new("/nowhere/otherwise")).map(|mount| mount.mount_point.as_path()),
-            Some(Path::new("/"))
-        );
+        assert_eq!(table.containing(Path::new("/nowhere/otherwise")).unwrap().mount_point, Path::new("/"));
     }
 }

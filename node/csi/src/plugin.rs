@@ -26,6 +26,8 @@ use crate::wire::csi::{
     NodeUnpublishVolumeResponse, ProbeRequest, ProbeResponse,
 };
 
+type RpcResult<T> = Result<Response<T>, Status>;
+
 /// Implementation of the CSI services.
 pub(crate) struct CsiPlugin {
     /// CSI driver name.
@@ -46,8 +48,7 @@ impl CsiPlugin {
     }
 
     async fn unpublish(&self, request: &NodeUnpublishVolumeRequest) -> Result<(), Status> {
-        let target = Target::parse(&self.kubelet, &request.volume_id, &request.target_path);
-        let target = target?;
+        let target = Target::parse(&self.kubelet, &request.volume_id, &request.target_path)?;
         self.run_locked(target.pod.clone(), move |publisher| publisher.unpublish(&target)).await
     }
 
@@ -65,12 +66,9 @@ impl CsiPlugin {
             drop(guard);
             result
         });
-        match task.await {
-            Ok(result) => {
-                result.map_err(|error| Status::new(grpc_code(&error), error_chain::format_error_chain(&error)))
-            }
-            Err(error) => Err(Status::internal(format!("internal driver error; please report it: {error}"))),
-        }
+        let to_status = |error| Status::internal(format!("internal driver error; please report it: {error}"));
+        let result = task.await.map_err(to_status)?;
+        result.map_err(|error| Status::new(grpc_code(&error), error_chain::format_error_chain(&error)))
     }
 
     /// Logs and counts a request.
@@ -94,10 +92,7 @@ fn grpc_code(error: &PublishError) -> Code {
 
 #[tonic::async_trait]
 impl Identity for CsiPlugin {
-    async fn get_plugin_info(
-        &self,
-        _: Request<GetPluginInfoRequest>,
-    ) -> Result<Response<GetPluginInfoResponse>, Status> {
+    async fn get_plugin_info(&self, _: Request<GetPluginInfoRequest>) -> RpcResult<GetPluginInfoResponse> {
         let vendor_version = env!("CARGO_PKG_VERSION").to_owned();
         Ok(Response::new(GetPluginInfoResponse { name: self.name.clone(), vendor_version }))
     }
@@ -105,11 +100,11 @@ impl Identity for CsiPlugin {
     async fn get_plugin_capabilities(
         &self,
         _: Request<GetPluginCapabilitiesRequest>,
-    ) -> Result<Response<GetPluginCapabilitiesResponse>, Status> {
+    ) -> RpcResult<GetPluginCapabilitiesResponse> {
         Ok(Response::new(GetPluginCapabilitiesResponse {}))
     }
 
-    async fn probe(&self, _: Request<ProbeRequest>) -> Result<Response<ProbeResponse>, Status> {
+    async fn probe(&self, _: Request<ProbeRequest>) -> RpcResult<ProbeResponse> {
         Ok(Response::new(ProbeResponse {}))
     }
 }
@@ -119,7 +114,7 @@ impl Node for CsiPlugin {
     async fn node_publish_volume(
         &self,
         request: Request<NodePublishVolumeRequest>,
-    ) -> Result<Response<NodePublishVolumeResponse>, Status> {
+    ) -> RpcResult<NodePublishVolumeResponse> {
         let request = request.into_inner();
         let outcome = self.publish(&request).await;
         self.record(VolumeOp::Publish, &request.target_path, &outcome);
@@ -129,7 +124,7 @@ impl Node for CsiPlugin {
     async fn node_unpublish_volume(
         &self,
         request: Request<NodeUnpublishVolumeRequest>,
-    ) -> Result<Response<NodeUnpublishVolumeResponse>, Status> {
+    ) -> RpcResult<NodeUnpublishVolumeResponse> {
         let request = request.into_inner();
         let outcome = self.unpublish(&request).await;
         self.record(VolumeOp::Unpublish, &request.target_path, &outcome);
@@ -139,14 +134,14 @@ impl Node for CsiPlugin {
     async fn node_get_capabilities(
         &self,
         _: Request<NodeGetCapabilitiesRequest>,
-    ) -> Result<Response<NodeGetCapabilitiesResponse>, Status> {
+    ) -> RpcResult<NodeGetCapabilitiesResponse> {
         // With this capability the kubelet passes the pod's fsGroup and does not change ownership itself.
         let rpc = Rpc { r#type: rpc::Type::VolumeMountGroup.into() };
         let capability = NodeServiceCapability { r#type: Some(Type::Rpc(rpc)) };
         Ok(Response::new(NodeGetCapabilitiesResponse { capabilities: vec![capability] }))
     }
 
-    async fn node_get_info(&self, _: Request<NodeGetInfoRequest>) -> Result<Response<NodeGetInfoResponse>, Status> {
+    async fn node_get_info(&self, _: Request<NodeGetInfoRequest>) -> RpcResult<NodeGetInfoResponse> {
         Ok(Response::new(NodeGetInfoResponse { node_id: self.node.clone() }))
     }
 }

@@ -11,10 +11,8 @@ use tokio::sync::OwnedMutexGuard;
 pub(crate) struct PodLocks(Mutex<HashMap<PodUid, Arc<tokio::sync::Mutex<()>>>>);
 
 impl PodLocks {
-    /// Acquires the lock for `pod`.
     pub(crate) async fn lock(&self, pod: &PodUid) -> OwnedMutexGuard<()> {
-        let mutex = self.mutex_for(pod);
-        mutex.lock_owned().await
+        self.mutex_for(pod).lock_owned().await
     }
 
     fn mutex_for(&self, pod: &PodUid) -> Arc<tokio::sync::Mutex<()>> {

@@ -43,24 +43,12 @@ pub struct VolumeProvisioner {
 /// An error provisioning a volume.
 #[derive(Debug, Error)]
 pub enum ProvisionError {
-    /// A file system operation failed.
     #[error("cannot {operation} {path}", path = path.display())]
-    Io {
-        /// The failed operation, as a verb phrase.
-        operation: &'static str,
-        /// The path operated on.
-        path: PathBuf,
-        /// The underlying error.
-        #[source]
-        source: io::Error,
-    },
-    /// The kernel does not support `nosymfollow`.
+    Io { operation: &'static str, path: PathBuf, source: io::Error },
     #[error("the kernel rejected a nosymfollow mount at {path}; the driver needs Linux 5.10 or newer", path = .0.display())]
     UnsupportedKernel(PathBuf),
-    /// The directory is not a `nosymfollow` volume of this driver.
     #[error("directory is not a volume of this driver, so symlinks in it could point anywhere; recreate the pod")]
     Unsafe,
-    /// The directory is already mounted with incompatible options.
     #[error("{path} is already mounted with different options; delete the pod so that it is recreated", path = .0.display())]
     Occupied(PathBuf),
 }

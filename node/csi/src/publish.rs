@@ -66,10 +66,8 @@ impl Publisher {
         mounts::remove_dir(path).map_err(io_error("remove", path))?;
         // The kubelet also unpublishes a rejected second volume, which must not remove the first.
         let table = read_table(path)?;
-        let is_used = table
-            .at(&self.provisioner.dir(pod))
-            .is_some_and(|pod_mount| find_published(&table, pod_mount, pod).is_some());
-        if !is_used {
+        let pod_mount = table.at(&self.provisioner.dir(pod));
+        if pod_mount.and_then(|pod_mount| find_published(&table, pod_mount, pod)).is_none() {
             // The broker's open listeners would keep the mount busy.
             self.broker.release_pod(pod);
             self.provisioner.remove(pod)?;

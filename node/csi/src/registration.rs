@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-use crate::incoming::KubeletStream;
+use crate::incoming::KubeletListener;
 use crate::metrics::DriverMetrics;
 use crate::socket::{self, SocketGuard};
 use crate::wire::registration::registration_server::{Registration, RegistrationServer};
@@ -54,7 +54,7 @@ impl Registrar {
             let service = RegistrationServer::from_arc(Arc::clone(&registrar));
             tokio::select! {
                 () = registrar.rejected.notified() => {}
-                result = Server::builder().serve_with_incoming(service, KubeletStream::incoming(listener)) => {
+                result = Server::builder().serve_with_incoming(service, KubeletListener(listener)) => {
                     tracing::warn!(?result, "registration server stopped; recreating its socket");
                 }
             }

@@ -5,8 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_daemon::admin;
-use nova_daemon::admin::AdminSocket;
+use nova_daemon::admin::{self, AdminSocket};
 use nova_daemon::component::ComponentRegistry;
 use nova_daemon::error_chain::BoxError;
 use serde::{Deserialize, Serialize};
@@ -16,7 +15,7 @@ use tokio::task::{JoinError, JoinSet};
 use tonic::transport::Server;
 
 use crate::broker::{self, Broker, BrokerSocket};
-use crate::incoming::KubeletStream;
+use crate::incoming::KubeletListener;
 use crate::plugin::{CsiPlugin, CsiServices};
 use crate::socket::{self, SocketGuard};
 
@@ -47,20 +46,17 @@ pub(crate) enum ServerError {
 }
 
 /// The set of running servers.
+#[derive(Default)]
 pub(crate) struct Servers {
     tasks: JoinSet<Result<(), BoxError>>,
     stop: watch::Sender<bool>,
 }
 
 impl Servers {
-    pub(crate) fn new() -> Self {
-        Self { tasks: JoinSet::new(), stop: watch::Sender::new(false) }
-    }
-
     /// Starts the CSI server.
     pub(crate) fn serve_csi(&mut self, path: &Path, plugin: CsiPlugin) -> Result<SocketGuard, ServerError> {
         let (listener, guard) = socket::listen(path)?;
-        let (services, incoming) = (CsiServices::new(plugin), KubeletStream::incoming(listener));
+        let (services, incoming) = (CsiServices::new(plugin), KubeletListener(listener));
         let shutdown = stopped(self.stop.subscribe());
         self.spawn(Server::builder().serve_with_incoming_shutdown(services, incoming, shutdown));
         Ok(guard)
@@ -80,9 +76,14 @@ impl Servers {
         Ok(())
     }
 
-    /// Starts the broker for supervisors in `group`.
-    pub(crate) fn broker(&mut self, path: &Path, group: Option<u32>, broker: Arc<Broker>) -> Result<(), ServerError> {
-        let socket = BrokerSocket::bind(path, group).map_err(ServerError::BrokerSocket)?;
+    /// Starts the broker for supervisors in the group `gid`.
+    pub(crate) fn serve_broker(
+        &mut self,
+        path: &Path,
+        gid: Option<u32>,
+        broker: Arc<Broker>,
+    ) -> Result<(), ServerError> {
+        let socket = BrokerSocket::bind(path, gid).map_err(ServerError::BrokerSocket)?;
         let shutdown = stopped(self.stop.subscribe());
         self.spawn(async move {
             tokio::select! {

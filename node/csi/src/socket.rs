@@ -1,6 +1,6 @@
 //! Unix listeners whose paths are removed on drop.
 
-use std::fs::{self, Permissions};
+use std::fs::{self, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -13,11 +13,11 @@ use thiserror::Error;
 #[error("cannot listen on {path}", path = .path.display())]
 pub(crate) struct SocketError {
     path: PathBuf,
-    #[source]
     source: io::Error,
 }
 
 /// Unlinks a socket path on drop, unless another driver instance has replaced the socket.
+#[derive(Debug)]
 pub(crate) struct SocketGuard {
     path: PathBuf,
     inode: (u64, u64),
@@ -37,10 +37,15 @@ pub(crate) fn listen(path: &Path) -> Result<(UnixListener, SocketGuard), SocketE
         }
         let listener = UnixListener::bind(path)?;
         fs::set_permissions(path, Permissions::from_mode(0o600))?;
-        let meta = fs::symlink_metadata(path)?;
-        Ok((listener, SocketGuard { path: path.to_owned(), inode: (meta.dev(), meta.ino()) }))
+        Ok((listener, SocketGuard::new(path, &fs::symlink_metadata(path)?)))
     };
     bind().map_err(|source| SocketError { path: path.to_owned(), source })
+}
+
+impl SocketGuard {
+    pub(crate) fn new(path: &Path, meta: &Metadata) -> Self {
+        Self { path: path.to_owned(), inode: (meta.dev(), meta.ino()) }
+    }
 }
 
 impl Drop for SocketGuard {

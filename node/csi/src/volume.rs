@@ -194,6 +194,10 @@ mod tests {
         }
     }
 
+    fn set_mount(request: &mut NodePublishVolumeRequest, mount: MountVolume) {
+        request.volume_capability = capability(AccessType::Mount(mount), Mode::SingleNodeWriter);
+    }
+
     fn parse_with(change: impl FnOnce(&mut NodePublishVolumeRequest)) -> Result<Volume, RequestError> {
         let mut request = request();
         change(&mut request);
@@ -205,9 +209,7 @@ mod tests {
         let volume = parse_with(|_| {}).unwrap();
         assert_eq!((volume.target.pod.as_str(), volume.gid), (UID, 65532));
         assert_eq!(parse_with(|request| request.volume_id = "other".to_owned()), Ok(volume));
-        let root = parse_with(|request| {
-            request.volume_capability = capability(AccessType::Mount(mount("0")), Mode::SingleNodeWriter);
-        });
+        let root = parse_with(|request| set_mount(request, mount("0")));
         assert_eq!(root.unwrap().gid, 0, "GID 0 is valid");
     }
 
@@ -216,9 +218,6 @@ mod tests {
         type Change = fn(&mut NodePublishVolumeRequest);
         fn set_context(request: &mut NodePublishVolumeRequest, key: &str, value: &str) {
             request.volume_context.insert(key.to_owned(), value.to_owned());
-        }
-        fn set_mount(request: &mut NodePublishVolumeRequest, mount: MountVolume) {
-            request.volume_capability = capability(AccessType::Mount(mount), Mode::SingleNodeWriter);
         }
         let cases: [(&str, Change); 25] = [
             ("volume_id", |request| request.volume_id.clear()),

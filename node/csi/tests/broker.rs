@@ -66,6 +66,14 @@ impl Fixture {
         self.dir.path().join("broker.sock")
     }
 
+    fn dial_app(&self) -> Result<OwnedFd, BrokerError> {
+        self.request(BrokerOperation::Dial, "pod-a", "app.sock")
+    }
+
+    fn listen_egress(&self) -> Result<OwnedFd, BrokerError> {
+        self.request(BrokerOperation::Listen, "pod-a", EGRESS_SOCKET)
+    }
+
     fn request(&self, operation: BrokerOperation, pod: &str, file: &str) -> Result<OwnedFd, BrokerError> {
         let (socket, request) = (self.socket(), broker_request(operation, pod, file));
         let mut result = self.runtime.block_on(request_socket(&socket, &request));
@@ -98,7 +106,13 @@ fn start_broker(runtime: &Runtime, dir: &Path, supervisor_uid: u32) -> (Arc<Brok
     (broker, task)
 }
 
-fn broker_request(operation: BrokerOperation, pod: &str, file: &str) -> BrokerRequest {
+fn connect_seqpacket(path: &Path) -> OwnedFd {
+    let socket = net::socket(AddressFamily::UNIX, SocketType::SEQPACKET, None).unwrap();
+    net::connect(&socket, &SocketAddrUnix::new(path).unwrap()).unwrap();
+    socket
+}
+
+pub(crate) fn broker_request(operation: BrokerOperation, pod: &str, file: &str) -> BrokerRequest {
     let (pod, file) = (PodUid::new(pod).unwrap(), SocketFile::new(file).unwrap());
     BrokerRequest { operation, pod, file }
 }
@@ -119,7 +133,7 @@ fn dials_only_app_sockets() {
     let app = UnixListener::bind(a.join("app.sock")).unwrap();
     let victim = UnixListener::bind(b.join("app.sock")).unwrap();
     victim.set_nonblocking(true).unwrap();
-    let mut connection = UnixStream::from(fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").unwrap());
+    let mut connection = UnixStream::from(fixture.dial_app().unwrap());
     connection.write_all(b"!").unwrap();
     app.accept().unwrap().0.read_exact(&mut [0]).unwrap();
 
@@ -152,25 +166,21 @@ fn rejects_other_uids_and_evicts_idle_clients() {
     }
     let strict = Fixture::new(1000);
     let _app = UnixListener::bind(strict.pod_dir("pod-a").join("app.sock")).unwrap();
-    assert_eq!(strict.request(BrokerOperation::Dial, "pod-a", "app.sock").err(), Some(BrokerError::Forbidden));
+    assert_eq!(strict.dial_app().err(), Some(BrokerError::Forbidden));
 
     let fixture = Fixture::new(0);
     let _app = UnixListener::bind(fixture.pod_dir("pod-a").join("app.sock")).unwrap();
     let mode = fs::symlink_metadata(fixture.socket()).unwrap().mode();
     assert_eq!(mode & 0o7777, 0o660);
-    let connect = |_| {
-        let socket = net::socket(AddressFamily::UNIX, SocketType::SEQPACKET, None).unwrap();
-        net::connect(&socket, &SocketAddrUnix::new(fixture.socket()).unwrap()).unwrap();
-        socket
-    };
+    let connect = |_| connect_seqpacket(&fixture.socket());
     // Far more than the broker's connection limit.
     let silent: Vec<_> = (0..300).map(connect).collect();
-    fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").unwrap();
+    fixture.dial_app().unwrap();
     for (socket, message) in silent.iter().rev().zip([&b""[..], b"\x01", &[1; 600]]) {
         // The broker may already have evicted this connection.
         let _ = net::send(socket, message, SendFlags::NOSIGNAL);
     }
-    fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").unwrap();
+    fixture.dial_app().unwrap();
 }
 
 #[test]
@@ -183,11 +193,11 @@ fn reports_full_directory() {
     let dir = fixture.pod_dir("pod-a");
     let full = (0..100).find(|index| File::create(dir.join(index.to_string())).is_err());
     assert!(full.is_some(), "inode limit was never reached");
-    assert_eq!(fixture.request(BrokerOperation::Listen, "pod-a", EGRESS_SOCKET).err(), Some(BrokerError::DirFull));
+    assert_eq!(fixture.listen_egress().err(), Some(BrokerError::DirFull));
     for index in ["0", "1", "2"] {
         fs::remove_file(dir.join(index)).unwrap();
     }
-    fixture.request(BrokerOperation::Listen, "pod-a", EGRESS_SOCKET).unwrap();
+    fixture.listen_egress().unwrap();
 }
 
 #[test]
@@ -199,14 +209,10 @@ fn serves_burst_of_clients() {
     let socket = BrokerSocket::bind(&path, None).unwrap();
     let request = broker_request(BrokerOperation::Dial, "pod-a", "app.sock").encode();
     // Far more clients than the connection limit, all of which send their request before the broker starts.
-    let clients: Vec<OwnedFd> = std::iter::repeat_with(|| {
-        let client = net::socket(AddressFamily::UNIX, SocketType::SEQPACKET, None).unwrap();
-        net::connect(&client, &SocketAddrUnix::new(&path).unwrap()).unwrap();
-        net::send(&client, &request, SendFlags::NOSIGNAL).unwrap();
-        client
-    })
-    .take(300)
-    .collect();
+    let clients: Vec<OwnedFd> = (0..300).map(|_| connect_seqpacket(&path)).collect();
+    for client in &clients {
+        net::send(client, &request, SendFlags::NOSIGNAL).unwrap();
+    }
     // Single-threaded, like the driver.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let responses = async {
@@ -218,11 +224,8 @@ fn serves_burst_of_clients() {
                     received => break received.unwrap().1,
                 }
             };
-            assert_eq!(
-                decode_response(&response[..length]),
-                Ok(Err(BrokerError::Absent)),
-                "every client should get a response"
-            );
+            let response = decode_response(&response[..length]);
+            assert_eq!(response, Ok(Err(BrokerError::Absent)), "every client should get a response");
         }
     };
     runtime.block_on(async {
@@ -243,8 +246,7 @@ fn shares_one_group_only_listener() {
     let dir = fixture.pod_dir("pod-a");
     // A stale socket left by a killed process.
     drop(UnixListener::bind(dir.join(EGRESS_SOCKET)).unwrap());
-    let (path, listener) =
-        (dir.join(EGRESS_SOCKET), || fixture.request(BrokerOperation::Listen, "pod-a", EGRESS_SOCKET));
+    let (path, listener) = (dir.join(EGRESS_SOCKET), || fixture.listen_egress());
     let (first, second) = (listener().unwrap(), listener().unwrap());
     assert_eq!(socket_inode(&first), socket_inode(&second));
     assert_eq!(fs::symlink_metadata(&path).unwrap().mode() & 0o7777, 0o660);
@@ -280,15 +282,15 @@ fn never_dials_renamed_egress_socket() {
     let dir = fixture.pod_dir("pod-a");
     let (egress, app) = (dir.join(EGRESS_SOCKET), dir.join("app.sock"));
     // A supervisor holds each listener briefly after it loses its name.
-    let previous = fixture.request(BrokerOperation::Listen, "pod-a", EGRESS_SOCKET).unwrap();
+    let previous = fixture.listen_egress().unwrap();
     fs::rename(&egress, &app).unwrap();
-    assert_eq!(fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").err(), Some(BrokerError::NotASocket));
-    let _next = fixture.request(BrokerOperation::Listen, "pod-a", EGRESS_SOCKET).unwrap();
-    assert_eq!(fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").err(), Some(BrokerError::NotASocket));
+    assert_eq!(fixture.dial_app().err(), Some(BrokerError::NotASocket));
+    let _next = fixture.listen_egress().unwrap();
+    assert_eq!(fixture.dial_app().err(), Some(BrokerError::NotASocket));
     drop(previous);
     fs::remove_file(&app).unwrap();
     let _app = UnixListener::bind(&app).unwrap();
-    fixture.request(BrokerOperation::Dial, "pod-a", "app.sock").unwrap();
+    fixture.dial_app().unwrap();
 }
 
 /// Connection outcomes, counted across all client threads.

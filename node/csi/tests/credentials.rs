@@ -6,14 +6,15 @@ use std::os::unix::net::UnixListener;
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
-use nova_proto::broker::{BrokerOperation, BrokerRequest};
+use nova_proto::broker::BrokerOperation;
 use nova_proto::ids::PodUid;
-use nova_proto::uds::SocketFile;
 use nova_uds_csi::broker::{Broker, ClientIds};
 use nova_uds_csi::provisioner::VolumeProvisioner;
 use rustix::net::sockopt::socket_peercred;
 use rustix::process::{Gid, getegid, geteuid, getgroups};
 use rustix::thread::{capabilities, set_thread_groups};
+
+use crate::broker::broker_request;
 
 #[test]
 #[ignore = "root: needs root"]
@@ -34,12 +35,7 @@ fn app_sees_an_unprivileged_peer() {
         let credentials = || (geteuid(), getegid(), capabilities(None).unwrap());
         let before = credentials();
         let broker = Broker::new(dir.path().to_owned(), Vec::new(), ClientIds::default());
-        let request = BrokerRequest {
-            operation: BrokerOperation::Dial,
-            pod: pod.clone(),
-            file: SocketFile::new("app.sock").unwrap(),
-        };
-        let client = broker.handle(&request).unwrap();
+        let client = broker.handle(&broker_request(BrokerOperation::Dial, "pod-a", "app.sock")).unwrap();
         let peer = socket_peercred(app.accept().unwrap().0).unwrap();
         assert_eq!((peer.uid.as_raw(), peer.gid.as_raw()), (64001, 64001));
         assert_eq!(getgroups(), Ok(Vec::new()), "SO_PEERGROUPS would report them");

@@ -6,14 +6,16 @@ use std::mem::MaybeUninit;
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
 
-use nova_proto::broker::{BrokerOperation, BrokerRequest};
+use nova_proto::broker::BrokerOperation;
 use nova_proto::ids::PodUid;
-use nova_proto::uds::{EGRESS_SOCKET, SocketFile};
+use nova_proto::uds::EGRESS_SOCKET;
 use nova_testkit::namespaces;
 use nova_uds_csi::broker::{Broker, ClientIds};
 use nova_uds_csi::provisioner::VolumeProvisioner;
 use rustix::io::Errno;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+
+use crate::broker::broker_request;
 
 /// Sends one byte with an attached descriptor.
 fn pass_descriptor(stream: &UnixStream) -> Result<usize, Errno> {
@@ -35,10 +37,7 @@ fn rejects_descriptor_passing() {
     let pod = PodUid::new("pod-a").unwrap();
     let pod_dir = provisioner.provision(&pod, 0).unwrap();
     let broker = Broker::new(dir.path().to_owned(), Vec::new(), ClientIds::DANGEROUS_ROOT);
-    let open = |operation, file| {
-        let file = SocketFile::new(file).unwrap();
-        broker.handle(&BrokerRequest { operation, pod: pod.clone(), file }).unwrap()
-    };
+    let open = |operation, file| broker.handle(&broker_request(operation, "pod-a", file)).unwrap();
     let app = UnixListener::bind(pod_dir.join("app.sock")).unwrap();
     let _inbound = open(BrokerOperation::Dial, "app.sock");
     let (accepted, _) = app.accept().unwrap();

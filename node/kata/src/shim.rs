@@ -37,15 +37,9 @@ const MAX_SOCKET_PATH_LEN: usize = 107;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GuestLocation {
     /// Reachable over `AF_VSOCK`.
-    Vsock {
-        /// Context ID of the guest.
-        cid: u32,
-    },
-    /// Reachable through the VMM's hybrid vsock muxer.
-    Hybrid {
-        /// Path of the muxer's Unix socket.
-        socket: PathBuf,
-    },
+    Vsock { cid: u32 },
+    /// Reachable through the Unix socket of the VMM's hybrid vsock muxer.
+    Hybrid { socket: PathBuf },
 }
 
 impl GuestLocation {
@@ -63,7 +57,6 @@ impl GuestLocation {
 /// An error locating a guest.
 #[derive(Debug, thiserror::Error)]
 pub enum ShimError {
-    /// The sandbox ID is malformed.
     #[error("invalid sandbox ID {0:?}: use the ID assigned by the container runtime")]
     InvalidId(String),
     /// The sandbox is still being created, or does not exist.
@@ -72,31 +65,23 @@ pub enum ShimError {
          created, so retry until your deadline"
     )]
     NotYet {
-        /// ID of the sandbox.
         sandbox: String,
         /// The most relevant error among the shim directories.
         source: io::Error,
     },
-    /// The shim's response is not a supported vsock URL.
     #[error("the shim of sandbox {sandbox} returned {response:?}, which is not a vsock guest URL")]
     UnsupportedUrl {
-        /// ID of the sandbox.
         sandbox: String,
         /// The first 200 characters of the response.
         response: String,
     },
 }
 
-/// Asks a sandbox's shim for the location of its guest.
+/// Asks a sandbox's shim, which has its state in one of `dirs`, for the location of its guest.
 ///
 /// # Errors
 /// Returns [`ShimError::NotYet`] until the sandbox has been created.
-pub async fn locate(sandbox: &str) -> Result<GuestLocation, ShimError> {
-    locate_in(&DEFAULT_SHIM_DIRS.map(Path::new), sandbox).await
-}
-
-/// Like [`locate`], but searches `dirs`, for example in a rootless setup.
-pub async fn locate_in(dirs: &[&Path], sandbox: &str) -> Result<GuestLocation, ShimError> {
+pub async fn locate(dirs: &[PathBuf], sandbox: &str) -> Result<GuestLocation, ShimError> {
     if !is_valid_id(sandbox) {
         return Err(ShimError::InvalidId(sandbox.to_owned()));
     }
@@ -194,10 +179,8 @@ mod tests {
     fn accepts_only_guest_urls() {
         assert_eq!(parse_agent_url("vsock://2628234330:1024"), Some(GuestLocation::Vsock { cid: 2_628_234_330 }));
         let socket = "/run/vc/vm/x/clh.sock";
-        assert_eq!(
-            parse_agent_url(&format!("hvsock://{socket}:1024")),
-            Some(GuestLocation::Hybrid { socket: socket.into() })
-        );
+        let hybrid = parse_agent_url(&format!("hvsock://{socket}:1024"));
+        assert_eq!(hybrid, Some(GuestLocation::Hybrid { socket: socket.into() }));
         for bad in [
             "vsock://2:1024",
             "vsock://4294967295:1024",

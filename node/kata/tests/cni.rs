@@ -140,3 +140,13 @@ fn reports_supported_versions() {
     let output = FakeRuntime::new(IPAM_RESULT).run_plugin("VERSION", &json!({"cniVersion": "1.0.0"}));
     assert_eq!(stdout_json(&output)["supportedVersions"], json!(["0.3.1", "0.4.0", "1.0.0"]));
 }
+
+#[test]
+fn prints_usage_only_outside_runtime() {
+    let help = |command: &str| {
+        Command::new(env!("CARGO_BIN_EXE_nova-cni")).arg("--help").env("CNI_COMMAND", command).output().unwrap()
+    };
+    let usage = help("");
+    assert!(usage.status.success() && String::from_utf8_lossy(&usage.stdout).contains("Usage: "), "{usage:?}");
+    assert_eq!(stdout_json(&help("VERSION"))["cniVersion"], "1.0.0");
+}

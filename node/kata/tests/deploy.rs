@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 
 use nova_testkit::programs::write_script;
 use nova_testkit::workspace_root;
@@ -37,7 +37,6 @@ fn plugin_accepts_shipped_conflist() {
         .envs([("CNI_COMMAND", "ADD"), ("CNI_CONTAINERID", "pod1"), ("CNI_NETNS", "/x"), ("CNI_IFNAME", "eth0")])
         .env("CNI_PATH", dir.path())
         .stdin(fs::File::open(dir.path().join("network")).unwrap())
-        .stderr(Stdio::inherit())
         .output()
         .unwrap();
     assert!(added.status.success(), "{added:?}");
@@ -50,10 +49,8 @@ fn guide_sets_node_label_and_seccomp() {
     let guide = read(deploy_dir().join("../../docs/kata.md"));
     let class = read(deploy_dir().join("runtimeclass.yaml"));
     let label = class.split_once("nodeSelector:\n").unwrap().1.trim().replace(": ", "=").replace('"', "");
-    assert!(
-        guide.contains(&format!("kubectl label node \"$node\" {label}\n")),
-        "guide does not set node label {label}"
-    );
+    let command = format!("kubectl label node \"$node\" {label}\n");
+    assert!(guide.contains(&command), "guide does not set node label {label}");
     let settings = read(deploy_dir().join("10-nova.toml"));
     assert!(settings.contains("\ndisable_guest_seccomp = false\n") && guide.contains("\n   seccompDefault: true\n"));
 }

@@ -12,7 +12,6 @@ use nova_proto::push::{HEADER_LEN, PushResponse, parse_header};
 use nova_testkit::programs::WaitingInit;
 use nova_testkit::workspace_binary;
 use serde_json::json;
-use tempfile::TempDir;
 
 /// Upper bound on any wait, generous enough for a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(80);
@@ -87,51 +86,36 @@ async fn reports_unreachable_guest() {
     assert!(matches!(empty, PushOutcome::Rejected(_)), "{empty:?}");
 }
 
-/// A guest whose `nova-init` waits for its configuration. Stopped on drop.
-struct Guest {
-    _init: WaitingInit,
-    dir: TempDir,
-}
-
-impl Guest {
-    fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        Self { _init: WaitingInit::start(&dir.path().join("inbox")), dir }
-    }
-
-    /// Spawns a muxer for this guest. Connections are closed until the guest listens.
-    fn location(&self) -> GuestLocation {
-        let inbox = self.dir.path().join("inbox");
-        spawn_muxer(self.dir.path(), move |mut host| {
-            let Ok(mut guest) = UnixStream::connect(&inbox) else { return };
-            host.write_all(b"OK 1073741824\n").unwrap();
-            let (mut from_guest, mut to_host) = (guest.try_clone().unwrap(), host.try_clone().unwrap());
+/// Spawns a muxer for the guest that listens on `inbox` in `dir`. Connections are closed until it does.
+fn spawn_forwarding_muxer(dir: &Path) -> GuestLocation {
+    let inbox = dir.join("inbox");
+    spawn_muxer(dir, move |mut host| {
+        let Ok(guest) = UnixStream::connect(&inbox) else { return };
+        host.write_all(b"OK 1073741824\n").unwrap();
+        for (mut from, mut to) in [(host.try_clone().unwrap(), guest.try_clone().unwrap()), (guest, host)] {
             std::thread::spawn(move || {
-                let _ = io::copy(&mut host, &mut guest);
-                let _ = guest.shutdown(Shutdown::Write);
+                let _ = io::copy(&mut from, &mut to);
+                let _ = to.shutdown(Shutdown::Write);
             });
-            std::thread::spawn(move || {
-                let _ = io::copy(&mut from_guest, &mut to_host);
-                let _ = to_host.shutdown(Shutdown::Write);
-            });
-        })
-    }
+        }
+    })
 }
 
 #[tokio::test]
 #[ignore = "userns: needs user namespaces"]
 async fn real_guest_accepts_only_first_push() {
-    let guest = Guest::start();
-    let location = guest.location();
+    let dir = tempfile::tempdir().unwrap();
+    let _init = WaitingInit::start(&dir.path().join("inbox"));
+    let location = spawn_forwarding_muxer(dir.path());
     let config = json!({
         "workload": "x", "workload_ip": "10.64.3.11", "boot_token": "a5".repeat(16),
-        "link": {"unix": {"dir": guest.dir.path()}}, "host_ports": [15001], "guest_port": 15080, "framed": true,
+        "link": {"unix": {"dir": dir.path()}}, "host_ports": [15001], "guest_port": 15080, "framed": true,
         "proxy_port": 3128, "ingress": [{"tcp": 8080}], "relay": workspace_binary("nova-relay"), "ready_timeout_s": 60,
     });
     let config = config.to_string();
     let first = push(&location, config.as_bytes(), TIMEOUT).await;
     assert!(matches!(first, PushOutcome::Ready), "{first:?}");
-    assert!(guest.dir.path().join("guest_15080").exists(), "relay should be listening");
+    assert!(dir.path().join("guest_15080").exists(), "relay should be listening");
     let second = push(&location, config.as_bytes(), TIMEOUT).await;
     assert!(matches!(second, PushOutcome::DestroyVm(UntrustedGuestError::AlreadyConfigured)), "{second:?}");
 }

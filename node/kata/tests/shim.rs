@@ -3,9 +3,8 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::os::unix::net::UnixListener;
-use std::path::PathBuf;
 
-use nova_kata::shim::{GuestLocation, ShimError, locate_in};
+use nova_kata::shim::{GuestLocation, ShimError, locate};
 use tempfile::TempDir;
 
 /// State directories for both shims, initially without sandboxes.
@@ -38,8 +37,7 @@ impl FakeShims {
     }
 
     async fn locate(&self, sandbox: &str) -> Result<GuestLocation, ShimError> {
-        let dirs = ["go", "rust"].map(|shim| self.dir.path().join(shim));
-        locate_in(&dirs.each_ref().map(PathBuf::as_path), sandbox).await
+        locate(&["go", "rust"].map(|shim| self.dir.path().join(shim)), sandbox).await
     }
 }
 

@@ -9,17 +9,11 @@ use super::{AdminRequest, AdminResponse, SOCKET_NAME};
 /// An error from an admin request.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// No agent is listening on the socket.
     #[error("no nova-agent is listening on {path}: start one with `nova-agent run`, or set --run-dir")]
-    NotRunning {
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    NotRunning { path: PathBuf, source: io::Error },
     /// The connection failed before a complete response arrived.
     #[error("nova-agent closed the connection without responding; check its log")]
     Disconnected(#[source] io::Error),
-    /// The agent rejected the request.
     #[error("{0}")]
     Rejected(String),
 }
@@ -27,10 +21,7 @@ pub enum ClientError {
 /// Sends `request` to the agent running in `run_dir` and waits for the response.
 pub fn send_request(run_dir: &Path, request: &AdminRequest) -> Result<AdminResponse, ClientError> {
     let path = run_dir.join(SOCKET_NAME);
-    let mut stream = match UnixStream::connect(&path) {
-        Ok(stream) => stream,
-        Err(source) => return Err(ClientError::NotRunning { path, source }),
-    };
+    let mut stream = UnixStream::connect(&path).map_err(|source| ClientError::NotRunning { path, source })?;
     let mut text = serde_json::to_string(request).map_err(|error| ClientError::Disconnected(error.into()))?;
     text.push('\n');
     stream.write_all(text.as_bytes()).map_err(ClientError::Disconnected)?;

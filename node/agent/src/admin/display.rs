@@ -1,33 +1,30 @@
 //! Human-readable output for `nova-agent status`.
 
-use comfy_table::Table;
-use comfy_table::presets::UTF8_BORDERS_ONLY;
+use comfy_table::presets::{NOTHING, UTF8_BORDERS_ONLY};
+use comfy_table::{ContentArrangement, Table};
 
-use super::{NodeStatus, SlotAck};
+use super::{NodeStatus, PodSummary, SlotAck};
 use crate::delivery::SocketStatus;
+
+/// Maximum width of the output, in columns.
+const MAX_WIDTH: u16 = 80;
 
 /// Formats the node status as a table followed by notes.
 pub fn format_status(status: &NodeStatus) -> String {
     let mut table = Table::new();
-    table.load_style(UTF8_BORDERS_ONLY);
-    table.set_header(["pod", "workload", "address", "gen", "phase", "supervisor status", "reason"]);
-    for pod in &status.pods {
-        let phase = format!("{:?}", pod.status.phase).to_lowercase();
-        let acks: Vec<String> = pod.acks.iter().map(format_ack).collect();
-        table.add_row([
-            pod.status.pod_uid.clone(),
-            format!("{}.{}", pod.status.workload, pod.status.tenant),
-            pod.status.workload_ip.clone(),
-            pod.status.generation.to_string(),
-            phase,
-            acks.join("; "),
-            pod.status.reason.clone(),
-        ]);
-    }
-    let mut lines = vec![table.to_string()];
-    for pod in &status.pods {
-        let problem = pod.status.socket.as_ref().and_then(SocketStatus::rejection_message);
-        lines.extend(problem.map(|problem| format!("{} is {problem}", pod.status.pod_uid)));
+    table.load_style(UTF8_BORDERS_ONLY).set_content_arrangement(ContentArrangement::Dynamic).set_width(MAX_WIDTH);
+    table.set_header(["pod", "workload", "address", "gen", "phase"]);
+    let mut lines = Vec::new();
+    for PodSummary { status: pod, acks } in &status.pods {
+        let (uid, workload) = (&pod.pod_uid, format!("{}.{}", pod.workload, pod.tenant));
+        let phase = format!("{:?}", pod.phase).to_lowercase();
+        table.add_row([uid, &workload, &pod.workload_ip, &pod.generation.to_string(), &phase]);
+        if !pod.reason.is_empty() {
+            lines.push(format!("{uid}: {}", pod.reason));
+        }
+        lines.extend(acks.iter().map(|ack| format!("{uid} in supervisor slot {}", format_ack(ack))));
+        let problem = pod.socket.as_ref().and_then(SocketStatus::rejection_message);
+        lines.extend(problem.map(|problem| format!("{uid} is {problem}")));
     }
     for slot in &status.slots {
         let state = if slot.live { "connected" } else { "disconnected" };
@@ -51,7 +48,14 @@ pub fn format_status(status: &NodeStatus) -> String {
     );
     lines.extend(status.missing_prerequisites.iter().map(|missing| format!("cannot run workloads: {missing}")));
     lines.extend(status.errors.iter().map(|diagnostic| format!("placements: {diagnostic}")));
-    lines.join("\n")
+    lines.iter().fold(table.to_string(), |text, line| text + "\n" + &wrap(line))
+}
+
+/// Wraps `text` to [`MAX_WIDTH`], indenting continuation lines.
+fn wrap(text: &str) -> String {
+    let mut table = Table::new();
+    table.load_style(NOTHING).set_content_arrangement(ContentArrangement::Dynamic).set_width(MAX_WIDTH - 2);
+    table.add_row([text]).lines().map(|line| line.trim().to_owned()).collect::<Vec<_>>().join("\n  ")
 }
 
 fn format_ack(ack: &SlotAck) -> String {

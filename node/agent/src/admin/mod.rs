@@ -55,7 +55,6 @@ pub enum AdminRequest {
 /// A response on the admin socket.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct AdminResponse {
-    /// Whether the request succeeded.
     pub ok: bool,
     /// The error message, including a remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -107,7 +106,6 @@ pub struct SlotStatus {
     /// The workload served, if this is a dedicated instance.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub dedicated: String,
-    /// Instance name.
     pub instance: String,
     pub version: String,
     /// Policy bundle revision reported in the instance's hello.
@@ -143,6 +141,5 @@ pub struct SlotAck {
     pub reason: String,
     /// Human-readable detail.
     pub message: String,
-    /// Number of open connections.
     pub open_connections: u32,
 }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::{AdminRequest, AdminResponse, NodeStatus, PodSummary, SlotAck, SlotStatus};
 use crate::agent::Agent;
-use crate::pods::{Phase, PodStatus, UnknownPodError};
+use crate::pods::{Phase, PodResult, PodStatus};
 
 /// Maximum request length in bytes.
 const MAX_REQUEST_LEN: usize = 4096;
@@ -56,7 +56,7 @@ async fn handle_request(request: AdminRequest, agent: &Agent) -> AdminResponse {
         AdminRequest::Drain { pod_uid } => {
             let drained = agent.pods().drain(&pod_uid);
             match drained {
-                Ok(status_rx) => wait_for_pod(status_rx, Box::new(|pod| pod.phase == Phase::Stopped)).await,
+                Ok(status_rx) => wait_for_pod(status_rx, |pod| pod.phase == Phase::Stopped).await,
                 Err(error) => AdminResponse::from_error(error.to_string()),
             }
         }
@@ -84,27 +84,26 @@ async fn handle_request(request: AdminRequest, agent: &Agent) -> AdminResponse {
     }
 }
 
-/// Predicate for the pod state that a client is waiting for.
-type PodPredicate = Box<dyn FnMut(&PodStatus) -> bool + Send>;
-
 fn has_started(phase: Phase) -> bool {
     matches!(phase, Phase::Pending | Phase::Ready | Phase::Running | Phase::Failed)
 }
 
 /// Waits until the next generation of a pod has started.
-async fn wait_for_start(pod: Result<watch::Receiver<PodStatus>, UnknownPodError>) -> AdminResponse {
+async fn wait_for_start(pod: PodResult) -> AdminResponse {
     match pod {
         Ok(status_rx) => {
             let old_generation = status_rx.borrow().generation;
-            wait_for_pod(status_rx, Box::new(move |pod| pod.generation > old_generation && has_started(pod.phase)))
-                .await
+            wait_for_pod(status_rx, |pod| pod.generation > old_generation && has_started(pod.phase)).await
         }
         Err(error) => AdminResponse::from_error(error.to_string()),
     }
 }
 
-async fn wait_for_pod(mut status_rx: watch::Receiver<PodStatus>, predicate: PodPredicate) -> AdminResponse {
-    match tokio::time::timeout(OPERATION_TIMEOUT, status_rx.wait_for(predicate)).await {
+async fn wait_for_pod(
+    mut status_rx: watch::Receiver<PodStatus>,
+    is_done: impl Fn(&PodStatus) -> bool,
+) -> AdminResponse {
+    match tokio::time::timeout(OPERATION_TIMEOUT, status_rx.wait_for(is_done)).await {
         Ok(Ok(pod)) if pod.phase == Phase::Failed => AdminResponse::from_error(pod.reason.clone()),
         Ok(Ok(pod)) => AdminResponse { ok: true, pod: Some(pod.clone()), ..AdminResponse::default() },
         Ok(Err(_)) => AdminResponse::from_error("pod was removed while waiting"),
@@ -120,7 +119,8 @@ async fn wait_for_phase(agent: &Agent, phase: Phase, pod_uid: Option<&str>, time
         }
         if Instant::now() >= deadline {
             let status = node_status(agent);
-            return AdminResponse { ok: false, error: Some(timeout_message(&status)), status: Some(status), pod: None };
+            let error = Some(timeout_message(&status, pod_uid));
+            return AdminResponse { ok: false, error, status: Some(status), pod: None };
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -131,7 +131,10 @@ fn all_in_phase(pods: &[PodStatus], phase: Phase, pod_uid: Option<&str>) -> bool
     selected.peek().is_some() && selected.all(|pod| pod.phase == phase)
 }
 
-fn timeout_message(status: &NodeStatus) -> String {
+fn timeout_message(status: &NodeStatus, pod_uid: Option<&str>) -> String {
+    if let Some(uid) = pod_uid.filter(|uid| status.pods.iter().all(|pod| pod.status.pod_uid != *uid)) {
+        return format!("timed out: no pod {uid} on this node; set --pod to a pod that `nova-agent status` lists");
+    }
     let pods = status.pods.iter().map(|pod| format!("{} is {:?}", pod.status.pod_uid, pod.status.phase).to_lowercase());
     format!("timed out: {}; see `nova-agent status` for details", pods.collect::<Vec<_>>().join(", "))
 }
@@ -149,8 +152,9 @@ pub(crate) fn node_status(agent: &Agent) -> NodeStatus {
         applied: info.applied,
         live: info.live,
     });
+    let missing = agent.missing_capabilities().borrow().clone();
     let cooling = node.ipam.cooling().into_iter();
-    let millis = |millis: Duration| u64::try_from(millis.as_millis()).unwrap_or(u64::MAX);
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     NodeStatus {
         pid: std::process::id(),
         guests: node.guests.name().to_owned(),
@@ -161,12 +165,7 @@ pub(crate) fn node_status(agent: &Agent) -> NodeStatus {
         pods: agent.pods().status().into_iter().map(|status| pod_summary(agent, status)).collect(),
         cooldown: cooling.map(|(ip, remaining)| (ip.to_string(), millis(remaining))).collect(),
         errors: agent.diagnostics(),
-        missing_prerequisites: agent
-            .missing_capabilities()
-            .borrow()
-            .iter()
-            .map(|missing| missing.message.clone())
-            .collect(),
+        missing_prerequisites: missing.into_iter().map(|missing| missing.message).collect(),
         sockets_rejected: node.delivery.rejection_counts(),
         history: node.history.events(),
     }

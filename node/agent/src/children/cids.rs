@@ -4,9 +4,10 @@
 //! cannot reach a new guest. Externally started VMs, such as Kata's, bring their own.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use super::IdRange;
+use crate::lock;
 
 /// CIDs 0 to 2 are reserved for the hypervisor, loopback and host, and `u32::MAX` is `VMADDR_CID_ANY`.
 const GUEST_CIDS: IdRange = IdRange { first: 3, last: u32::MAX - 1 };
@@ -34,7 +35,7 @@ impl CidAllocator {
     /// Allocates a CID for the pod's next boot. The first is random, so that a restarted agent does not reuse its
     /// predecessor's CIDs.
     pub fn allocate(&self, pod_uid: &str) -> Result<u32, CidError> {
-        let mut state = self.lock();
+        let mut state = lock(&self.0);
         let last = match state.last {
             Some(last) => last,
             None => getrandom::u32().map_err(CidError::Random)?,
@@ -48,22 +49,17 @@ impl CidAllocator {
 
     /// Returns the CID of the pod's guest, if it has one.
     pub fn get(&self, pod_uid: &str) -> Option<u32> {
-        self.lock().by_pod.get(pod_uid).copied()
+        lock(&self.0).by_pod.get(pod_uid).copied()
     }
 
     /// Records a CID that the pod's guest already has.
     pub(crate) fn reserve(&self, pod_uid: &str, cid: u32) {
-        self.lock().by_pod.insert(pod_uid.to_owned(), cid);
+        lock(&self.0).by_pod.insert(pod_uid.to_owned(), cid);
     }
 
     /// Releases the pod's CID. It is reused only after the allocator wraps around.
     pub(crate) fn release(&self, pod_uid: &str) {
-        self.lock().by_pod.remove(pod_uid);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Allocations> {
-        // No update under the lock can panic halfway, so poisoning is harmless.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).by_pod.remove(pod_uid);
     }
 }
 
@@ -92,7 +88,7 @@ mod tests {
     fn wraps_to_lowest_free_cid() {
         let cids = CidAllocator::default();
         cids.reserve("adopted", GUEST_CIDS.first);
-        cids.lock().last = Some(GUEST_CIDS.last);
+        lock(&cids.0).last = Some(GUEST_CIDS.last);
         assert_eq!(cids.allocate("a"), Ok(GUEST_CIDS.first + 1));
     }
 }

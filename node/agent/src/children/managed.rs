@@ -92,8 +92,7 @@ impl ManagedProcess {
         let (exit_tx, exit_rx) = watch::channel(None);
         let monitor = monitor(stopped);
         tokio::spawn(async move {
-            let exit_status = monitor.await;
-            let _ = exit_tx.send(Some(exit_status));
+            let _ = exit_tx.send(Some(monitor.await));
         });
         Self { name: name.to_owned(), pid, log: log.to_path_buf(), stop: Some(stop), exit_rx }
     }
@@ -103,17 +102,14 @@ impl ManagedProcess {
         &self.name
     }
 
-    /// Returns the PID.
     pub fn pid(&self) -> u32 {
         self.pid
     }
 
     /// Returns a description of the exit, or `None` while the process is running.
     pub(crate) fn exit_message(&self) -> Option<String> {
-        self.exit_rx
-            .borrow()
-            .as_ref()
-            .map(|exit_status| format!("{} exited ({exit_status}), see {}", self.name, self.log.display()))
+        let exit_status = self.exit_rx.borrow().clone()?;
+        Some(format!("{} exited ({exit_status}), see {}", self.name, self.log.display()))
     }
 
     /// Waits for the process to exit and returns a description of the exit.

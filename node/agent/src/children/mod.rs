@@ -14,7 +14,6 @@
 
 mod cids;
 mod managed;
-mod markers;
 mod options;
 mod process;
 mod records;
@@ -33,9 +32,8 @@ use crate::history::now_ms;
 
 pub use cids::{CidAllocator, CidError};
 pub use managed::ManagedProcess;
-pub use markers::ProcessMarkers;
 pub use options::{ChildOptions, IdRange, ParseIdRangeError};
-pub use process::ProcessRecord;
+pub use process::{ProcessMarkers, ProcessRecord};
 pub use records::RecordStore;
 pub use users::{UidAllocator, UidError};
 
@@ -97,11 +95,8 @@ pub struct ChildRegistry {
     pub outlive_agent: bool,
     /// Marker files of the children that outlive the agent.
     pub markers: ProcessMarkers,
-    /// Persistent state of each pod.
     pub pods: RecordStore<PodRecord>,
-    /// Allocator of VMM UIDs.
     pub users: UidAllocator,
-    /// Allocator of guest CIDs.
     pub cids: CidAllocator,
 }
 

@@ -28,12 +28,10 @@ pub struct IdRange {
 }
 
 impl IdRange {
-    /// Returns whether `id` is in the range.
     pub fn contains(&self, id: u32) -> bool {
         (self.first..=self.last).contains(&id)
     }
 
-    /// Returns whether the ranges share any ID.
     pub(crate) fn overlaps(&self, other: &Self) -> bool {
         self.first <= other.last && other.first <= self.last
     }

@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::{fmt, fs};
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+use crate::lock;
 
 const EXTENSION: &str = ".json";
 
@@ -41,7 +43,6 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> RecordStore<T> {
         Ok((Self { dir: Some(dir.to_owned()), records: Mutex::new(previous.clone()) }, previous))
     }
 
-    /// Returns whether records are persisted.
     pub(crate) fn is_persistent(&self) -> bool {
         self.dir.is_some()
     }
@@ -50,7 +51,7 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> RecordStore<T> {
     pub fn update(&self, name: &str, change: impl FnOnce(&mut T)) {
         let Some(dir) = &self.dir else { return };
         // Hold the lock until the file is written, so that an older state cannot overwrite a newer one.
-        let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut records = lock(&self.records);
         let record = records.entry(name.to_owned()).or_default();
         change(record);
         if let Err(error) = write(dir, name, record) {
@@ -58,7 +59,6 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> RecordStore<T> {
         }
     }
 
-    /// Removes a record.
     pub fn remove(&self, name: &str) {
         self.remove_if(name, |_| true);
     }
@@ -66,7 +66,7 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> RecordStore<T> {
     /// Removes a record if it matches `predicate`.
     pub(crate) fn remove_if(&self, name: &str, predicate: impl FnOnce(&T) -> bool) {
         let Some(dir) = &self.dir else { return };
-        let mut records = self.records.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut records = lock(&self.records);
         if records.get(name).is_some_and(predicate) {
             records.remove(name);
             let _ = fs::remove_file(dir.join(format!("{name}{EXTENSION}")));

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::markers::{ProcessMarkers, parse_marker};
+use super::process::{ProcessMarkers, parse_marker};
 use super::{ManagedProcess, ProcessRecord};
 
 /// Grace period for a stray process, which may be a supervisor with open connections.

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use super::IdRange;
 use crate::launch::{VacateError, vacate_uid};
+use crate::lock;
 
 /// An error allocating a UID for a VMM.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +48,7 @@ impl UidAllocator {
     pub async fn allocate(&self, pod_uid: &str) -> Result<Option<u32>, UidError> {
         let Some(user) = self.choose(pod_uid)? else { return Ok(None) };
         if let Err(error) = vacate_uid(&self.self_exe, user).await {
-            self.lock().by_pod.remove(pod_uid);
+            lock(&self.state).by_pod.remove(pod_uid);
             return Err(error.into());
         }
         Ok(Some(user))
@@ -55,7 +56,7 @@ impl UidAllocator {
 
     fn choose(&self, pod_uid: &str) -> Result<Option<u32>, UidError> {
         let Some(range) = self.range else { return Ok(None) };
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         if let Some(user) = state.by_pod.get(pod_uid) {
             return Ok(Some(*user));
         }
@@ -68,7 +69,7 @@ impl UidAllocator {
 
     /// Returns the UID allocated to the pod's VMM, if any.
     pub fn get(&self, pod_uid: &str) -> Option<u32> {
-        self.lock().by_pod.get(pod_uid).copied()
+        lock(&self.state).by_pod.get(pod_uid).copied()
     }
 
     /// Returns the peer UID that supervisors see on connections from the pod's guest.
@@ -82,7 +83,7 @@ impl UidAllocator {
         match (self.range, user) {
             (None, None) => true,
             (Some(range), Some(user)) if range.contains(user) => {
-                self.lock().by_pod.insert(pod_uid.to_owned(), user);
+                lock(&self.state).by_pod.insert(pod_uid.to_owned(), user);
                 true
             }
             _ => false,
@@ -95,12 +96,7 @@ impl UidAllocator {
         if let Err(error) = vacate_uid(&self.self_exe, user).await {
             tracing::warn!(pod = pod_uid, "{error}");
         }
-        self.lock().by_pod.remove(pod_uid);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Allocations> {
-        // No update under the lock can panic halfway, so poisoning is harmless.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state).by_pod.remove(pod_uid);
     }
 }
 

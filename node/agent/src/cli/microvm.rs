@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use clap::{Args, ValueEnum};
-use nova_images::Machine;
+use nova_images::{ImageSpec, Machine};
 
-use crate::guest::{Accel, VsockBackend};
+use crate::guest::{Accel, MicrovmOptions, VsockBackend};
 
 /// The vsock backend of microVMs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -32,15 +32,15 @@ pub struct VmOptions {
     modules: Option<PathBuf>,
     /// Extra module to include in the image without loading it (repeatable)
     #[arg(long)]
-    pub extra_module: Vec<String>,
+    extra_module: Vec<String>,
     /// Extra file to include in the image, with its libraries (repeatable)
     ///
     /// FROM is the host path. TO is the guest path, if different.
     #[arg(long, value_name = "FROM[=TO]")]
-    pub extra_file: Vec<String>,
+    extra_file: Vec<String>,
     /// Path of QEMU
     #[arg(long, default_value = "/usr/bin/qemu-system-x86_64")]
-    pub qemu: PathBuf,
+    qemu: PathBuf,
     /// Vsock backend
     #[arg(long, value_enum, default_value = "device")]
     vsock: VsockKind,
@@ -49,36 +49,55 @@ pub struct VmOptions {
     vhost_device_vsock: Option<PathBuf>,
     /// Static busybox binary for the image
     #[arg(long, default_value = "/bin/busybox")]
-    pub busybox: PathBuf,
+    busybox: PathBuf,
     /// curl binary to copy into the image with its libraries, if present
     #[arg(long, default_value = "/usr/bin/curl")]
-    pub curl: PathBuf,
+    curl: PathBuf,
     /// iputils ping to copy into the image with its libraries, if present
     ///
     /// The busybox ping requires raw sockets.
     #[arg(long, default_value = "/usr/bin/ping")]
-    pub ping: PathBuf,
+    ping: PathBuf,
     /// QEMU machine type
     #[arg(long, value_enum, default_value = "microvm")]
-    pub machine: Machine,
+    machine: Machine,
     /// Accelerator; `auto` tries KVM and falls back to emulation
     #[arg(long, value_enum, default_value = "auto")]
-    pub accel: Accel,
+    accel: Accel,
 }
 
 impl VmOptions {
+    /// Returns the inputs of the base image, with the guest programs in `bin_dir`.
+    pub(crate) fn image(&self, bin_dir: PathBuf) -> anyhow::Result<ImageSpec> {
+        Ok(ImageSpec {
+            bin_dir,
+            busybox: self.busybox.clone(),
+            curl: self.curl.exists().then(|| self.curl.clone()),
+            ping: self.ping.exists().then(|| self.ping.clone()),
+            modules: self.modules()?,
+            machine: self.machine,
+            extra_modules: self.extra_module.clone(),
+            extra_files: self.extra_file.clone(),
+        })
+    }
+
+    /// Returns the backend's settings, locating `vhost-device-vsock` if it is needed.
+    pub(crate) fn backend(&self, self_exe: PathBuf) -> anyhow::Result<MicrovmOptions> {
+        let vsock = match self.vsock {
+            VsockKind::Device => VsockBackend::Device(self.vhost_device_vsock()?),
+            VsockKind::Kernel => VsockBackend::Kernel,
+        };
+        let (qemu, kernel) = (self.qemu.clone(), self.kernel()?);
+        Ok(MicrovmOptions { self_exe, qemu, vsock, kernel, machine: self.machine, accel: self.accel })
+    }
+
     /// Returns the configured guest kernel, or the newest cloud kernel in `/boot`.
-    pub fn kernel(&self) -> anyhow::Result<PathBuf> {
+    fn kernel(&self) -> anyhow::Result<PathBuf> {
         if let Some(kernel) = &self.kernel {
             return Ok(kernel.clone());
         }
-        let mut found: Vec<PathBuf> = std::fs::read_dir("/boot")
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|entry| entry.path())
-            .filter(|path| is_cloud_kernel(path))
-            .collect();
+        let files = std::fs::read_dir("/boot").into_iter().flatten().flatten().map(|entry| entry.path());
+        let mut found: Vec<PathBuf> = files.filter(|path| is_cloud_kernel(path)).collect();
         found.sort_by_cached_key(|path| {
             let name = path.to_string_lossy();
             name.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).collect::<Vec<u32>>()
@@ -87,23 +106,15 @@ impl VmOptions {
     }
 
     /// Returns the configured module directory, or derives it from the kernel's file name.
-    pub fn modules(&self) -> anyhow::Result<PathBuf> {
+    fn modules(&self) -> anyhow::Result<PathBuf> {
         if let Some(modules) = &self.modules {
             return Ok(modules.clone());
         }
         let kernel = self.kernel()?;
-        let name = kernel.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+        let name = kernel.file_name().unwrap_or_default().to_string_lossy();
         match name.strip_prefix("vmlinuz-") {
             Some(version) => Ok(Path::new("/lib/modules").join(version)),
             None => bail!("failed to determine the version of {}: set --modules", kernel.display()),
-        }
-    }
-
-    /// Returns the vsock backend, locating `vhost-device-vsock` if it is needed.
-    pub(crate) fn vsock(&self) -> anyhow::Result<VsockBackend> {
-        match self.vsock {
-            VsockKind::Device => self.vhost_device_vsock().map(VsockBackend::Device),
-            VsockKind::Kernel => Ok(VsockBackend::Kernel),
         }
     }
 
@@ -123,6 +134,6 @@ impl VmOptions {
 }
 
 fn is_cloud_kernel(path: &Path) -> bool {
-    let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
     name.starts_with("vmlinuz-") && name.contains("-cloud-")
 }

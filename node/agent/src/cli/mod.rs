@@ -13,6 +13,7 @@ use crate::controller::ControllerOptions;
 use crate::dedicated::DedicatedInstance;
 use crate::guest::KataOptions;
 use crate::net::flows::SwitchOptions;
+use crate::pods::Phase;
 use crate::supervisors::SupervisorOptions;
 pub use microvm::VmOptions;
 
@@ -20,7 +21,6 @@ pub use microvm::VmOptions;
 #[derive(Debug, Parser)]
 #[command(max_term_width = 80, name = "nova-agent", version)]
 pub struct Cli {
-    /// Subcommand to run
     #[command(subcommand)]
     pub command: Command,
 }
@@ -35,21 +35,19 @@ pub enum Command {
         /// Print the status as a JSON object
         #[arg(long)]
         json: bool,
-        /// Agent to connect to
         #[command(flatten)]
         agent: AgentDir,
     },
     /// Wait for pods to reach a phase, exiting with 1 on timeout
     Wait {
-        /// Phase to wait for, such as `pending`, `running` or `stopped`
-        phase: String,
+        /// Phase to wait for
+        phase: Phase,
         /// Wait for this pod only
         #[arg(long)]
         pod: Option<String>,
         /// Timeout in seconds
         #[arg(long, default_value_t = 120)]
         timeout: u64,
-        /// Agent to connect to
         #[command(flatten)]
         agent: AgentDir,
     },
@@ -57,7 +55,6 @@ pub enum Command {
     Drain {
         /// UID of the pod
         pod_uid: String,
-        /// Agent to connect to
         #[command(flatten)]
         agent: AgentDir,
     },
@@ -65,7 +62,6 @@ pub enum Command {
     Restart {
         /// UID of the pod
         pod_uid: String,
-        /// Agent to connect to
         #[command(flatten)]
         agent: AgentDir,
     },
@@ -77,13 +73,11 @@ pub enum Command {
         pod_uid: String,
         /// Sandbox ID assigned by the container runtime
         sandbox: String,
-        /// Agent to connect to
         #[command(flatten)]
         agent: AgentDir,
     },
     /// Drain all pods and stop the agent
     Stop {
-        /// Agent to connect to
         #[command(flatten)]
         agent: AgentDir,
     },
@@ -235,22 +229,16 @@ pub struct RunOptions {
     /// Extra wait for the supervisor after the drain time, in milliseconds
     #[arg(long, default_value_t = 2000)]
     pub drain_margin_ms: u64,
-    /// Child process options
     #[command(flatten)]
     pub children: ChildOptions,
-    /// Managed supervisor options
     #[command(flatten)]
     pub supervisors: SupervisorOptions,
-    /// Controller options
     #[command(flatten)]
     pub controller_options: ControllerOptions,
-    /// Kata Containers options
     #[command(flatten)]
     pub kata: KataOptions,
-    /// Open vSwitch options
     #[command(flatten)]
     pub switch: SwitchOptions,
-    /// MicroVM options
     #[command(flatten)]
     pub microvm: VmOptions,
 }
@@ -259,10 +247,8 @@ impl RunOptions {
     /// Makes all paths absolute, since guests and helpers run in other working directories.
     pub(crate) fn make_absolute(&mut self) -> std::io::Result<()> {
         let paths = [&mut self.control_socket, &mut self.guest_root, &mut self.run_dir];
-        let optional = [&mut self.placements, &mut self.guest_bin_dir, &mut self.syscalls, &mut self.uds_root]
-            .into_iter()
-            .flatten();
-        for path in paths.into_iter().chain(optional).chain(&mut self.hide) {
+        let optional = [&mut self.placements, &mut self.guest_bin_dir, &mut self.syscalls, &mut self.uds_root];
+        for path in paths.into_iter().chain(optional.into_iter().flatten()).chain(&mut self.hide) {
             *path = std::path::absolute(&*path)?;
         }
         self.supervisors.make_absolute()

@@ -8,7 +8,6 @@
 //! never exercised is reported as such.
 
 mod check;
-mod options;
 mod responses;
 mod rules;
 mod simulator;
@@ -16,21 +15,70 @@ mod stream;
 mod validate;
 mod view;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 
+use clap::{Args, ValueEnum};
 use nova_daemon::terminal;
 use serde::Serialize;
 
-pub use self::options::{ConformOptions, Scenario};
 pub use self::rules::{Outcome, Rule, Verdict};
 use simulator::Simulator;
+
+/// Options of `nova-agent conform`.
+#[derive(Debug, Clone, Args)]
+pub struct ConformOptions {
+    /// The agent's control socket; no other supervisor may be connected
+    #[arg(long, value_name = "SOCKET")]
+    pub control_socket: PathBuf,
+    /// UID of the agent, if it is neither root nor the current user
+    #[arg(long, value_name = "UID")]
+    pub agent_uid: Option<u32>,
+    /// Act as the dedicated supervisor of this workload
+    #[arg(long, value_name = "WORKLOAD", default_value = "", hide_default_value = true)]
+    pub dedicated: String,
+    /// Scenario to simulate besides normal serving (repeatable)
+    #[arg(long, value_enum, default_values_t = [Scenario::SecondSlot, Scenario::LostStream, Scenario::Restart])]
+    pub scenario: Vec<Scenario>,
+    /// Minimum delay before an IP address is reused, in milliseconds
+    #[arg(long, value_name = "MS", default_value_t = 1000)]
+    pub cooldown_ms: u64,
+    /// Maximum duration; the run ends once every rule has been exercised
+    #[arg(long, default_value_t = 60)]
+    pub seconds: u64,
+    /// Stop at the first violation
+    #[arg(long)]
+    pub fail_fast: bool,
+    /// Fail if any rule was never exercised
+    #[arg(long)]
+    pub complete: bool,
+    /// Print the report as a JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// A supervisor behaviour to simulate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Scenario {
+    /// A second instance connects and stays connected
+    SecondSlot,
+    /// The stream breaks and the same instance reconnects immediately
+    LostStream,
+    /// The instance exits and a new one takes its slot
+    Restart,
+    /// SVIDs are never issued
+    NoSvid,
+    /// Health checks never succeed
+    NeverHealthy,
+    /// Drains never complete
+    NeverDrained,
+}
 
 /// The result of a conformance run.
 #[derive(Debug, Clone, Serialize)]
 pub struct ConformanceReport {
     /// Whether no rule was violated and, with `--complete`, every rule was exercised.
     pub ok: bool,
-    /// The verdict for each rule.
     pub rules: Vec<Verdict>,
 }
 

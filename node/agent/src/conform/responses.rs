@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use nova_proto::control::{Endpoint, EndpointKey, EndpointStatus, Phase, State};
 
-use super::options::Scenario;
+use super::Scenario;
 
 /// Simulated duration of SVID issuance, health checks and drains. It exposes agents that do not wait for the status.
 const STEP_DELAY: Duration = Duration::from_millis(300);
@@ -45,11 +45,6 @@ pub(super) fn for_removal(key: &EndpointKey) -> DelayedStatus {
 }
 
 fn status(pod_uid: &str, generation: u64, phase: Phase, reason: &str) -> EndpointStatus {
-    EndpointStatus {
-        pod_uid: pod_uid.to_owned(),
-        generation,
-        phase: phase as i32,
-        reason: reason.to_owned(),
-        ..EndpointStatus::default()
-    }
+    let (pod_uid, reason) = (pod_uid.to_owned(), reason.to_owned());
+    EndpointStatus { pod_uid, generation, phase: phase as i32, reason, ..EndpointStatus::default() }
 }

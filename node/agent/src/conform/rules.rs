@@ -3,168 +3,119 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use strum::VariantArray;
 
-/// A protocol rule that node agents must follow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+/// A protocol rule that node agents must follow, in pod lifecycle order. `docs/novalet.md` describes each one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, VariantArray)]
 #[serde(rename_all = "snake_case")]
 pub enum Rule {
-    /// A stream begins with a snapshot.
     SnapshotFirst,
-    /// Revisions increase within a stream.
     RevisionsIncrease,
-    /// The epoch never decreases.
     EpochMonotonic,
-    /// The agent never closes a stream.
     StreamStaysOpen,
-    /// `live_slots` is the number of connected supervisors.
     LiveSlots,
-    /// Nothing is sent twice.
     NoDuplicates,
-    /// Endpoints pass the supervisor's validation.
     ValidEndpoints,
-    /// Each supervisor receives only its own endpoints.
     EndpointIsolation,
-    /// READY comes after HEALTHY.
     ReadyAfterHealthy,
-    /// READY never returns to PENDING, and DRAINING is final.
     StateMonotonic,
-    /// Identity, address, image and guest are immutable within a generation.
     ImmutableFields,
-    /// A restart increments the generation.
     GenerationsIncrease,
-    /// Every boot has a unique token.
     UniqueTokens,
-    /// A reconnect does not change any endpoint.
     StableOnReconnect,
-    /// DRAINING comes before the removal.
     DrainBeforeRemoval,
-    /// Removal waits for DRAINED or for the drain timeout.
     RemovedWhenDrained,
-    /// An address belongs to one pod at a time and has a cooldown between pods.
     IpCooldown,
 }
 
-/// A rule's title, the remedy for a violation, and the action that exercises it.
-struct RuleText {
-    title: &'static str,
-    remedy: &'static str,
-    trigger: &'static str,
-}
-
-const fn rule_text(title: &'static str, remedy: &'static str, trigger: &'static str) -> RuleText {
-    RuleText { title, remedy, trigger }
-}
-
 impl Rule {
-    /// All rules, in pod lifecycle order.
-    pub const ALL: [Self; 17] = [
-        Self::SnapshotFirst,
-        Self::RevisionsIncrease,
-        Self::EpochMonotonic,
-        Self::StreamStaysOpen,
-        Self::LiveSlots,
-        Self::NoDuplicates,
-        Self::ValidEndpoints,
-        Self::EndpointIsolation,
-        Self::ReadyAfterHealthy,
-        Self::StateMonotonic,
-        Self::ImmutableFields,
-        Self::GenerationsIncrease,
-        Self::UniqueTokens,
-        Self::StableOnReconnect,
-        Self::DrainBeforeRemoval,
-        Self::RemovedWhenDrained,
-        Self::IpCooldown,
-    ];
-
-    fn text(self) -> RuleText {
+    /// Returns the rule's title, the remedy for a violation, and the action that exercises the rule.
+    fn text(self) -> (&'static str, &'static str, &'static str) {
         const PLACE_POD: &str = "place a pod";
         const RESTART_POD: &str = "restart a pod";
         const REMOVE_POD: &str = "remove a pod";
         match self {
-            Self::SnapshotFirst => rule_text(
+            Self::SnapshotFirst => (
                 "a stream begins with a snapshot",
                 "send a snapshot of all endpoints first, even if it is empty",
                 "connect",
             ),
-            Self::RevisionsIncrease => rule_text(
+            Self::RevisionsIncrease => (
                 "revisions increase within a stream",
                 "increment the revision on every table change and send it with the update",
                 PLACE_POD,
             ),
-            Self::EpochMonotonic => rule_text(
+            Self::EpochMonotonic => (
                 "the epoch never decreases",
                 "persist the epoch or derive it from the agent's start time; increase it when generations are reset",
                 "connect",
             ),
-            Self::StreamStaysOpen => rule_text(
+            Self::StreamStaysOpen => (
                 "the agent never closes a stream",
                 "keep the stream open until the supervisor closes it, and accept every kind of acknowledgement",
                 "use --scenario lost-stream or restart",
             ),
-            Self::LiveSlots => rule_text(
+            Self::LiveSlots => (
                 "live_slots is the number of connected supervisors",
                 "send all supervisors a snapshot when one connects or disconnects, since they divide limits \
                  by this count",
                 PLACE_POD,
             ),
-            Self::NoDuplicates => rule_text(
-                "nothing is sent twice",
-                "send an endpoint only when it changes, and its removal only once",
-                PLACE_POD,
-            ),
-            Self::ValidEndpoints => rule_text(
+            Self::NoDuplicates => {
+                ("nothing is sent twice", "send an endpoint only when it changes, and its removal only once", PLACE_POD)
+            }
+            Self::ValidEndpoints => (
                 "endpoints are valid",
                 "correct the field; a supervisor would respond REJECTED with this reason",
                 PLACE_POD,
             ),
-            Self::EndpointIsolation => rule_text(
+            Self::EndpointIsolation => (
                 "a supervisor receives only its own endpoints",
                 "send dedicated endpoints to the supervisor of their workload, and shared ones to all others",
                 PLACE_POD,
             ),
-            Self::ReadyAfterHealthy => rule_text(
+            Self::ReadyAfterHealthy => (
                 "READY comes after HEALTHY",
                 "set READY only after a supervisor reports HEALTHY for this generation, meaning that it has \
                  reached the app and has its SVID",
                 PLACE_POD,
             ),
-            Self::StateMonotonic => rule_text(
+            Self::StateMonotonic => (
                 "states only advance within a generation",
                 "increment the generation to start over",
                 "place a pod, and wait until it is READY",
             ),
-            Self::ImmutableFields => rule_text(
+            Self::ImmutableFields => (
                 "identity, address, image and guest are immutable within a generation",
                 "drain the pod, then send the change with a higher generation",
                 "place a pod, and wait until it is READY",
             ),
-            Self::GenerationsIncrease => rule_text(
+            Self::GenerationsIncrease => (
                 "a restart increments the generation",
                 "count the boots of each pod and persist the count",
                 RESTART_POD,
             ),
-            Self::UniqueTokens => rule_text(
+            Self::UniqueTokens => (
                 "every boot has a unique token",
                 "generate 16 random bytes for each boot and pass them to the guest and the supervisor",
                 RESTART_POD,
             ),
-            Self::StableOnReconnect => rule_text(
+            Self::StableOnReconnect => (
                 "a reconnect does not change endpoints",
                 "leave pods unchanged when a supervisor disconnects or reconnects",
                 "use --scenario lost-stream or restart while a pod is placed",
             ),
-            Self::DrainBeforeRemoval => rule_text(
+            Self::DrainBeforeRemoval => (
                 "DRAINING comes before removal",
                 "set DRAINING first, since removal aborts connections immediately",
                 REMOVE_POD,
             ),
-            Self::RemovedWhenDrained => rule_text(
+            Self::RemovedWhenDrained => (
                 "removal waits for DRAINED",
                 "remove the endpoint once every connected supervisor reports DRAINED or the drain timeout expires",
                 REMOVE_POD,
             ),
-            Self::IpCooldown => rule_text(
+            Self::IpCooldown => (
                 "an address has a cooldown before reuse",
                 "delay reuse of the address after removal, since callers of the old pod may still dial it",
                 "remove a pod, then place another one on its address",
@@ -186,8 +137,9 @@ impl RuleResults {
         }
     }
 
+    /// Returns whether every rule has been exercised at least once.
     pub(super) fn is_complete(&self) -> bool {
-        self.0.len() == Rule::ALL.len()
+        self.0.len() == Rule::VARIANTS.len()
     }
 
     pub(super) fn has_violation(&self) -> bool {
@@ -196,7 +148,7 @@ impl RuleResults {
 
     pub(super) fn verdicts(&self) -> Vec<Verdict> {
         let verdict = |rule: Rule| {
-            let RuleText { title, remedy, trigger } = rule.text();
+            let (title, remedy, trigger) = rule.text();
             let (outcome, observed, remedy) = match self.0.get(&rule) {
                 None => (Outcome::NotExercised, String::new(), trigger),
                 Some(None) => (Outcome::Passed, String::new(), ""),
@@ -204,7 +156,7 @@ impl RuleResults {
             };
             Verdict { rule, title, outcome, observed, remedy }
         };
-        Rule::ALL.into_iter().map(verdict).collect()
+        Rule::VARIANTS.iter().copied().map(verdict).collect()
     }
 }
 
@@ -216,7 +168,6 @@ pub enum Outcome {
     Passed,
     /// The rule was violated at least once.
     Failed,
-    /// The rule was never exercised.
     NotExercised,
 }
 
@@ -241,7 +192,7 @@ mod tests {
     fn documents_every_rule() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/novalet.md");
         let page = std::fs::read_to_string(page).unwrap();
-        for rule in Rule::ALL {
+        for rule in Rule::VARIANTS {
             let name = serde_json::to_value(rule).unwrap();
             let name = name.as_str().unwrap();
             assert!(page.contains(&format!("| `{name}` |")), "{name} is not in docs/novalet.md");

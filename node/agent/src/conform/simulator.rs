@@ -9,11 +9,11 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
 use super::check::Checker;
-use super::options::{ConformOptions, Scenario};
 use super::responses;
 use super::rules::Verdict;
 use super::stream::{StreamEvent, SyncStream};
 use super::view::Expectations;
+use super::{ConformOptions, Scenario};
 
 /// Time without messages after which the agent is considered idle.
 const IDLE_THRESHOLD: Duration = Duration::from_millis(500);
@@ -48,8 +48,9 @@ pub(super) struct Simulator<'a> {
     scheduled: Vec<ScheduledStatus>,
     opened: u64,
     start: Instant,
-    /// Time of the last message, and of the last connect or disconnect.
-    last_activity: (Instant, Instant),
+    last_message: Instant,
+    /// Time of the last connect or disconnect.
+    last_step: Instant,
 }
 
 impl<'a> Simulator<'a> {
@@ -65,7 +66,8 @@ impl<'a> Simulator<'a> {
             scheduled: Vec::new(),
             opened: 0,
             start: now,
-            last_activity: (now, now),
+            last_message: now,
+            last_step: now,
         }
     }
 
@@ -74,13 +76,8 @@ impl<'a> Simulator<'a> {
         let deadline = self.start + Duration::from_secs(self.options.seconds);
         self.connect(0).await?;
         while Instant::now() < deadline && !self.is_finished() {
-            let next = self
-                .scheduled
-                .iter()
-                .map(|entry| entry.at)
-                .chain([deadline, Instant::now() + IDLE_THRESHOLD])
-                .min()
-                .unwrap_or(deadline);
+            let idle_at = deadline.min(Instant::now() + IDLE_THRESHOLD);
+            let next = self.scheduled.iter().map(|entry| entry.at).fold(idle_at, Instant::min);
             tokio::select! {
                 // Process updates that have already arrived before sending the next status.
                 biased;
@@ -94,16 +91,16 @@ impl<'a> Simulator<'a> {
         for slot in std::mem::take(&mut self.streams).into_keys() {
             self.checker.on_disconnect(slot, None);
         }
-        Ok(self.checker.verdicts())
+        Ok(self.checker.results.verdicts())
     }
 
     fn is_finished(&self) -> bool {
-        (self.options.fail_fast && self.checker.has_violation())
-            || (self.steps.is_empty() && self.checker.is_complete())
+        (self.options.fail_fast && self.checker.results.has_violation())
+            || (self.steps.is_empty() && self.checker.results.is_complete())
     }
 
     async fn connect(&mut self, slot: u32) -> anyhow::Result<()> {
-        self.last_activity.1 = Instant::now();
+        self.last_step = Instant::now();
         let stream = SyncStream::open(self.options, slot, self.opened + 1, self.events.0.clone()).await?;
         self.opened += 1;
         self.checker.on_connect(slot);
@@ -121,7 +118,7 @@ impl<'a> Simulator<'a> {
     fn disconnect(&mut self, slot: u32, by_agent: Option<String>) {
         if self.streams.remove(&slot).is_some() {
             self.scheduled.retain(|entry| entry.slot != slot);
-            self.last_activity.1 = Instant::now();
+            self.last_step = Instant::now();
             self.checker.on_disconnect(slot, by_agent);
         }
     }
@@ -132,7 +129,7 @@ impl<'a> Simulator<'a> {
             // The event belongs to a stream that has since been closed.
             return;
         }
-        self.last_activity.0 = Instant::now();
+        self.last_message = Instant::now();
         match result {
             Ok(update) => self.respond(slot, &update).await,
             Err(status) => {
@@ -153,11 +150,8 @@ impl<'a> Simulator<'a> {
             self.scheduled.retain(|entry| {
                 entry.slot != slot || statuses.iter().all(|(_, status)| status.pod_uid != entry.status.pod_uid)
             });
-            self.scheduled.extend(statuses.into_iter().map(|(delay, status)| ScheduledStatus {
-                at: now + delay,
-                slot,
-                status,
-            }));
+            let schedule = |(delay, status)| ScheduledStatus { at: now + delay, slot, status };
+            self.scheduled.extend(statuses.into_iter().map(schedule));
         }
         if let Some(stream) = self.streams.get(&slot) {
             stream.send(Kind::Applied(Applied { revision: update.revision })).await;
@@ -166,11 +160,9 @@ impl<'a> Simulator<'a> {
 
     async fn send_due_statuses(&mut self) {
         let now = Instant::now();
-        let (due, later): (Vec<ScheduledStatus>, Vec<ScheduledStatus>) =
-            std::mem::take(&mut self.scheduled).into_iter().partition(|entry| entry.at <= now);
-        self.scheduled = later;
+        let due: Vec<_> = self.scheduled.extract_if(.., |entry| entry.at <= now).collect();
         for ScheduledStatus { slot, status, .. } in due {
-            self.last_activity.0 = now;
+            self.last_message = now;
             // Record before sending, since the agent may react immediately.
             self.checker.on_status(slot, &status);
             if let Some(stream) = self.streams.get(&slot) {
@@ -183,10 +175,10 @@ impl<'a> Simulator<'a> {
     async fn advance(&mut self) {
         let require_ready =
             !self.options.scenario.iter().any(|scenario| matches!(scenario, Scenario::NoSvid | Scenario::NeverHealthy));
-        let is_idle = self.scheduled.is_empty() && self.last_activity.0.elapsed() >= IDLE_THRESHOLD;
+        let is_idle = self.scheduled.is_empty() && self.last_message.elapsed() >= IDLE_THRESHOLD;
         let is_settled = is_idle && self.checker.is_settled(require_ready);
         // Never time out while there are no pods, since there is nothing to observe yet.
-        if !is_settled && (self.last_activity.1.elapsed() < SETTLE_TIMEOUT || !self.checker.has_pods()) {
+        if !is_settled && (self.last_step.elapsed() < SETTLE_TIMEOUT || !self.checker.has_pods()) {
             return;
         }
         self.checker.check_live_slots();

@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use super::options::ConformOptions;
+use super::ConformOptions;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum message size in bytes, the same as the supervisor's.
@@ -46,17 +46,14 @@ impl SyncStream {
         number: u64,
         events: mpsc::Sender<StreamEvent>,
     ) -> anyhow::Result<Self> {
-        let socket = options.control_socket.clone();
+        let socket = &options.control_socket;
         let uid = options.agent_uid.unwrap_or_else(|| nix::unistd::geteuid().as_raw());
         let connector = UnixConnector::new(socket.clone(), uid, "set --agent-uid to the agent's user");
         let channel = Endpoint::from_static("http://novalet.invalid").connect_timeout(CONNECT_TIMEOUT);
         let channel = channel.connect_with_connector(connector).await;
-        let channel = channel.with_context(|| {
-            format!(
-                "failed to connect to the agent at {}: start it, and set --control-socket to its socket",
-                socket.display()
-            )
-        })?;
+        let remedy = "start it, and set --control-socket to its socket";
+        let channel =
+            channel.with_context(|| format!("failed to connect to the agent at {}: {remedy}", socket.display()))?;
         let (acks, outgoing) = mpsc::channel(ACK_QUEUE_CAPACITY);
         let hello = Hello {
             instance: format!("conform-{number}"),

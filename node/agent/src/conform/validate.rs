@@ -21,21 +21,18 @@ pub(super) fn diagnostics(endpoint: &Endpoint) -> String {
             errors.push(format!("{reason}: {message}"));
         }
     };
-    record("bad_pod_uid", PodUid::new(endpoint.pod_uid.as_str()).map(drop).map_err(Into::into));
-    record("bad_workload", nova_model::parse_workload_id(&endpoint.workload_id).map(drop).map_err(Into::into));
+    record("bad_pod_uid", check(PodUid::new(endpoint.pod_uid.as_str())));
+    record("bad_workload", check(nova_model::parse_workload_id(&endpoint.workload_id)));
     record("bad_spiffe_id", check_identity(endpoint));
     record("bad_ip", check_addresses(endpoint));
     if socket.is_none() {
-        record("bad_token", nova_model::parse_boot_token(&endpoint.boot_token).map(drop).map_err(Into::into));
+        record("bad_token", check(nova_model::parse_boot_token(&endpoint.boot_token)));
     }
     record("bad_image", check_image(&endpoint.image_digest));
     record("bad_state", require(endpoint.state() != State::Unspecified, "state is not PENDING, READY or DRAINING"));
     let is_known = ["shared", "dedicated"].contains(&endpoint.isolation.as_str());
     record("unknown_isolation", require(is_known, "isolation is neither shared nor dedicated"));
-    let credentials = endpoint
-        .credentials
-        .iter()
-        .try_for_each(|name| nova_model::parse_credential_name(name).map(drop).map_err(Into::into));
+    let credentials = endpoint.credentials.iter().try_for_each(|name| check(nova_model::parse_credential_name(name)));
     record("bad_credential", credentials);
     for port in &endpoint.ports {
         record("bad_port", check_port(port));
@@ -46,19 +43,18 @@ pub(super) fn diagnostics(endpoint: &Endpoint) -> String {
     let is_unique = names.len() == endpoint.ports.len() && numbers.len() == endpoint.ports.len();
     record("duplicate_port", require(is_unique, "two ports have the same name or number"));
     match &endpoint.backend {
-        Some(Backend::VsockCid(cid)) => {
-            record("bad_cid", nova_model::Backend::vsock(*cid).map(drop).map_err(Into::into))
-        }
-        Some(Backend::Hybrid(hybrid)) => {
-            record("bad_socket", nova_model::parse_socket_file(&hybrid.file).map(drop).map_err(Into::into));
-        }
-        Some(Backend::Uds(uds)) => {
-            record("bad_socket", SocketFile::new(&uds.file).map(drop).map_err(Into::into));
-        }
+        Some(Backend::VsockCid(cid)) => record("bad_cid", check(nova_model::Backend::vsock(*cid))),
+        Some(Backend::Hybrid(hybrid)) => record("bad_socket", check(nova_model::parse_socket_file(&hybrid.file))),
+        Some(Backend::Uds(uds)) => record("bad_socket", check(SocketFile::new(&uds.file))),
         // The backend may be added after the endpoint, but must be present by READY.
         None => record("waiting_for_backend", require(endpoint.state() != State::Ready, "READY without a guest")),
     }
     errors.join("; ")
+}
+
+/// Discards the value of a successful parse.
+fn check<T>(parsed: Result<T, impl Into<anyhow::Error>>) -> anyhow::Result<()> {
+    parsed.map(drop).map_err(Into::into)
 }
 
 fn require(condition: bool, message: &str) -> anyhow::Result<()> {
@@ -78,13 +74,13 @@ fn check_addresses(endpoint: &Endpoint) -> anyhow::Result<()> {
     let first = nova_model::parse_pod_ip(&endpoint.workload_ip)?;
     match endpoint.additional_ips.as_slice() {
         [] => Ok(()),
-        [other] => Ok(nova_model::parse_other_pod_ip(Some(first), other).map(drop)?),
+        [other] => check(nova_model::parse_other_pod_ip(Some(first), other)),
         _ => bail!("additional_ips has more than one address"),
     }
 }
 
 fn check_image(digest: &str) -> anyhow::Result<()> {
-    if digest.is_empty() { Ok(()) } else { Ok(ImageDigest::new(digest).map(drop)?) }
+    if digest.is_empty() { Ok(()) } else { check(ImageDigest::new(digest)) }
 }
 
 /// Checks a port's target. `socket` is the backend socket of an app on the node.

@@ -69,7 +69,6 @@ pub(super) struct CheckContext<'a> {
 }
 
 impl SlotView {
-    /// Resets the per-stream state.
     pub(super) fn reset_stream(&mut self) {
         self.revision = None;
     }
@@ -89,10 +88,9 @@ impl SlotView {
         match self.revision {
             None => {
                 let is_snapshot = matches!(op, Some(Op::Snapshot(_)));
-                cx.results.record(
-                    Rule::SnapshotFirst,
-                    (!is_snapshot).then(|| format!("first message (revision {revision}) is not a snapshot")),
-                );
+                let violation =
+                    (!is_snapshot).then(|| format!("first message (revision {revision}) is not a snapshot"));
+                cx.results.record(Rule::SnapshotFirst, violation);
             }
             Some(last) => {
                 let violation = (*revision <= last).then(|| format!("revision {revision} followed {last}"));
@@ -177,7 +175,7 @@ impl SlotView {
         }
         let was_ready = same_boot.is_some_and(|tracked| tracked.endpoint.state() == State::Ready);
         if endpoint.state() == State::Ready && !was_ready && !is_first {
-            let is_healthy = cx.reports.healthy.contains(&boot_of(endpoint));
+            let is_healthy = cx.reports.healthy.contains(&(endpoint.pod_uid.clone(), endpoint.generation));
             let violation = (!is_healthy).then(|| format!("{} became READY before any HEALTHY", label(endpoint)));
             cx.results.record(Rule::ReadyAfterHealthy, violation);
         }
@@ -282,10 +280,6 @@ fn reconnect_violation(before: &Endpoint, after: &Endpoint) -> Option<String> {
         return None;
     };
     Some(format!("{} {change}", label(after)))
-}
-
-fn boot_of(endpoint: &Endpoint) -> BootKey {
-    (endpoint.pod_uid.clone(), endpoint.generation)
 }
 
 fn ips(endpoint: &Endpoint) -> impl Iterator<Item = &str> {

@@ -16,7 +16,6 @@ use crate::placement::Placement;
 pub(super) enum ProtocolError {
     #[error("the stream does not start with a snapshot")]
     NoSnapshot,
-    /// The revision did not increase.
     #[error("revision {received} follows {last}; revisions must increase within a stream")]
     Revision { last: u64, received: u64 },
     /// The operation is missing or unknown to this version. Continuing would silently drop it.
@@ -59,7 +58,6 @@ impl AssignmentState {
         Self { placed, ..Self::default() }
     }
 
-    /// Resets the per-stream state.
     pub(super) fn reset_stream(&mut self) {
         self.revision = None;
     }
@@ -129,10 +127,7 @@ impl NodeCapabilities<'_> {
         if placement.endpoint.image.is_some() && !self.has_syscalls {
             let detail = "the pod requires a syscall profile, but this node has no syscall supervisor: start one, and \
                  pass its configuration with --syscalls";
-            return Some(MissingCapability {
-                failure: FailureReason::SyscallProfileMissing,
-                message: detail.to_owned(),
-            });
+            return Some(MissingCapability { failure: FailureReason::SyscallProfileMissing, message: detail.into() });
         }
         None
     }
@@ -224,16 +219,13 @@ mod tests {
         let mut assigned = AssignmentState::default();
         assigned.apply(snapshot(vec![pod("a", 1)])).unwrap();
         let (before, _) = assigned.partition(&HEALTHY_NODE);
-        let mut invalid = pod("a", 1);
-        invalid.tenant = "T".into();
-        assigned.apply(assign(2, invalid)).unwrap();
+        let invalid = PodAssignment { tenant: "T".into(), ..pod("a", 1) };
+        assigned.apply(assign(2, invalid.clone())).unwrap();
         let (after, rejected) = assigned.partition(&HEALTHY_NODE);
         assert_eq!(after, before);
         assert_eq!(rejected[0].failure, FailureReason::InvalidSpec);
         // The same holds for a pod placed by a previous agent.
         let mut next = AssignmentState::new(before.clone());
-        let mut invalid = pod("a", 1);
-        invalid.tenant = "T".into();
         next.apply(snapshot(vec![invalid])).unwrap();
         assert_eq!(next.partition(&HEALTHY_NODE).0, before);
     }

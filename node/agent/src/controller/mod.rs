@@ -6,7 +6,6 @@
 //! While the controller is unreachable the last assignments stay in effect, even across an agent restart.
 
 mod assigned;
-mod options;
 mod report;
 mod spec;
 
@@ -16,6 +15,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clap::Args;
 use nova_daemon::backoff::Backoff;
 use nova_daemon::error_chain;
 use nova_daemon::grpc::UnixConnector;
@@ -28,7 +28,6 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
-pub(crate) use self::options::ControllerOptions;
 use crate::agent::Agent;
 use crate::capability::{LABEL, MissingCapability};
 use crate::placement::Placement;
@@ -49,6 +48,37 @@ const KEEP_ALIVE: Duration = Duration::from_secs(20);
 const MAX_MESSAGE_SIZE: usize = 32 * 1024 * 1024;
 /// Capacity of the outgoing report queue.
 const REPORT_QUEUE_CAPACITY: usize = 64;
+
+/// Options for receiving placements from a controller.
+#[derive(Debug, Clone, Args)]
+pub struct ControllerOptions {
+    /// Controller socket to get placements from, instead of --placements
+    #[arg(long, value_name = "SOCKET", requires = "node", conflicts_with = "placements")]
+    pub controller: Option<PathBuf>,
+    /// UID of the controller, if it is neither root nor the current user
+    ///
+    /// This user controls which workloads run on the node.
+    #[arg(long, value_name = "UID", requires = "controller")]
+    pub controller_uid: Option<u32>,
+    /// Node label to report to the controller (repeatable)
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_label, requires = "controller")]
+    pub node_label: Vec<(String, String)>,
+    /// Time before a pod that is not serving is reported as failed
+    ///
+    /// The agent keeps trying to start the pod afterwards.
+    #[arg(long, value_name = "MS", default_value_t = 120_000)]
+    pub start_timeout_ms: u64,
+}
+
+fn parse_label(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((name, _)) if name == LABEL => {
+            Err(format!("{name} is reserved: the agent sets it while the node can run workloads"))
+        }
+        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
+        _ => Err("expected NAME=VALUE, such as zone=a".to_owned()),
+    }
+}
 
 /// The reason the stream to the controller failed.
 #[derive(Debug, thiserror::Error)]

@@ -84,13 +84,9 @@ fn running_failure(slots: &[SlotEndpointStatus]) -> Option<FailureDetail> {
     if statuses.is_empty() && !slots.iter().any(|slot| slot.live) {
         return Some(no_supervisor());
     }
-    let is_unhealthy = |status: &&&EndpointStatus| status.phase() == EndpointPhase::Unhealthy;
     let is_serving = statuses.iter().any(|status| status.phase() == EndpointPhase::Serving);
-    statuses
-        .iter()
-        .find(is_unhealthy)
-        .filter(|_| !is_serving)
-        .map(|status| (failure_of(status), status_message(status)))
+    let unhealthy = statuses.iter().find(|status| status.phase() == EndpointPhase::Unhealthy)?;
+    (!is_serving).then(|| (failure_of(unhealthy), status_message(unhealthy)))
 }
 
 fn live_statuses(slots: &[SlotEndpointStatus]) -> Vec<&EndpointStatus> {
@@ -164,10 +160,9 @@ impl ReportTracker {
         for (pod_uid, last) in previous {
             self.starts.remove(&pod_uid);
             let state = PodState::Stopped as i32;
-            if last.state == state {
-                continue;
+            if last.state != state {
+                changes.push(PodReport { pod_uid, generation: last.generation, state, ..PodReport::default() });
             }
-            changes.push(PodReport { pod_uid, generation: last.generation, state, ..PodReport::default() });
         }
         changes
     }
@@ -179,20 +174,7 @@ mod tests {
     use crate::table::SlotKey;
 
     fn pod(phase: Phase) -> PodStatus {
-        PodStatus {
-            pod_uid: "a".into(),
-            workload: "a".into(),
-            tenant: "t".into(),
-            workload_ip: "10.64.3.21".into(),
-            generation: 1,
-            phase,
-            reason: String::new(),
-            failure: None,
-            socket: None,
-            pids: Vec::new(),
-            shared_dir: "/".into(),
-            private_dir: "/".into(),
-        }
+        PodStatus { pod_uid: "a".into(), generation: 1, phase, ..PodStatus::default() }
     }
 
     fn slot(number: u32, live: bool, phase: EndpointPhase, reason: &str) -> SlotEndpointStatus {
@@ -200,9 +182,10 @@ mod tests {
         SlotEndpointStatus { slot: SlotKey { dedicated: String::new(), slot: number }, live, status: Some(status) }
     }
 
-    fn state_and_reason(phase: Phase, slots: &[SlotEndpointStatus], is_late: bool) -> (PodState, String) {
+    #[track_caller]
+    fn assert_reports(phase: Phase, slots: &[SlotEndpointStatus], is_late: bool, expected: (PodState, &str)) {
         let report = report(&pod(phase), slots, is_late);
-        (report.state(), report.reason)
+        assert_eq!((report.state(), report.reason.as_str()), expected, "{phase:?}, late: {is_late}, {slots:?}");
     }
 
     #[test]
@@ -215,10 +198,7 @@ mod tests {
             (Phase::Draining, PodState::Terminating),
             (Phase::Stopped, PodState::Stopped),
         ] {
-            assert_eq!(
-                state_and_reason(phase, &[slot(0, true, EndpointPhase::Serving, "")], false),
-                (state, String::new())
-            );
+            assert_reports(phase, &[slot(0, true, EndpointPhase::Serving, "")], false, (state, ""));
         }
         let mut new = pod(Phase::Stopped);
         new.generation = 0;
@@ -237,44 +217,27 @@ mod tests {
         ] {
             let slots = [slot(0, true, phase, reason)];
             let expected = early.map_or((PodState::Creating, ""), |reason| (PodState::Failed, reason));
-            assert_eq!(
-                state_and_reason(Phase::Pending, &slots, false),
-                (expected.0, expected.1.to_owned()),
-                "{reason} before the timeout"
-            );
-            assert_eq!(
-                state_and_reason(Phase::Pending, &slots, true),
-                (PodState::Failed, late.to_owned()),
-                "{reason} after the timeout"
-            );
+            assert_reports(Phase::Pending, &slots, false, expected);
+            assert_reports(Phase::Pending, &slots, true, (PodState::Failed, late));
         }
         let disconnected = [slot(0, false, EndpointPhase::Healthy, "")];
-        assert_eq!(
-            state_and_reason(Phase::Pending, &disconnected, true),
-            (PodState::Failed, "supervisor_unavailable".to_owned())
-        );
+        assert_reports(Phase::Pending, &disconnected, true, (PodState::Failed, "supervisor_unavailable"));
         let other_slot =
             [slot(0, true, EndpointPhase::Waiting, "svid_timeout"), slot(1, true, EndpointPhase::Healthy, "")];
-        assert_eq!(state_and_reason(Phase::Pending, &other_slot, true), (PodState::Creating, String::new()));
+        assert_reports(Phase::Pending, &other_slot, true, (PodState::Creating, ""));
     }
 
     #[test]
     fn reports_unhealthy_pod_as_running() {
         let unhealthy = slot(0, true, EndpointPhase::Unhealthy, "upstream_timeout");
         let one = std::slice::from_ref(&unhealthy);
-        assert_eq!(state_and_reason(Phase::Running, one, false), (PodState::Running, "health_check_failed".to_owned()));
+        assert_reports(Phase::Running, one, false, (PodState::Running, "health_check_failed"));
         let other = [unhealthy.clone(), slot(1, true, EndpointPhase::Serving, "")];
-        assert_eq!(state_and_reason(Phase::Running, &other, false), (PodState::Running, String::new()));
+        assert_reports(Phase::Running, &other, false, (PodState::Running, ""));
         let full = [slot(0, true, EndpointPhase::Unhealthy, "audit_unavailable")];
-        assert_eq!(
-            state_and_reason(Phase::Running, &full, false),
-            (PodState::Running, "supervisor_unavailable".to_owned())
-        );
+        assert_reports(Phase::Running, &full, false, (PodState::Running, "supervisor_unavailable"));
         let disconnected = [slot(0, false, EndpointPhase::Serving, "")];
-        assert_eq!(
-            state_and_reason(Phase::Running, &disconnected, false),
-            (PodState::Running, "supervisor_unavailable".to_owned())
-        );
+        assert_reports(Phase::Running, &disconnected, false, (PodState::Running, "supervisor_unavailable"));
     }
 
     #[test]

@@ -101,7 +101,7 @@ mod tests {
             target_port: 8080,
             mode: "mtls".into(),
             protocol: "http".into(),
-            target_unix: String::new(),
+            ..Port::default()
         };
         let spec = ContainerSpec {
             runtime_class: "nova-runtime".into(),

@@ -11,8 +11,7 @@ use nova_daemon::files::{self, FileError};
 use serde_json::{Value, json};
 use tonic::body::Body;
 
-use crate::log_throttle;
-use crate::log_throttle::LogThrottle;
+use crate::log_throttle::{LogThrottle, truncate_for_log};
 use crate::table::EndpointTable;
 
 /// Request path prefix, followed by `<tenant>/<workload>/<name>`.
@@ -39,7 +38,7 @@ impl CredentialService {
             Some(path) => self.read(path),
             None => {
                 if self.log_throttle.should_log() {
-                    let (workload, path) = (&self.workload, log_throttle::truncate_for_log(path));
+                    let (workload, path) = (&self.workload, truncate_for_log(path));
                     tracing::warn!(workload, %method, path, "denied a dedicated supervisor's request for a credential outside its workload");
                 }
                 Err((StatusCode::FORBIDDEN, "permission denied: no pod of this workload lists it"))

@@ -87,23 +87,18 @@ mod tests {
     #[test]
     fn rejects_shared_uid_or_gid() {
         let check = |ids: &[&str]| {
-            let parse = |(ids, name): (&&str, &str)| {
-                format!("{name}={ids}:/run/{name}.sock").parse::<DedicatedInstance>().unwrap()
-            };
+            let parse = |(ids, name)| format!("{name}={ids}:/run/{name}.sock").parse().unwrap();
             let instances: Vec<DedicatedInstance> = ids.iter().zip(["a", "b"]).map(parse).collect();
             DedicatedInstance::check_unique_ids(&instances, &[1001], Some(2001))
-                .err()
-                .map(|error| error.to_string())
-                .unwrap_or_default()
         };
-        assert_eq!(check(&["1002:1002", "1003:1003"]), "");
+        check(&["1002:1002", "1003:1003"]).unwrap();
         for (ids, expected) in [
             (["1002:1002", "1002:1003"], "--dedicated b: user 1002"),
             (["1002:1002", "1003:1002"], "--dedicated b: group 1002"),
             (["1001:1002", "1003:1003"], "--dedicated a: user 1001"),
             (["1002:2001", "1003:1003"], "--dedicated a: group 2001"),
         ] {
-            assert!(check(&ids).starts_with(expected), "{ids:?}");
+            assert!(check(&ids).unwrap_err().to_string().starts_with(expected), "{ids:?}");
         }
     }
 }

@@ -10,7 +10,8 @@ use super::GuestError;
 const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The QEMU accelerator.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Accel {
     /// KVM if a test boot succeeds, otherwise TCG
     #[default]
@@ -22,15 +23,6 @@ pub enum Accel {
 }
 
 impl Accel {
-    /// Returns the accelerator's name.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Auto => "auto",
-            Self::Tcg => "tcg",
-            Self::Kvm => "kvm",
-        }
-    }
-
     /// Resolves [`Accel::Auto`] to an accelerator that boots `kernel`. Fails if the kernel is unreadable.
     pub(crate) fn resolve(self, qemu: &Path, kernel: &Path) -> Result<Self, GuestError> {
         if let Err(error) = std::fs::File::open(kernel) {
@@ -45,12 +37,11 @@ impl Accel {
         Ok(if works { Self::Kvm } else { Self::Tcg })
     }
 
-    pub(super) fn qemu_args(self) -> Vec<String> {
-        let args = match self {
+    pub(super) fn qemu_args(self) -> [&'static str; 4] {
+        match self {
             Self::Kvm => ["-accel", "kvm", "-cpu", "host"],
             Self::Tcg | Self::Auto => ["-accel", "tcg", "-cpu", "max"],
-        };
-        args.map(String::from).to_vec()
+        }
     }
 }
 

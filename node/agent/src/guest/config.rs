@@ -31,7 +31,6 @@ pub(crate) struct GuestConfig {
     pub workload_ip: String,
     /// The boot token as 32 hex digits.
     pub boot_token: String,
-    /// Transport to the host.
     pub link: Link,
     /// Host ports of the supervisor slots.
     pub host_ports: Vec<u32>,
@@ -39,15 +38,12 @@ pub(crate) struct GuestConfig {
     pub guest_port: u32,
     /// Whether to frame streams because the muxer does not propagate half-close.
     pub framed: bool,
-    /// Port of the HTTP proxy in the guest.
     pub proxy_port: u16,
     /// Ports and sockets that the supervisor may connect to.
     pub ingress: Vec<Ingress>,
-    /// Directory of the app's sockets.
     pub socket_dir: String,
     /// Upstreams that get a dedicated local listener.
     pub dependencies: Vec<Dependency>,
-    /// Directory of the egress sockets.
     pub egress_dir: String,
     /// Whether the app may send pings.
     pub icmp: bool,
@@ -61,13 +57,10 @@ pub(crate) struct GuestConfig {
     pub relay_uid: Option<u32>,
     /// UID of the app, or `None` if only UID 0 is mapped.
     pub app_uid: Option<u32>,
-    /// The app's command line.
     pub command: Vec<String>,
     /// Extra environment variables for the app.
     pub env: BTreeMap<String, String>,
-    /// Directory of the trusted CA certificates.
     pub trust_dir: String,
-    /// Path of the `nova-relay` binary.
     pub relay: String,
     /// Relay startup timeout, in seconds.
     pub ready_timeout_s: u32,
@@ -76,7 +69,6 @@ pub(crate) struct GuestConfig {
     /// Port of the node's syscall supervisor. If unset, the guest uses the default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub syscall_port: Option<u32>,
-    /// Path of the `nova-shim` binary.
     pub shim: String,
 }
 
@@ -178,9 +170,7 @@ impl GuestConfig {
 /// Settings that depend on the guest runtime.
 #[derive(Debug, Clone)]
 pub(crate) struct GuestEnvironment {
-    /// Transport to the host.
     pub link: Link,
-    /// Kernel modules to load.
     pub modules: Vec<String>,
     /// Whether `nova-init` is PID 1 of a VM.
     pub is_guest_init: bool,

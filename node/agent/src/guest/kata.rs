@@ -19,7 +19,7 @@ use anyhow::Context;
 use clap::Args;
 use nova_daemon::error_chain;
 use nova_kata::push::{PushOutcome, push};
-use nova_kata::shim::{DEFAULT_SHIM_DIRS, GuestLocation, ShimError, locate_in};
+use nova_kata::shim::{DEFAULT_SHIM_DIRS, GuestLocation, ShimError, locate};
 use serde_json::{Map, Value};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -95,7 +95,7 @@ impl KataGuests {
         };
         let deadline = Instant::now() + SANDBOX_TIMEOUT;
         let address = loop {
-            match self.locate(id).await {
+            match locate(&self.dirs, id).await {
                 Ok(address) => break address,
                 Err(ShimError::NotYet { .. }) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                 Err(error) => return Err(GuestError::Program(error_chain::format_error_chain(&error))),
@@ -112,26 +112,15 @@ impl KataGuests {
 
     /// Adopts a sandbox configured by a previous agent process.
     pub(super) async fn adopt(&self, id: &str) -> Result<Guest, GuestError> {
-        let address = self.locate(id).await?;
+        let address = locate(&self.dirs, id).await?;
         Ok(self.guest(id, address, Vec::new()))
-    }
-
-    async fn locate(&self, id: &str) -> Result<GuestLocation, ShimError> {
-        let dirs: Vec<&Path> = self.dirs.iter().map(PathBuf::as_path).collect();
-        locate_in(&dirs, id).await
     }
 
     fn guest(&self, id: &str, address: GuestLocation, config: Vec<u8>) -> Guest {
         let (kata, sandbox) = (self.clone(), id.to_owned());
-        let log = Path::new("the container runtime's log");
+        let monitor = |stop| async move { kata.watch(&sandbox, stop).await };
         // The agent owns no process here. The guest ends when its shim does.
-        let machine =
-            ManagedProcess::with_monitor(
-                "sandbox",
-                0,
-                log,
-                move |stop| async move { kata.watch(&sandbox, stop).await },
-            );
+        let machine = ManagedProcess::with_monitor("sandbox", 0, Path::new("the container runtime's log"), monitor);
         let ready_timeout_secs =
             self.settings.get("ready_timeout_s").and_then(Value::as_u64).unwrap_or(READY_TIMEOUT_S.into());
         let timeout = CONFIG_PUSH_TIMEOUT + Duration::from_secs(ready_timeout_secs);
@@ -145,7 +134,7 @@ impl KataGuests {
             if timeout(POLL_INTERVAL, &mut stop).await.is_ok() {
                 return "termination is left to the container runtime".to_owned();
             }
-            missed = if self.locate(id).await.is_ok() { 0 } else { missed + 1 };
+            missed = if locate(&self.dirs, id).await.is_ok() { 0 } else { missed + 1 };
         }
         "shim is not responding".to_owned()
     }

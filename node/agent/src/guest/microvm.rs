@@ -77,7 +77,7 @@ impl Microvm {
         options.accel = options.accel.resolve(&options.qemu, &options.kernel)?;
         options.kernel =
             readable_copy(&options.kernel, &run_dir.join("kernel")).map_err(io_error("copy", &options.kernel))?;
-        tracing::info!(accel = options.accel.name(), machine = ?options.machine, "microVM backend ready");
+        tracing::info!(accel = <&str>::from(options.accel), machine = ?options.machine, "microVM backend ready");
         Ok(Self { options, base })
     }
 
@@ -96,11 +96,7 @@ impl Microvm {
     }
 
     pub(super) async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
-        if boot.placement.guest.command.is_empty() {
-            return Err(GuestError::Placement(
-                "guest.command is empty: specify the program to run in the guest".into(),
-            ));
-        }
+        boot.require_command()?;
         let private_dir = &boot.dirs.private;
         let initrd = private_dir.join("initrd.cpio");
         self.base.write_with_pod_segment(&config_bytes(boot, self.guest_env())?, &initrd)?;
@@ -184,7 +180,7 @@ impl Microvm {
         args.extend(
             ["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none"].map(String::from),
         );
-        args.extend(self.options.accel.qemu_args());
+        args.extend(self.options.accel.qemu_args().map(String::from));
         args.extend(["-smp", "1", "-machine", machine, "-m"].map(String::from));
         args.push(memory.to_string());
         // The vhost-user backend maps guest memory, so it must be shared.

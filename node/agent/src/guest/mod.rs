@@ -11,14 +11,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use nova_images::ImageError;
 use nova_kata::shim::{GuestLocation, ShimError};
 
 pub use accel::Accel;
 pub use kata::{KataGuests, KataOptions};
 pub use microvm::{Microvm, MicrovmOptions, VsockBackend};
 pub use process::ProcessGuests;
-
-use nova_images::ImageError;
 
 use crate::children::{ChildRegistry, ManagedProcess, PodRecord, ProcessRecord};
 use crate::dirs;
@@ -46,7 +45,6 @@ pub enum GuestError {
     /// The placement requires a feature that this kind of guest lacks.
     #[error("{0}")]
     Placement(String),
-    /// A file needed to start guests has disappeared.
     #[error("cannot start guests: {0} is missing; reinstall it")]
     MissingFile(PathBuf),
     /// A process of a guest exited before it could be adopted.
@@ -55,7 +53,6 @@ pub enum GuestError {
     /// The Kata sandbox could not be located.
     #[error(transparent)]
     Sandbox(#[from] ShimError),
-    /// An I/O operation failed.
     #[error("cannot {operation} {path}: {source}")]
     Io { operation: &'static str, path: PathBuf, source: io::Error },
 }
@@ -123,7 +120,6 @@ pub enum GuestRuntime {
     None,
     /// A process tree in its own namespaces, behind the emulated muxer.
     Process(ProcessGuests),
-    /// A QEMU microVM.
     Microvm(Box<Microvm>),
     /// A Kata Containers VM started by the container runtime.
     Kata(KataGuests),
@@ -135,7 +131,6 @@ pub struct BootSpec<'a> {
     pub placement: &'a Placement,
     /// Boot token, newly generated for this boot.
     pub token: [u8; 16],
-    /// Ports of the guest link.
     pub ports: &'a LinkPorts,
     /// The pod's directories, already created.
     pub dirs: &'a PodDirs,
@@ -150,6 +145,14 @@ pub struct BootSpec<'a> {
 }
 
 impl BootSpec<'_> {
+    fn require_command(&self) -> Result<(), GuestError> {
+        if self.placement.guest.command.is_empty() {
+            let message = "guest.command is empty: specify the program to run in the guest";
+            return Err(GuestError::Placement(message.into()));
+        }
+        Ok(())
+    }
+
     /// Starts one of the guest's processes.
     fn launch(&self, name: &str, self_exe: &Path, launch: Launch, log: &str) -> Result<ManagedProcess, GuestError> {
         let (pods, pod_uid) = (&self.children.pods, self.placement.pod_uid());
@@ -175,20 +178,14 @@ impl GuestRuntime {
     ///
     /// A microVM's hybrid socket appears once it has booted. Containers are started externally.
     pub async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
-        if boot.placement.is_container() {
-            return Self::start_external(boot);
-        }
+        let is_container = boot.placement.is_container();
         match self {
-            Self::None => Self::start_external(boot),
-            Self::Process(process) => process.start(boot).await,
-            Self::Microvm(microvm) => microvm.start(boot).await,
-            Self::Kata(kata) => kata.start(boot).await,
+            Self::Process(process) if !is_container => process.start(boot).await,
+            Self::Microvm(microvm) if !is_container => microvm.start(boot).await,
+            Self::Kata(kata) if !is_container => kata.start(boot).await,
+            // The pod runs externally, and its relay needs only `guest.json`.
+            _ => process::write_config(boot, ProcessGuests::guest_env("/nova/link")).map(|()| Guest::default()),
         }
-    }
-
-    /// Writes `guest.json` for the relay of an externally run pod.
-    fn start_external(boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
-        process::write_config(boot, &ProcessGuests::guest_env("/nova/link")).map(|()| Guest::default())
     }
 
     /// Adopts the surviving parts of a guest recorded by a previous agent. The second value describes any part that is
@@ -221,10 +218,7 @@ impl GuestRuntime {
             Self::Process(process) => process.required_files(),
             Self::Microvm(microvm) => microvm.required_files(),
         };
-        match needed.iter().find(|path| !path.exists()) {
-            None => Ok(()),
-            Some(path) => Err(GuestError::MissingFile(path.to_path_buf())),
-        }
+        needed.into_iter().find(|path| !path.exists()).map_or(Ok(()), |path| Err(GuestError::MissingFile(path)))
     }
 
     /// Returns whether the agent allocates a CID for each boot, by which supervisors identify the guest.
@@ -298,6 +292,11 @@ impl Guest {
         }
     }
 
+    /// Lists the name and PID of each process for the event log.
+    pub(crate) fn describe_pids(&self) -> String {
+        self.pids().iter().map(|(name, pid)| format!("{name} {pid}")).collect::<Vec<_>>().join(", ")
+    }
+
     /// Returns the name and PID of each process.
     pub fn pids(&self) -> Vec<(&str, u32)> {
         let processes = self.children.iter().filter(|child| child.pid() != 0);
@@ -313,11 +312,8 @@ async fn wait_for_socket(path: &Path, child: &ManagedProcess) -> Result<(), Gues
             return Err(GuestError::Program(message));
         }
         if tokio::time::Instant::now() > deadline {
-            return Err(GuestError::Program(format!(
-                "timed out waiting for {} to create {}",
-                child.name(),
-                path.display()
-            )));
+            let message = format!("timed out waiting for {} to create {}", child.name(), path.display());
+            return Err(GuestError::Program(message));
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

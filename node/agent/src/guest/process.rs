@@ -2,14 +2,14 @@
 //! muxer.
 //!
 //! ```text
-//! <guest root>/<pod>/v.sock  <-- nova-agent mux -->  <run dir>/pods/<pod>/link  ==  /run/nova/link
-//! in the guest
+//! <guest root>/<pod>/v.sock  <-- nova-agent mux -->  <run dir>/pods/<pod>/link  ==  /run/nova/link in the guest
 //! ```
 //!
 //! The guest has a private `/run`, `/tmp` and `/etc/hosts` and cannot see the directories of the agent or other pods.
 //! Unlike a microVM, this is not a security boundary: the kernel and file system are shared with the host.
 
 use std::fs;
+use std::io::Write;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
@@ -58,15 +58,11 @@ impl ProcessGuests {
     }
 
     pub(super) async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
-        if boot.placement.guest.command.is_empty() {
-            return Err(GuestError::Placement(
-                "guest.command is empty: specify the program to run in the guest".into(),
-            ));
-        }
+        boot.require_command()?;
         let private_dir = &boot.dirs.private;
         let link = private_dir.join("link");
         create_link_dir(&link)?;
-        write_config(boot, &Self::guest_env(&format!("{GUEST_RUN}/link")))?;
+        write_config(boot, Self::guest_env(&format!("{GUEST_RUN}/link")))?;
         let socket = boot.dirs.shared.join(&boot.placement.socket_file);
         let mux = self.mux(&socket, &link, boot.ports).no_symlinks_in(&boot.dirs.shared);
         let mux = boot.launch("muxer", &self.self_exe, mux, "mux.log")?;
@@ -101,12 +97,11 @@ impl ProcessGuests {
 }
 
 /// Writes `guest.json` with mode 0600.
-pub(super) fn write_config(boot: &BootSpec<'_>, guest_env: &GuestEnvironment) -> Result<(), GuestError> {
-    use std::io::Write;
+pub(super) fn write_config(boot: &BootSpec<'_>, guest_env: GuestEnvironment) -> Result<(), GuestError> {
     let path = boot.dirs.private.join("guest.json");
     let _ = fs::remove_file(&path);
     let file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-    let bytes = config_bytes(boot, guest_env.clone())?;
+    let bytes = config_bytes(boot, guest_env)?;
     file.and_then(|mut file| file.write_all(&bytes)).map_err(io_error("write", &path))
 }
 
@@ -125,16 +120,12 @@ fn has_separate_users() -> bool {
 
 /// Returns whether a `uid_map` covers the relay and app UIDs.
 fn has_uids(map: &str) -> bool {
-    [RELAY_UID, APP_UID].iter().all(|uid| {
-        map.lines().any(|line| {
-            let mut numbers = line.split_whitespace().map(str::parse::<u64>);
-            let (Some(Ok(first)), Some(Ok(_)), Some(Ok(count))) = (numbers.next(), numbers.next(), numbers.next())
-            else {
-                return false;
-            };
-            (first..first.saturating_add(count)).contains(&u64::from(*uid))
-        })
-    })
+    let range = |line: &str| {
+        let mut numbers = line.split_whitespace().map(|number| number.parse::<u64>().ok());
+        let (first, _host_first, count) = (numbers.next()??, numbers.next()??, numbers.next()??);
+        Some(first..first.saturating_add(count))
+    };
+    [RELAY_UID, APP_UID].map(u64::from).iter().all(|uid| map.lines().filter_map(range).any(|range| range.contains(uid)))
 }
 
 #[cfg(test)]

@@ -3,8 +3,7 @@
 //!
 //! ```text
 //! nova-agent --spawn--> launch: PDEATHSIG, net namespace --exec--> muxer
-//! nova-agent --spawn--> launch: PDEATHSIG, net namespace, setuid, seccomp --exec--> QEMU,
-//! vhost-device-vsock
+//! nova-agent --spawn--> launch: PDEATHSIG, net namespace, setuid, seccomp --exec--> QEMU, vhost-device-vsock
 //! nova-agent --spawn--> launch: PDEATHSIG, net, mount and PID namespaces
 //!                          \--spawn--> PID 1: PDEATHSIG, mounts --exec--> nova-init
 //! nova-agent --spawn--> launch: PDEATHSIG, stays as monitor

@@ -19,10 +19,7 @@ impl Launch {
     pub(super) fn monitor_child(mut self, timeout: Option<Duration>) -> anyhow::Result<ExitCode> {
         self.inner = true;
         self.parent = Some(getpid().as_raw());
-        let mut signals = SigSet::empty();
-        for signal in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD, Signal::SIGALRM] {
-            signals.add(signal);
-        }
+        let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD, Signal::SIGALRM]);
         signals.thread_block().context("cannot block signals")?;
         let (mut parent_end, child_end) = UnixStream::pair().context("cannot create a socket pair")?;
         let mut child = Command::new(std::env::current_exe()?)
@@ -56,8 +53,7 @@ fn ping_parent() -> io::Result<()> {
 fn reply_to_ping(stream: &mut UnixStream) {
     // If the child dies first, its exit status reports the cause.
     let _ = stream.set_read_timeout(Some(Duration::from_secs(10)));
-    let mut ping = [0];
-    if stream.read_exact(&mut ping).is_ok() {
+    if stream.read_exact(&mut [0]).is_ok() {
         let _ = stream.write_all(b"!");
     }
 }

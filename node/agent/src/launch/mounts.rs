@@ -6,6 +6,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use nix::mount::{MsFlags, mount};
+use nix::sys::statvfs::{FsFlags, statvfs};
 
 use super::Mounts;
 
@@ -86,20 +87,14 @@ fn bind(from: &Path, to: &Path) -> anyhow::Result<()> {
 
 /// Returns the mount's locked flags, which a remount in a user namespace must preserve.
 fn locked_flags(path: &Path) -> anyhow::Result<MsFlags> {
-    use nix::sys::statvfs::{FsFlags, statvfs};
     let current = statvfs(path).context("cannot read mount flags")?.flags();
-    let mut locked = MsFlags::empty();
-    for (fs_flag, flag) in [
+    let flags = [
         (FsFlags::ST_NOSUID, MsFlags::MS_NOSUID),
         (FsFlags::ST_NODEV, MsFlags::MS_NODEV),
         (FsFlags::ST_NOEXEC, MsFlags::MS_NOEXEC),
         (FsFlags::ST_NOATIME, MsFlags::MS_NOATIME),
         (FsFlags::ST_NODIRATIME, MsFlags::MS_NODIRATIME),
         (FsFlags::ST_RELATIME, MsFlags::MS_RELATIME),
-    ] {
-        if current.contains(fs_flag) {
-            locked |= flag;
-        }
-    }
-    Ok(locked)
+    ];
+    Ok(flags.into_iter().filter(|(fs_flag, _)| current.contains(*fs_flag)).map(|(_, flag)| flag).collect())
 }

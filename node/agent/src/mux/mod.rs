@@ -51,9 +51,8 @@ impl Mux {
             // guest.
             let listener = listen_in_guest(&mux.guest.join(format!("host_{port}")))?;
             let target = PathBuf::from(format!("{}_{port}", mux.socket.display()));
-            tasks.spawn(accept(listener, Arc::clone(&permits), move |stream| {
-                forward_from_guest(stream, target.clone())
-            }));
+            let forward = move |stream| forward_from_guest(stream, target.clone());
+            tasks.spawn(accept(listener, Arc::clone(&permits), forward));
         }
         let listener = sockets::listen(&mux.socket, 0o660, None)?;
         tasks.spawn(accept(listener, permits, move |stream| forward_from_host(stream, mux.guest.clone())));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -16,6 +16,7 @@ use tokio::time::Instant;
 
 use crate::children::RecordStore;
 use crate::history::now_ms;
+use crate::lock;
 
 /// The node's IP lease table.
 #[derive(Debug)]
@@ -72,11 +73,7 @@ impl Ipam {
     /// Waits until `ip` is free and leases it to `pod`. The previous holder skips the cooldown.
     pub(crate) async fn acquire(&self, ip: IpAddr, pod: &str) {
         let mut changed = self.changed.subscribe();
-        loop {
-            let free_at = match self.try_acquire(ip, pod) {
-                Ok(()) => return,
-                Err(free_at) => free_at,
-            };
+        while let Err(free_at) = self.try_acquire(ip, pod) {
             tokio::select! {
                 _ = changed.changed() => {}
                 () = sleep_until(free_at) => {}
@@ -86,7 +83,7 @@ impl Ipam {
 
     /// Starts the cooldown of `ip` if `pod` holds it, and returns whether it did.
     pub(crate) fn release(&self, ip: IpAddr, pod: &str) -> bool {
-        let mut leases = self.lock();
+        let mut leases = lock(&self.leases);
         let held = leases.get(&ip) == Some(&Lease::Held(pod.to_owned()));
         if held {
             leases.insert(ip, Lease::Cooling { last: pod.to_owned(), until: Instant::now() + self.cooldown });
@@ -101,7 +98,7 @@ impl Ipam {
     /// Returns the addresses in cooldown and their remaining time.
     pub(crate) fn cooling(&self) -> Vec<(IpAddr, Duration)> {
         let now = Instant::now();
-        let leases = self.lock();
+        let leases = lock(&self.leases);
         let cooling = leases.iter().filter_map(|(ip, lease)| match lease {
             Lease::Cooling { until, .. } if *until > now => Some((*ip, *until - now)),
             _ => None,
@@ -114,7 +111,7 @@ impl Ipam {
     /// # Errors
     /// Returns the end of the cooldown, or `None` if another pod holds the address.
     pub(crate) fn try_acquire(&self, ip: IpAddr, pod: &str) -> Result<(), Option<Instant>> {
-        let mut leases = self.lock();
+        let mut leases = lock(&self.leases);
         match leases.get(&ip) {
             Some(Lease::Held(holder)) if holder != pod => return Err(None),
             Some(Lease::Cooling { last, until }) if last != pod && *until > Instant::now() => return Err(Some(*until)),
@@ -130,10 +127,6 @@ impl Ipam {
     fn persist(&self, ip: IpAddr, pod: &str, cooldown_until_ms: Option<u64>) {
         self.records.update(&ip.to_string(), |record| *record = LeaseRecord { pod: pod.to_owned(), cooldown_until_ms });
     }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<IpAddr, Lease>> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 async fn sleep_until(free_at: Option<Instant>) {
@@ -148,36 +141,33 @@ mod tests {
     use super::*;
 
     const COOLDOWN: Duration = Duration::from_millis(80);
+    const IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 64, 3, 11));
 
     fn ipam(cooldown: Duration) -> (Ipam, tempfile::TempDir) {
         let dir = tempfile::tempdir().unwrap();
         (Ipam::open(cooldown, dir.path()).unwrap(), dir)
     }
 
-    fn ip() -> IpAddr {
-        IpAddr::from([10, 64, 3, 11])
-    }
-
     #[tokio::test]
     async fn reassigns_address_after_cooldown() {
         let (ipam, _dir) = ipam(COOLDOWN);
-        ipam.acquire(ip(), "old").await;
-        assert_eq!(ipam.try_acquire(ip(), "new"), Err(None), "still held");
+        ipam.acquire(IP, "old").await;
+        assert_eq!(ipam.try_acquire(IP, "new"), Err(None), "still held");
         let start = Instant::now();
-        assert!(ipam.release(ip(), "old"));
-        ipam.acquire(ip(), "new").await;
+        assert!(ipam.release(IP, "old"));
+        ipam.acquire(IP, "new").await;
         assert!(start.elapsed() >= COOLDOWN);
     }
 
     #[tokio::test]
     async fn only_holder_releases_and_skips_cooldown() {
         let (ipam, _dir) = ipam(Duration::from_hours(1));
-        ipam.acquire(ip(), "pod").await;
-        assert!(!ipam.release(ip(), "other"));
+        ipam.acquire(IP, "pod").await;
+        assert!(!ipam.release(IP, "other"));
         assert!(ipam.cooling().is_empty());
-        assert!(ipam.release(ip(), "pod"));
+        assert!(ipam.release(IP, "pod"));
         assert_eq!(ipam.cooling().len(), 1);
-        assert_eq!(ipam.try_acquire(ip(), "pod"), Ok(()));
+        assert_eq!(ipam.try_acquire(IP, "pod"), Ok(()));
     }
 
     #[tokio::test]
@@ -187,19 +177,16 @@ mod tests {
         let open = |cooldown| Ipam::open(cooldown, dir.path()).unwrap();
         let first = open(long);
         let other = IpAddr::from([10, 64, 3, 12]);
-        first.try_acquire(ip(), "in use").unwrap();
+        first.try_acquire(IP, "in use").unwrap();
         first.try_acquire(other, "gone").unwrap();
         assert!(first.release(other, "gone"));
         drop(first);
         let next = open(long);
-        assert!(next.try_acquire(ip(), "new").is_err(), "the previous holder may have just exited");
+        assert!(next.try_acquire(IP, "new").is_err(), "the previous holder may have just exited");
         assert!(next.try_acquire(other, "new").is_err());
-        assert_eq!(next.try_acquire(ip(), "in use"), Ok(()), "the previous holder keeps its address");
-        assert!(next.release(ip(), "in use"));
-        assert_eq!(
-            open(Duration::ZERO).try_acquire(ip(), "new"),
-            Ok(()),
-            "stored cooldowns are clamped to the current setting"
-        );
+        assert_eq!(next.try_acquire(IP, "in use"), Ok(()), "the previous holder keeps its address");
+        assert!(next.release(IP, "in use"));
+        let uncooled = open(Duration::ZERO);
+        assert_eq!(uncooled.try_acquire(IP, "new"), Ok(()), "stored cooldowns are clamped to the current setting");
     }
 }

@@ -35,7 +35,6 @@ pub enum RouteError {
     /// Entering the namespace or opening the netlink socket failed.
     #[error("cannot enter the supervisor's network namespace: set --supervisor-netns")]
     Namespace(#[source] io::Error),
-    /// The kernel rejected the netlink request.
     #[error("kernel rejected the local route: the agent needs CAP_NET_ADMIN in that namespace, and lo must be up")]
     Kernel(#[source] rtnetlink::Error),
 }
@@ -47,42 +46,37 @@ impl Routes {
     /// # Errors
     /// Fails if the namespace cannot be entered or the kernel rejects the route.
     pub async fn add(&self, ip: IpAddr, network: Option<DedicatedNetwork>) -> Result<bool, RouteError> {
-        self.change(ip, network, RouteChange::Add).await
+        self.change(ip, network, RouteOp::Add).await
     }
 
     /// Removes the route and returns whether it existed.
     pub async fn remove(&self, ip: IpAddr, network: Option<DedicatedNetwork>) -> Result<bool, RouteError> {
-        self.change(ip, network, RouteChange::Remove).await
+        self.change(ip, network, RouteOp::Remove).await
     }
 
-    async fn change(
-        &self,
-        ip: IpAddr,
-        network: Option<DedicatedNetwork>,
-        change: RouteChange,
-    ) -> Result<bool, RouteError> {
+    async fn change(&self, ip: IpAddr, network: Option<DedicatedNetwork>, op: RouteOp) -> Result<bool, RouteError> {
         let Self::External(shared) = self else { return Ok(false) };
         let namespace = network.map(DedicatedNetwork::namespace).or_else(|| shared.clone());
         let (result_tx, result) = tokio::sync::oneshot::channel();
         // `setns` affects the whole thread, so use a disposable one.
         std::thread::spawn(move || {
-            let _ = result_tx.send(apply_in_namespace(namespace, ip, change));
+            let _ = result_tx.send(apply_in_namespace(namespace, ip, op));
         });
         result.await.unwrap_or_else(|_| Err(RouteError::Namespace(io::ErrorKind::BrokenPipe.into())))
     }
 }
 
 #[derive(Clone, Copy)]
-enum RouteChange {
+enum RouteOp {
     Add,
     Remove,
 }
 
-fn apply_in_namespace(namespace: Option<PathBuf>, ip: IpAddr, change: RouteChange) -> Result<bool, RouteError> {
+fn apply_in_namespace(namespace: Option<PathBuf>, ip: IpAddr, op: RouteOp) -> Result<bool, RouteError> {
     if let Some(path) = namespace {
         let file = match File::open(path) {
             // The namespace is gone, and its routes with it.
-            Err(error) if error.kind() == io::ErrorKind::NotFound && matches!(change, RouteChange::Remove) => {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && matches!(op, RouteOp::Remove) => {
                 return Ok(false);
             }
             file => file.map_err(RouteError::Namespace)?,
@@ -93,9 +87,9 @@ fn apply_in_namespace(namespace: Option<PathBuf>, ip: IpAddr, change: RouteChang
     runtime.map_err(RouteError::Namespace)?.block_on(async {
         let (connection, netlink, _) = rtnetlink::new_connection().map_err(RouteError::Namespace)?;
         tokio::spawn(connection);
-        let (result, noop_errno) = match change {
-            RouteChange::Add => (netlink.route().add(route_message(ip)).execute().await, nix::errno::Errno::EEXIST),
-            RouteChange::Remove => (netlink.route().del(route_message(ip)).execute().await, nix::errno::Errno::ESRCH),
+        let (result, noop_errno) = match op {
+            RouteOp::Add => (netlink.route().add(route_message(ip)).execute().await, nix::errno::Errno::EEXIST),
+            RouteOp::Remove => (netlink.route().del(route_message(ip)).execute().await, nix::errno::Errno::ESRCH),
         };
         match result {
             Ok(()) => Ok(true),

@@ -17,6 +17,7 @@ use super::{DesiredState, Goal, Node, PodDirs};
 use crate::children::{PodRecord, ProcessRecord};
 use crate::guest::Guest;
 use crate::history::Step;
+use crate::lock;
 use crate::net::flows::DedicatedNetwork;
 use crate::placement::Placement;
 use crate::table::SlotKey;
@@ -56,9 +57,8 @@ impl Node {
             self.restore_generation(&pod_uid, record.generation);
             let desired = DesiredState::from_record(&pod_uid, record.placed.as_ref());
             let (guest, missing) = self.guests.adopt(&record).await;
-            match missing
-                .map_or_else(|| self.check_adoptable(&pod_uid, &record), |error| Err(format_error_chain(&error)))
-            {
+            let exited = missing.map(|error| format_error_chain(&error));
+            match exited.map_or_else(|| self.check_adoptable(&pod_uid, &record), Err) {
                 Ok((placement, token, published_state)) => {
                     // An externally started VM reports its own CID.
                     if let Some(cid) = guest.cid().or_else(|| record.boot.as_ref()?.cid) {
@@ -67,10 +67,8 @@ impl Node {
                     let routed = record.boot.is_some_and(|boot| boot.routed.is_some());
                     let generation = record.generation;
                     adopted.push(placement.clone());
-                    pods.push(desired.unwrap_or_else(|| DesiredState {
-                        goal: Goal::Removed,
-                        ..DesiredState::new(placement.clone())
-                    }));
+                    let removed = || DesiredState { goal: Goal::Removed, ..DesiredState::new(placement.clone()) };
+                    pods.push(desired.unwrap_or_else(removed));
                     self.adopt(AdoptedGuest { placement, guest, generation, token, published_state, routed });
                 }
                 Err(reason) => {
@@ -97,9 +95,8 @@ impl Node {
         let ports = self.link_ports(placement);
         let mut link =
             json!({"host": ports.host, "guest": ports.guest, "syscalls": ports.syscalls, "guests": self.guests.name()});
-        if let Some(network) =
-            self.managed_workload(placement).and_then(|workload| self.supervisors.network_of(workload))
-        {
+        let workload = self.managed_workload(placement);
+        if let Some(network) = workload.and_then(|workload| self.supervisors.network_of(workload)) {
             link[NETWORK_KEY] = json!(network);
         }
         link
@@ -117,8 +114,7 @@ impl Node {
             Placement::deserialize(&boot.placement).map_err(|reason| format!("invalid stored placement: {reason}"))?;
         let token = hex::decode(token).ok().and_then(|token| token.try_into().ok()).map(BootToken);
         let token = token.ok_or("invalid stored boot token")?;
-        let published_state =
-            State::try_from(boot.published_state).ok().filter(|published_state| *published_state != State::Unspecified);
+        let published_state = State::try_from(boot.published_state).ok().filter(|state| *state != State::Unspecified);
         let published_state = published_state.ok_or("invalid stored endpoint state")?;
         if boot.link != self.link_record(&placement) {
             return Err("this agent uses different ports or a different guest backend".into());
@@ -127,10 +123,8 @@ impl Node {
             return Err("VMM user is outside --vmm-users".into());
         }
         // Lease the address last, so that no failure path has to release it.
-        match self.ipam.try_acquire(placement.endpoint.ip, pod_uid) {
-            Ok(()) => Ok((placement, token, published_state)),
-            Err(_) => Err("address is held by another pod".into()),
-        }
+        self.ipam.try_acquire(placement.endpoint.ip, pod_uid).map_err(|_| "address is held by another pod")?;
+        Ok((placement, token, published_state))
     }
 
     fn adopt(&self, adopted: AdoptedGuest) {
@@ -149,9 +143,8 @@ impl Node {
         }
         let socket = self.delivery.resolve(placement);
         self.table.upsert(endpoint(placement, generation, &token.0, *published_state, &backend, socket.as_ref()));
-        let pids: Vec<_> = guest.pids().iter().map(|(name, pid)| format!("{name} {pid}")).collect();
-        self.history.record(&pod_uid, generation, Step::Adopted, pids.join(", "));
-        self.adopted().insert(pod_uid, adopted);
+        self.history.record(&pod_uid, generation, Step::Adopted, guest.describe_pids());
+        lock(&self.adopted).insert(pod_uid, adopted);
     }
 
     /// Stops a guest that cannot be adopted and releases its node resources. Its address is already in cooldown.

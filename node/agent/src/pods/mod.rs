@@ -4,24 +4,26 @@ mod actor;
 mod adopt;
 mod desired;
 mod endpoint;
-mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nova_model::Backend;
 use nova_proto::ids::WorkloadId;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::children::ChildRegistry;
 use crate::dedicated::DedicatedInstance;
-use crate::delivery::SocketDelivery;
+use crate::delivery::{SocketDelivery, SocketStatus};
+use crate::failure::FailureReason;
 use crate::guest::config::LinkPorts;
 use crate::guest::{GuestRuntime, PodDirs};
 use crate::history::History;
+use crate::lock;
 use crate::net::flows::FlowManager;
 use crate::net::ipam::Ipam;
 use crate::net::routes::Routes;
@@ -34,16 +36,63 @@ use adopt::AdoptedGuest;
 pub(crate) use adopt::adoptable_addresses;
 pub(crate) use desired::DesiredState;
 use desired::{Goal, SandboxAssignment};
-pub use status::{Phase, PodStatus};
+
+/// A pod's lifecycle phase.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "snake_case")]
+#[value(rename_all = "snake_case")]
+pub enum Phase {
+    /// Not running, as desired.
+    #[default]
+    Stopped,
+    /// Waiting for its IP address.
+    WaitingForIp,
+    /// The guest is booting.
+    Starting,
+    /// Published as `PENDING`. Waiting for `HEALTHY`, unless the placement itself is pending.
+    Pending,
+    /// Published as `READY`. Waiting for `SERVING`.
+    Ready,
+    /// A supervisor has confirmed that it serves the pod.
+    Running,
+    /// Published as `DRAINING`.
+    Draining,
+    /// Failed to start, or the guest exited unexpectedly.
+    Failed,
+}
+
+/// The observed state of a pod.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct PodStatus {
+    pub pod_uid: String,
+    pub workload: String,
+    pub tenant: String,
+    pub workload_ip: String,
+    /// Current generation, or 0 before the first start.
+    pub generation: u64,
+    pub phase: Phase,
+    /// Human-readable explanation of the phase. May be empty.
+    pub reason: String,
+    /// The kind of failure, in phase `Failed`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<FailureReason>,
+    /// Outcome of the host socket request, if there was one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub socket: Option<SocketStatus>,
+    /// Name and PID of each of the pod's processes.
+    pub pids: Vec<(String, u32)>,
+    /// Directory shared with the supervisor.
+    pub shared_dir: PathBuf,
+    /// Private directory that holds the pod's logs.
+    pub private_dir: PathBuf,
+}
 
 /// Node-wide state shared by all pod actors.
 #[derive(Debug)]
 pub struct Node {
     /// The endpoint table published to supervisors.
     pub table: Arc<EndpointTable>,
-    /// The guest backend.
     pub guests: GuestRuntime,
-    /// Manager of local routes.
     pub routes: Routes,
     /// OVS flows, if workloads are behind a switch.
     pub flows: Option<Arc<FlowManager>>,
@@ -65,7 +114,6 @@ pub struct Node {
     pub dedicated: Vec<DedicatedInstance>,
     /// Supervisors managed by the agent.
     pub supervisors: Supervisors,
-    /// Registry of child processes, VMM users and CIDs.
     pub children: ChildRegistry,
     /// Guests adopted from a previous agent process, held until their pod actors start.
     pub(crate) adopted: Mutex<BTreeMap<String, AdoptedGuest>>,
@@ -92,9 +140,8 @@ impl Node {
 
     /// Returns the pod's workload if the agent is responsible for running its dedicated supervisor.
     fn managed_workload<'a>(&self, placement: &'a Placement) -> Option<&'a WorkloadId> {
-        placement
-            .dedicated_workload()
-            .filter(|workload| self.dedicated.iter().all(|instance| instance.workload != **workload))
+        let workload = placement.dedicated_workload()?;
+        self.dedicated.iter().all(|instance| instance.workload != *workload).then_some(workload)
     }
 
     /// Ensures that the pod's supervisor is running, if the agent manages it.
@@ -128,23 +175,19 @@ impl Node {
         }
     }
 
-    fn adopted(&self) -> MutexGuard<'_, BTreeMap<String, AdoptedGuest>> {
-        self.adopted.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Restores the pod's last generation from a previous agent process.
     fn restore_generation(&self, pod_uid: &str, last: u64) {
-        self.generations.lock().unwrap_or_else(PoisonError::into_inner).insert(pod_uid.to_owned(), last);
+        lock(&self.generations).insert(pod_uid.to_owned(), last);
     }
 
     /// Returns the pod's last generation across agent restarts, or 0 if it has never started.
     fn last_generation(&self, pod_uid: &str) -> u64 {
-        self.generations.lock().unwrap_or_else(PoisonError::into_inner).get(pod_uid).copied().unwrap_or(0)
+        lock(&self.generations).get(pod_uid).copied().unwrap_or(0)
     }
 
     /// Allocates a generation that is at least `min` and greater than all of the pod's earlier ones.
     fn next_generation(&self, pod_uid: &str, min: u64) -> u64 {
-        let mut generations = self.generations.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut generations = lock(&self.generations);
         let next = generations.get(pod_uid).map_or(min, |last| min.max(last + 1));
         generations.insert(pod_uid.to_owned(), next);
         next
@@ -164,6 +207,9 @@ struct PodHandle {
     status: watch::Receiver<PodStatus>,
     task: JoinHandle<()>,
 }
+
+/// A receiver for the status of the pod that an admin request changed.
+pub type PodResult = Result<watch::Receiver<PodStatus>, UnknownPodError>;
 
 /// An admin request named a pod that is not on this node.
 #[derive(Debug, thiserror::Error)]
@@ -226,35 +272,25 @@ impl Pods {
     }
 
     /// Drains a pod and stops its guest. It stays stopped until it is restarted or its placement changes.
-    pub fn drain(&self, pod_uid: &str) -> Result<watch::Receiver<PodStatus>, UnknownPodError> {
-        let handle = self.handle(pod_uid)?;
-        self.set_desired(handle, |desired| desired.goal = Goal::Stopped);
-        Ok(handle.status.clone())
+    pub fn drain(&self, pod_uid: &str) -> PodResult {
+        self.change(pod_uid, |desired| desired.goal = Goal::Stopped)
     }
 
     /// Drains a pod and restarts its guest with the next generation.
-    pub fn restart(&self, pod_uid: &str) -> Result<watch::Receiver<PodStatus>, UnknownPodError> {
-        let handle = self.handle(pod_uid)?;
-        self.set_desired(handle, |desired| {
+    pub fn restart(&self, pod_uid: &str) -> PodResult {
+        self.change(pod_uid, |desired| {
             desired.goal = Goal::AsPlaced;
             desired.restarts += 1;
-        });
-        Ok(handle.status.clone())
+        })
     }
 
     /// Starts a pod in an externally created sandbox, leaving its current sandbox if it has one.
-    pub(crate) fn enter_sandbox(
-        &self,
-        pod_uid: &str,
-        sandbox: String,
-    ) -> Result<watch::Receiver<PodStatus>, UnknownPodError> {
-        let handle = self.handle(pod_uid)?;
-        self.set_desired(handle, |desired| {
+    pub(crate) fn enter_sandbox(&self, pod_uid: &str, sandbox: String) -> PodResult {
+        self.change(pod_uid, |desired| {
             desired.goal = Goal::AsPlaced;
             desired.restarts += 1;
             desired.sandbox = Some(SandboxAssignment { sandbox, sequence: desired.restarts });
-        });
-        Ok(handle.status.clone())
+        })
     }
 
     /// Stops all pods. Their placements stay persisted for the next agent process.
@@ -282,9 +318,11 @@ impl Pods {
         live.map(|handle| handle.status.borrow().clone()).collect()
     }
 
-    fn handle(&self, pod_uid: &str) -> Result<&PodHandle, UnknownPodError> {
+    fn change(&self, pod_uid: &str, change: impl FnOnce(&mut DesiredState)) -> PodResult {
         let handle = self.handles.get(pod_uid).filter(|handle| !handle.task.is_finished());
-        handle.ok_or_else(|| UnknownPodError(pod_uid.to_owned()))
+        let handle = handle.ok_or_else(|| UnknownPodError(pod_uid.to_owned()))?;
+        self.set_desired(handle, change);
+        Ok(handle.status.clone())
     }
 }
 
@@ -300,13 +338,10 @@ impl PodHandle {
             tenant: placement.endpoint.workload.tenant.to_string(),
             workload_ip: placement.endpoint.ip.to_string(),
             generation: if is_drained { node.last_generation(placement.pod_uid()) } else { 0 },
-            phase: Phase::Stopped,
-            reason: String::new(),
-            failure: None,
             socket: node.delivery.resolve(placement),
-            pids: Vec::new(),
             shared_dir: dirs.shared.clone(),
             private_dir: dirs.private.clone(),
+            ..PodStatus::default()
         });
         let (desired, desired_rx) = watch::channel(desired);
         let task = tokio::spawn(PodActor::new(Arc::clone(node), desired_rx, status, dirs).run());

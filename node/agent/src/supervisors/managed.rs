@@ -57,7 +57,6 @@ pub struct SupervisorStatus {
     pub dedicated: String,
     /// PID, or 0 while waiting to be started.
     pub pid: u32,
-    /// Number of restarts.
     pub restarts: u64,
     /// Cause of the most recent exit or start failure.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -166,13 +165,10 @@ impl SupervisorMonitor {
             return None;
         }
         let adopted = ManagedProcess::adopt(&process, ADOPTED_GRACE_PERIOD);
+        let log = process.log.display();
         match &adopted {
             Some(_) => tracing::info!(supervisor = name, pid = process.pid, "adopted supervisor"),
-            None => tracing::warn!(
-                supervisor = name,
-                "supervisor exited while the agent was down, see {}",
-                process.log.display()
-            ),
+            None => tracing::warn!(supervisor = name, "supervisor exited while the agent was down, see {log}"),
         }
         adopted
     }

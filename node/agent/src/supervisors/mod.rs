@@ -20,7 +20,7 @@ mod options;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use nova_proto::ids::WorkloadId;
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,7 @@ pub(crate) use options::SupervisorOptions;
 
 use crate::children::ProcessRecord;
 use crate::dedicated::DedicatedInstance;
+use crate::lock;
 use crate::net::flows::DedicatedNetwork;
 use managed::ManagedSupervisor;
 
@@ -80,13 +81,8 @@ impl Supervisors {
         if let Some(dedicated) = &dedicated {
             dedicated.restore(&orphans);
         }
-        Self {
-            launcher: Arc::new(launcher),
-            configs,
-            shared: Mutex::default(),
-            dedicated,
-            orphans: Mutex::new(orphans),
-        }
+        let (launcher, orphans) = (Arc::new(launcher), Mutex::new(orphans));
+        Self { launcher, configs, shared: Mutex::default(), dedicated, orphans }
     }
 
     /// Starts or adopts the shared supervisors.
@@ -123,9 +119,6 @@ impl Supervisors {
 
     /// Assigns `pod_uid` to the supervisor of `workload`, starting it if necessary, and stops supervisors that no pod
     /// needs any longer.
-    ///
-    /// # Errors
-    /// Returns the cause and a remedy if the supervisor cannot be started.
     pub(crate) async fn assign(&self, pod_uid: &str, workload: Option<&WorkloadId>) -> Result<(), StartError> {
         let Some(dedicated) = &self.dedicated else { return Ok(()) };
         let Some(workload) = workload else {
@@ -161,7 +154,6 @@ impl Supervisors {
         }
     }
 
-    /// Stops all supervisors.
     pub(crate) async fn stop(&self) {
         let shared = std::mem::take(&mut *lock(&self.shared));
         let dedicated = self.dedicated.as_ref().map(DedicatedSupervisors::take_all).unwrap_or_default();
@@ -169,7 +161,6 @@ impl Supervisors {
         futures_util::future::join_all(stops).await;
     }
 
-    /// Returns the status of every supervisor.
     pub fn status(&self) -> Vec<SupervisorStatus> {
         let mut all: Vec<SupervisorStatus> = lock(&self.shared).iter().map(ManagedSupervisor::status).collect();
         all.extend(self.dedicated.iter().flat_map(DedicatedSupervisors::status));
@@ -177,11 +168,8 @@ impl Supervisors {
     }
 
     fn take_unneeded(&self) -> BTreeMap<String, SupervisorRecord> {
-        let mut orphans = lock(&self.orphans);
         let is_needed = |name: &str| self.dedicated.as_ref().is_some_and(|dedicated| dedicated.is_needed(name));
-        let (needed, unneeded) = std::mem::take(&mut *orphans).into_iter().partition(|(name, _)| is_needed(name));
-        *orphans = needed;
-        unneeded
+        lock(&self.orphans).extract_if(.., |name, _| !is_needed(name)).collect()
     }
 
     /// Returns the recorded processes of orphaned supervisors.
@@ -203,9 +191,4 @@ pub(crate) fn adoptable_networks(
         let network = DedicatedNetwork::from_index(first?, record.index?);
         (record.network == Some(network)).then_some(network.0.into())
     })
-}
-
-/// Locks `mutex`, ignoring poisoning. No update under these locks can panic halfway.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

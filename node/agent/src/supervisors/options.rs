@@ -113,10 +113,8 @@ mod tests {
         };
         let config = config.to_str().unwrap();
         assert_eq!(resolve(&["--supervisor", config]).as_deref(), Some("prod.example"));
-        assert_eq!(
-            resolve(&["--supervisor", config, "--trust-domain", "other.example"]).as_deref(),
-            Some("other.example")
-        );
+        let explicit = resolve(&["--supervisor", config, "--trust-domain", "other.example"]);
+        assert_eq!(explicit.as_deref(), Some("other.example"));
         assert_eq!(resolve(&["--supervisor", "/none"]), None);
         assert!(TestCli::try_parse_from(["nova-agent", "--trust-domain", "a/b"]).is_err());
     }

@@ -12,7 +12,7 @@ use std::fs::Permissions;
 use std::io::{self, Write};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use nova_daemon::report::Report;
 use nova_model::{Backend, Endpoint, Workload};
@@ -22,6 +22,7 @@ use serde_json::{Value, json};
 
 use self::profile_cache::ProfileCache;
 pub(crate) use self::ready::ProbeError;
+use crate::lock;
 use crate::placement::Placement;
 
 /// The reason that a pod cannot run under syscall supervision.
@@ -80,7 +81,6 @@ impl SyscallIntegration {
         Ok(Self { config: config.to_owned(), optional, port, approved, rows: Mutex::default() })
     }
 
-    /// Returns the port that guests connect to.
     pub fn port(&self) -> u32 {
         self.port
     }
@@ -97,7 +97,9 @@ impl SyscallIntegration {
         backend: &Backend,
     ) -> Result<(), SyscallError> {
         let endpoint = &placement.endpoint;
-        let Some(image) = &endpoint.image else { return self.admit_without_image(endpoint) };
+        let Some(image) = &endpoint.image else {
+            return if self.optional { Ok(()) } else { Err(SyscallError::NoImage(endpoint.workload.id.clone())) };
+        };
         let config = self.config()?;
         if !config.record {
             self.check_profile(&config, endpoint, image)?;
@@ -110,7 +112,7 @@ impl SyscallIntegration {
     pub(crate) fn register_adopted(&self, placement: &Placement, generation: u64, token: &[u8; 16], backend: &Backend) {
         let Some(image) = &placement.endpoint.image else { return };
         let row = endpoint_entry(placement, image, generation, token, backend);
-        self.rows.lock().unwrap_or_else(PoisonError::into_inner).insert(placement.pod_uid().to_owned(), row);
+        lock(&self.rows).insert(placement.pod_uid().to_owned(), row);
     }
 
     /// Writes all registered guests to the endpoints file.
@@ -120,9 +122,8 @@ impl SyscallIntegration {
         }
     }
 
-    /// Unregisters a pod's guest.
     pub(crate) fn unregister(&self, pod_uid: &str) {
-        if !self.rows.lock().unwrap_or_else(PoisonError::into_inner).contains_key(pod_uid) {
+        if !lock(&self.rows).contains_key(pod_uid) {
             return;
         }
         if let Err(error) = self.update(|rows| drop(rows.remove(pod_uid))) {
@@ -145,31 +146,20 @@ impl SyscallIntegration {
     fn check_profile(&self, config: &Config, endpoint: &Endpoint<()>, image: &ImageDigest) -> Result<(), SyscallError> {
         let Workload { id, tenant, .. } = &endpoint.workload;
         let (profiles, diagnostics) = self.approved.get(&self.config, config);
-        if profiles.has_profile(&AppIdentity {
-            tenant: tenant.clone(),
-            workload: id.clone(),
-            image: Some(image.clone()),
-        }) {
+        let app = AppIdentity { tenant: tenant.clone(), workload: id.clone(), image: Some(image.clone()) };
+        if profiles.has_profile(&app) {
             return Ok(());
         }
         let diagnostics: String = diagnostics.iter().map(|diagnostic| format!("; {diagnostic}")).collect();
-        Err(SyscallError::NoProfile {
-            id: id.clone(),
-            image: image.clone(),
-            dir: config.profiles.dir.clone(),
-            diagnostics,
-        })
-    }
-
-    fn admit_without_image(&self, endpoint: &Endpoint<()>) -> Result<(), SyscallError> {
-        if self.optional { Ok(()) } else { Err(SyscallError::NoImage(endpoint.workload.id.clone())) }
+        let dir = config.profiles.dir.clone();
+        Err(SyscallError::NoProfile { id: id.clone(), image: image.clone(), dir, diagnostics })
     }
 
     /// Updates the entries and atomically rewrites the endpoints file.
     fn update(&self, change: impl FnOnce(&mut BTreeMap<String, Value>)) -> Result<(), SyscallError> {
         let Config { endpoints: path, run_as, .. } = self.config()?;
         // Hold the lock until the file is written, so that a stale state cannot overwrite a newer one.
-        let mut rows = self.rows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rows = lock(&self.rows);
         change(&mut rows);
         // JSON is valid YAML.
         let text = format!("{:#}\n", json!({ "endpoints": rows.values().collect::<Vec<_>>() }));
@@ -233,7 +223,7 @@ mod tests {
     const BACKEND: Backend = Backend::Vsock { cid: 42 };
 
     /// Creates a configuration file and the files that it references.
-    fn setup(extra: &str) -> (tempfile::TempDir, PathBuf) {
+    pub(super) fn setup(extra: &str) -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("profiles")).unwrap();
         fs::write(dir.path().join("keys.json"), "{}").unwrap();

@@ -1,11 +1,12 @@
 //! Caches the node's syscall profiles, so that each is verified when its file changes and not on every pod start.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use nova_daemon::file_watch;
-use nova_daemon::file_watch::FileVersions;
+use nova_daemon::file_watch::{self, FileVersions};
 use nova_syscall_supervisor::{Config, ProfileStore};
+
+use crate::lock;
 
 /// The loaded profiles, keyed by the versions of the configuration and serials files.
 #[derive(Default)]
@@ -18,7 +19,7 @@ impl ProfileCache {
         // file whenever it sees new profiles.
         let versions = file_watch::versions([path.to_owned()].into_iter().chain(config.profiles.serials.clone()));
         // Hold the lock while loading, so that concurrent pod starts do not repeat the work.
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = lock(&self.0);
         let current = cached.take().filter(|(cached_versions, _)| *cached_versions == versions);
         let profiles =
             current.map_or_else(|| Arc::new(ProfileStore::new(&config.profiles, &config.node)), |(_, current)| current);
@@ -32,28 +33,11 @@ impl ProfileCache {
 mod tests {
     use super::*;
 
-    const CONFIG: &str = "
-[node]
-id = \"node-1\"
-[endpoints]
-file = \"endpoints.yaml\"
-[profiles]
-dir = \"profiles\"
-keys = \"keys.json\"
-serials = \"serials.json\"
-[guests]
-root = \"guests\"
-[audit]
-file = \"syscalls.jsonl\"
-[admin]
-socket = \"syscalls.sock\"
-";
-
     #[test]
     fn caches_profiles_until_serials_change() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("syscalls.toml");
-        std::fs::write(&path, CONFIG).unwrap();
+        let (dir, path) = super::super::tests::setup("");
+        std::fs::remove_file(dir.path().join("keys.json")).unwrap();
+        std::fs::remove_dir(dir.path().join("profiles")).unwrap();
         let config = Config::load(&path).unwrap();
         let cache = ProfileCache::default();
         let (first, diagnostics) = cache.get(&path, &config);

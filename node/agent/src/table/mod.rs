@@ -4,11 +4,13 @@
 //! with increasing revisions. A session that falls behind is closed and receives a new snapshot when it reconnects.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Endpoint, EndpointKey, EndpointStatus, EndpointUpdate, Hello, Phase, Snapshot, State};
 use tokio::sync::{mpsc, watch};
+
+use crate::lock;
 
 /// Number of updates queued for a slow supervisor before its session is closed.
 const SESSION_QUEUE_LEN: usize = 1024;
@@ -22,7 +24,6 @@ pub struct SlotKey {
     pub slot: u32,
 }
 
-/// Identifies a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionId(u64);
 
@@ -58,7 +59,7 @@ pub struct EndpointTable {
     changed: watch::Sender<u64>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Inner {
     epoch: u64,
     revision: u64,
@@ -78,21 +79,13 @@ struct Session {
 impl EndpointTable {
     /// Creates an empty table. A restarted agent must use a higher `epoch` than its predecessor.
     pub fn new(epoch: u64) -> Self {
-        let inner = Inner {
-            epoch,
-            revision: 1,
-            endpoints: BTreeMap::new(),
-            sessions: BTreeMap::new(),
-            slots: BTreeMap::new(),
-            acks: BTreeMap::new(),
-            next_session: 0,
-        };
+        let inner = Inner { epoch, revision: 1, ..Inner::default() };
         Self { inner: Mutex::new(inner), changed: watch::Sender::new(0) }
     }
 
     /// Adds or replaces an endpoint and publishes it to every session that may see it.
     pub fn upsert(&self, endpoint: Endpoint) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         if endpoint.state() == State::Draining {
             // A slot that rejected an update still serves the previous version. Only a rejection of this update shows
             // that it holds no connections.
@@ -112,7 +105,7 @@ impl EndpointTable {
 
     /// Removes an endpoint if its generation matches, and returns whether it did.
     pub fn remove(&self, pod_uid: &str, generation: u64) -> bool {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         if inner.endpoints.get(pod_uid).is_none_or(|endpoint| endpoint.generation != generation) {
             return false;
         }
@@ -129,7 +122,7 @@ impl EndpointTable {
     pub fn join(&self, hello: Hello) -> (SessionId, mpsc::Receiver<EndpointUpdate>) {
         let key = SlotKey { dedicated: hello.dedicated_workload, slot: hello.slot };
         let (updates, receiver) = mpsc::channel(SESSION_QUEUE_LEN);
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         let previous_count = inner.live_slots(&key);
         inner.sessions.retain(|_, session| session.key != key);
         let info = SlotInfo {
@@ -156,15 +149,13 @@ impl EndpointTable {
 
     /// Closes a session. The slot's acknowledgements are retained.
     pub(crate) fn leave(&self, id: SessionId) {
-        let mut inner = self.lock();
-        inner.close_sessions(&[id]);
-        drop(inner);
+        lock(&self.inner).close_sessions(&[id]);
         self.notify();
     }
 
     /// Records a session's status for an endpoint. Statuses for unknown endpoints or other generations are ignored.
     pub(crate) fn acknowledge(&self, id: SessionId, status: EndpointStatus) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         let Some(key) = inner.sessions.get(&id).map(|session| session.key.clone()) else { return };
         let current =
             inner.endpoints.get(&status.pod_uid).is_some_and(|endpoint| endpoint.generation == status.generation);
@@ -177,7 +168,7 @@ impl EndpointTable {
 
     /// Records the revision that a session has applied.
     pub(crate) fn record_applied(&self, id: SessionId, revision: u64) {
-        let mut inner = self.lock();
+        let mut inner = lock(&self.inner);
         let highest = inner.revision;
         if let Some(key) = inner.sessions.get(&id).map(|session| session.key.clone())
             && let Some(info) = inner.slots.get_mut(&key)
@@ -190,25 +181,19 @@ impl EndpointTable {
 
     /// Returns the endpoints of one workload's supervisors, or of the shared supervisor if `dedicated` is empty.
     pub(crate) fn endpoints_for(&self, dedicated: &str) -> Vec<Endpoint> {
-        self.lock().visible_to(&SlotKey { dedicated: dedicated.to_owned(), slot: 0 })
+        lock(&self.inner).visible_to(&SlotKey { dedicated: dedicated.to_owned(), slot: 0 })
     }
 
     /// Returns the status of this endpoint generation in every slot that may see it.
     pub fn statuses(&self, pod_uid: &str, generation: u64) -> Vec<SlotEndpointStatus> {
-        let inner = self.lock();
+        let inner = lock(&self.inner);
         let Some(endpoint) = inner.endpoints.get(pod_uid) else { return Vec::new() };
-        let slots = inner.slots.iter().filter(|(key, _)| is_visible(key, endpoint));
-        slots
-            .map(|(key, info)| SlotEndpointStatus {
-                slot: key.clone(),
-                live: info.live,
-                status: inner
-                    .acks
-                    .get(&(pod_uid.to_owned(), key.clone()))
-                    .filter(|status| status.generation == generation)
-                    .cloned(),
-            })
-            .collect()
+        let status_in = |(key, info): (&SlotKey, &SlotInfo)| {
+            let status =
+                inner.acks.get(&(pod_uid.to_owned(), key.clone())).filter(|status| status.generation == generation);
+            SlotEndpointStatus { slot: key.clone(), live: info.live, status: status.cloned() }
+        };
+        inner.slots.iter().filter(|(key, _)| is_visible(key, endpoint)).map(status_in).collect()
     }
 
     /// Returns whether any connected slot reports one of `phases`.
@@ -225,17 +210,16 @@ impl EndpointTable {
 
     /// Registers a slot that served under a previous agent process and has not reconnected yet.
     pub(crate) fn register_disconnected(&self, key: SlotKey) {
-        self.lock().slots.entry(key).or_default();
+        lock(&self.inner).slots.entry(key).or_default();
     }
 
-    /// Returns all known slots.
     pub fn slots(&self) -> BTreeMap<SlotKey, SlotInfo> {
-        self.lock().slots.clone()
+        lock(&self.inner).slots.clone()
     }
 
     /// Returns the epoch and revision.
     pub fn version(&self) -> (u64, u64) {
-        let inner = self.lock();
+        let inner = lock(&self.inner);
         (inner.epoch, inner.revision)
     }
 
@@ -246,11 +230,6 @@ impl EndpointTable {
 
     fn notify(&self) {
         self.changed.send_modify(|count| *count += 1);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        // No update under the lock can panic halfway, so a poisoned table is still consistent.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -304,14 +283,11 @@ impl Inner {
 
     /// Sends each session its view of a change, and closes sessions whose queue is full.
     fn publish(&mut self, op_for: impl Fn(&SlotKey) -> Option<Op>) {
-        let overflowed: Vec<SessionId> = self
-            .sessions
-            .iter()
-            .filter(|(_, session)| {
-                op_for(&session.key).is_some_and(|op| session.updates.try_send(self.update(op, &session.key)).is_err())
-            })
-            .map(|(id, _)| *id)
-            .collect();
+        let overflows = |Session { key, updates }: &Session| {
+            op_for(key).is_some_and(|op| updates.try_send(self.update(op, key)).is_err())
+        };
+        let overflowed = self.sessions.iter().filter(|(_, session)| overflows(session));
+        let overflowed: Vec<SessionId> = overflowed.map(|(id, _)| *id).collect();
         self.close_sessions(&overflowed);
     }
 }

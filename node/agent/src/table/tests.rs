@@ -3,13 +3,8 @@
 use super::*;
 
 fn endpoint(pod: &str, generation: u64) -> Endpoint {
-    Endpoint {
-        pod_uid: pod.into(),
-        generation,
-        workload_id: pod.into(),
-        isolation: "shared".into(),
-        ..Endpoint::default()
-    }
+    let (pod_uid, workload_id) = (pod.into(), pod.into());
+    Endpoint { pod_uid, generation, workload_id, isolation: "shared".into(), ..Endpoint::default() }
 }
 
 fn hello(slot: u32, dedicated: &str) -> Hello {

@@ -14,12 +14,10 @@ use rustix::thread::{
 /// distroless `nonroot` (65532), which apps run as, and it fits a user namespace with 65536 ids.
 pub(super) const RESERVED_ID: u32 = 64001;
 
-/// The uid and gid under which the broker connects to apps.
+/// The effective uid and gid under which the broker connects to apps.
 #[derive(Debug, Clone, Copy)]
 pub struct ClientIds {
-    /// The effective user.
     pub uid: u32,
-    /// The effective group.
     pub gid: u32,
 }
 

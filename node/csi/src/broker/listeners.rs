@@ -12,8 +12,7 @@ use nova_proto::broker::BrokerError;
 use nova_proto::ids::PodUid;
 use nova_proto::uds::SocketFile;
 
-use super::socket_file;
-use super::socket_file::Inode;
+use super::socket_file::{self, Inode};
 
 /// Maximum number of listeners per pod. The volume's remaining inodes are left to the app.
 const MAX_LISTENERS_PER_POD: usize = 24;

@@ -2,12 +2,9 @@
 //! [`nova_proto::broker`].
 //!
 //! ```text
-//! supervisor --request--> serve: check peer UID --> Broker::handle: check that the directory is a
-//! driver volume
-//!                                                     dial     connect without following symlinks,
-//!                                                     pass the descriptor
-//!                                                     listen   bind once, pass the same listener
-//!                                                     to every requester
+//! supervisor --request--> serve: check peer UID --> Broker::handle: check that the directory is a driver volume
+//!                                                     dial     connect without following symlinks, pass the descriptor
+//!                                                     listen   bind once, pass the same listener to every requester
 //! ```
 //!
 //! Unix sockets have no `SO_REUSEPORT`, so two supervisors can accept on one path only by sharing a listener. The
@@ -20,7 +17,6 @@
 
 mod client_ids;
 mod listeners;
-mod options;
 mod serve;
 mod socket;
 mod socket_file;
@@ -28,15 +24,36 @@ mod socket_file;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 
+use clap::Args;
 use nova_daemon::pod_socket;
 use nova_proto::broker::{BrokerError, BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;
 
 pub use self::client_ids::ClientIds;
+use self::client_ids::RESERVED_ID;
 use self::listeners::Listeners;
-pub use self::options::BrokerOptions;
 pub use self::serve::serve;
 pub use self::socket::BrokerSocket;
+
+/// Options for the socket broker.
+#[derive(Debug, Clone, Args)]
+pub struct BrokerOptions {
+    /// Run the broker for unprivileged supervisors on this Unix socket
+    #[arg(long, value_name = "PATH", requires = "supervisor_uid")]
+    pub broker_socket: Option<PathBuf>,
+    /// UID allowed to use the broker (may be repeated)
+    #[arg(long, value_name = "UID", requires = "broker_socket")]
+    pub supervisor_uid: Vec<u32>,
+    /// Group allowed to connect to the broker [default: root only]
+    #[arg(long, value_name = "GID", requires = "broker_socket")]
+    pub supervisor_gid: Option<u32>,
+    /// Peer UID that apps see for all clients; must be unused
+    #[arg(long, value_name = "UID", requires = "broker_socket", default_value_t = RESERVED_ID)]
+    pub client_uid: u32,
+    /// Peer GID that apps see for all clients; must be unused
+    #[arg(long, value_name = "GID", requires = "broker_socket", default_value_t = RESERVED_ID)]
+    pub client_gid: u32,
+}
 
 /// Handles socket requests from supervisors.
 #[derive(Debug)]
@@ -88,13 +105,5 @@ impl Broker {
     /// Closes a pod's listeners. Call this before unmounting its directory, which they keep busy.
     pub fn release_pod(&self, pod: &PodUid) {
         self.listeners.release_pod(pod);
-    }
-
-    fn is_authorized(&self, uid: u32) -> bool {
-        self.supervisors.contains(&uid)
-    }
-
-    fn prune(&self) {
-        self.listeners.prune(&self.root);
     }
 }

@@ -50,7 +50,7 @@ pub async fn serve(socket: &BrokerSocket, broker: Arc<Broker>) -> io::Result<()>
                 // Serve pending requests before accepting more, or a burst of clients would evict each other.
                 yield_now().await;
             }
-            _ = prune_timer.tick() => broker.prune(),
+            _ = prune_timer.tick() => broker.listeners.prune(&broker.root),
         }
     }
 }
@@ -79,7 +79,7 @@ async fn handle_connection(broker: &Broker, client: Socket) -> io::Result<()> {
     let uid = peer::uid(&client)?;
     let client = client.register()?;
     let request = read_request(&client).await?;
-    let response = if broker.is_authorized(uid) {
+    let response = if broker.supervisors.contains(&uid) {
         BrokerRequest::decode(&request).map_err(|_| BrokerError::Forbidden).and_then(|request| broker.handle(&request))
     } else {
         tracing::debug!(uid, "rejected a request from an unauthorized user");

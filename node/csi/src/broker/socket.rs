@@ -2,12 +2,13 @@
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, lchown};
+use std::os::unix::fs::{FileTypeExt, PermissionsExt, lchown};
 use std::path::{Path, PathBuf};
 
 use nova_daemon::sys::{Socket, unix_socket};
 use rustix::net::{SocketAddrUnix, SocketType, bind, listen};
+
+use crate::socket::SocketGuard;
 
 /// Listen backlog. A supervisor retries if it is full.
 const BACKLOG: i32 = 1024;
@@ -15,9 +16,9 @@ const BACKLOG: i32 = 1024;
 /// The bound broker socket. Dropping it unlinks the path unless the socket has been replaced.
 #[derive(Debug)]
 pub struct BrokerSocket {
+    /// Declared first, so that the path is unlinked before the socket closes.
+    _guard: SocketGuard,
     pub(super) socket: Socket,
-    path: PathBuf,
-    inode: (u64, u64),
 }
 
 impl BrokerSocket {
@@ -35,16 +36,14 @@ impl BrokerSocket {
         temp_path.push(format!(".{}", std::process::id()));
         let temp_path = PathBuf::from(temp_path);
         let _ = fs::remove_file(&temp_path);
-        let bound = bind_and_rename(&temp_path, path, group);
-        let (socket, inode) = bound.map_err(|error| {
+        bind_and_rename(&temp_path, path, group).map_err(|error| {
             let _ = fs::remove_file(&temp_path);
             io::Error::new(error.kind(), format!("cannot listen on {}: {error}", path.display()))
-        })?;
-        Ok(Self { socket: socket.into(), path: path.to_owned(), inode })
+        })
     }
 }
 
-fn bind_and_rename(temp_path: &Path, path: &Path, group: Option<u32>) -> io::Result<(OwnedFd, (u64, u64))> {
+fn bind_and_rename(temp_path: &Path, path: &Path, group: Option<u32>) -> io::Result<BrokerSocket> {
     let socket = unix_socket(SocketType::SEQPACKET)?;
     bind(&socket, &SocketAddrUnix::new(temp_path)?)?;
     lchown(temp_path, None, group)?;
@@ -52,13 +51,5 @@ fn bind_and_rename(temp_path: &Path, path: &Path, group: Option<u32>) -> io::Res
     listen(&socket, BACKLOG)?;
     let meta = fs::symlink_metadata(temp_path)?;
     fs::rename(temp_path, path)?;
-    Ok((socket, (meta.dev(), meta.ino())))
-}
-
-impl Drop for BrokerSocket {
-    fn drop(&mut self) {
-        if fs::symlink_metadata(&self.path).is_ok_and(|meta| (meta.dev(), meta.ino()) == self.inode) {
-            let _ = fs::remove_file(&self.path);
-        }
-    }
+    Ok(BrokerSocket { _guard: SocketGuard::new(path, &meta), socket: socket.into() })
 }

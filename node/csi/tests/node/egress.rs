@@ -2,13 +2,14 @@
 
 use std::fs::{self, File};
 
-use nova_proto::broker::{BrokerError, BrokerOperation, BrokerRequest};
+use nova_proto::broker::{BrokerError, BrokerOperation};
 use nova_proto::ids::PodUid;
-use nova_proto::uds::{EGRESS_SOCKET, SocketFile};
+use nova_proto::uds::EGRESS_SOCKET;
 use nova_uds_csi::broker::{Broker, ClientIds};
 use nova_uds_csi::provisioner::VolumeProvisioner;
 
 use super::fixture::TestNode;
+use crate::broker::broker_request;
 
 #[test]
 #[ignore = "root: needs root"]
@@ -18,9 +19,7 @@ fn never_dials_egress_socket_in_full_dir() {
     let pod = PodUid::new("pod-a").unwrap();
     let dir = provisioner.provision(&pod, 7).unwrap();
     let broker = || Broker::new(provisioner.root.clone(), Vec::new(), ClientIds::DANGEROUS_ROOT);
-    let request = |broker: &Broker, operation, file| {
-        broker.handle(&BrokerRequest { operation, pod: pod.clone(), file: SocketFile::new(file).unwrap() })
-    };
+    let request = |broker: &Broker, operation, file| broker.handle(&broker_request(operation, "pod-a", file));
     let file = |number: usize| dir.join(number.to_string());
     let full = (0..100).find(|number| File::create(file(*number)).is_err()).unwrap();
     // With too few free inodes, the broker must fail rather than create a socket that it cannot recognize later.

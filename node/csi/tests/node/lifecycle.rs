@@ -34,10 +34,8 @@ async fn registers_again_after_kubelet_restart() {
         let mut registration = RegistrationClient::new(connect(&node.registration_socket()).await);
         let info = registration.get_info(InfoRequest {}).await.unwrap().into_inner();
         assert_eq!((info.r#type.as_str(), info.name.as_str()), ("CSIPlugin", DRIVER));
-        assert_eq!(
-            (Path::new(&info.endpoint), info.supported_versions),
-            (&*node.csi_socket(), vec!["1.0.0".to_owned()])
-        );
+        assert_eq!(Path::new(&info.endpoint), node.csi_socket());
+        assert_eq!(info.supported_versions, ["1.0.0"]);
         let mut driver = NodeClient::new(connect(Path::new(&info.endpoint)).await);
         let node_info = driver.node_get_info(NodeGetInfoRequest {}).await.unwrap().into_inner();
         assert_eq!(node_info.node_id, "node-1");
@@ -111,7 +109,8 @@ async fn serves_whenever_discoverable() {
         !exists
     });
     assert!(node.wait_for_exit().await.success(), "{}", node.log());
-    assert!(!node.command().arg("--probe").status().unwrap().success());
+    let probe = node.command().arg("--probe").output().unwrap();
+    assert!(!probe.status.success() && String::from_utf8_lossy(&probe.stderr).contains("--kubelet-root"), "{probe:?}");
 }
 
 #[tokio::test]
@@ -123,9 +122,8 @@ async fn retries_rejected_registration() {
     };
     let socket = || {
         let metadata = fs::symlink_metadata(node.registration_socket()).ok()?;
-        UnixStream::connect(node.registration_socket())
-            .ok()
-            .map(|_| (metadata.ino(), metadata.ctime(), metadata.ctime_nsec()))
+        UnixStream::connect(node.registration_socket()).ok()?;
+        Some((metadata.ino(), metadata.ctime(), metadata.ctime_nsec()))
     };
     let mut driver = node.node_client().await;
     let mut registration = RegistrationClient::new(connect(&node.registration_socket()).await);

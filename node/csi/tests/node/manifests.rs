@@ -55,10 +55,7 @@ fn runs_on_every_node_without_api_access() {
     ] {
         let mount = find_by_name(&container["volumeMounts"], name);
         assert_eq!((&mount["mountPath"], &mount["mountPropagation"]), (&json!(path), &propagation), "{name}");
-        assert_eq!(
-            find_by_name(&pod["volumes"], name)["hostPath"]["path"],
-            path,
-            "host and container paths must match"
-        );
+        let volume = find_by_name(&pod["volumes"], name);
+        assert_eq!(volume["hostPath"]["path"], path, "host and container paths must match");
     }
 }

@@ -12,11 +12,8 @@ pub enum ErrorCode {
     IncompatibleVersion = 1,
     /// Required environment variables are missing or invalid.
     InvalidEnvironment = 4,
-    /// An I/O operation failed.
     Io = 5,
-    /// The configuration could not be decoded.
     Decode = 6,
-    /// The network configuration is invalid.
     InvalidConfig = 7,
     /// The IPAM plugin returned an unexpected result.
     Ipam = 100,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nova_proto::control::{EndpointStatus, EndpointUpdate, Phase, State};
 
-use super::rules::{Rule, RuleResults, Verdict};
+use super::rules::{Rule, RuleResults};
 use super::view::{CheckContext, EndpointDelta, Expectations, SlotView, SupervisorReports};
 
 /// Evaluates the rules against the observed protocol events.
@@ -14,7 +14,7 @@ pub(super) struct Checker {
     expected: Expectations,
     views: BTreeMap<u32, SlotView>,
     reports: SupervisorReports,
-    results: RuleResults,
+    pub(super) results: RuleResults,
 }
 
 impl Checker {
@@ -75,16 +75,12 @@ impl Checker {
     /// expected.
     pub(super) fn check_live_slots(&mut self) {
         let count = self.reports.connected.len();
-        let connected = self.reports.connected.iter().filter_map(|slot| Some((slot, self.views.get(slot)?)));
-        let mut violations = connected.filter(|(_, view)| !self.has_current_slot_count(view)).map(|(slot, view)| {
-            match view.live_slots() {
-                Some(live_slots) => {
-                    format!("slot {slot} received live_slots = {live_slots}, but {count} are connected")
-                }
-                None => format!("slot {slot} received no update"),
-            }
+        let mut connected = self.reports.connected.iter().filter_map(|slot| Some((slot, self.views.get(slot)?)));
+        let stale = connected.find(|(_, view)| !self.has_current_slot_count(view));
+        let violation = stale.map(|(slot, view)| match view.live_slots() {
+            Some(live_slots) => format!("slot {slot} received live_slots = {live_slots}, but {count} are connected"),
+            None => format!("slot {slot} received no update"),
         });
-        let violation = violations.next();
         if count > 0 {
             self.results.record(Rule::LiveSlots, violation);
         }
@@ -92,19 +88,6 @@ impl Checker {
 
     fn has_current_slot_count(&self, view: &SlotView) -> bool {
         view.live_slots().and_then(|live_slots| usize::try_from(live_slots).ok()) == Some(self.reports.connected.len())
-    }
-
-    /// Returns whether every rule has been exercised at least once.
-    pub(super) fn is_complete(&self) -> bool {
-        self.results.is_complete()
-    }
-
-    pub(super) fn has_violation(&self) -> bool {
-        self.results.has_violation()
-    }
-
-    pub(super) fn verdicts(&self) -> Vec<Verdict> {
-        self.results.verdicts()
     }
 }
 

@@ -52,8 +52,8 @@ impl FakeAgent {
 
     fn report_phase(&mut self, endpoint: &Endpoint, phase: Phase) {
         let (pod_uid, generation) = (endpoint.pod_uid.clone(), endpoint.generation);
-        self.checker
-            .on_status(0, &EndpointStatus { pod_uid, generation, phase: phase as i32, ..EndpointStatus::default() });
+        let status = EndpointStatus { pod_uid, generation, phase: phase as i32, ..EndpointStatus::default() };
+        self.checker.on_status(0, &status);
     }
 
     /// Moves a pod to READY following the protocol.
@@ -65,7 +65,7 @@ impl FakeAgent {
 
     /// Returns the violated rules.
     fn violations(&self) -> Vec<Rule> {
-        let verdicts = self.checker.verdicts().into_iter();
+        let verdicts = self.checker.results.verdicts().into_iter();
         verdicts.filter(|verdict| verdict.outcome == Outcome::Failed).map(|verdict| verdict.rule).collect()
     }
 }
@@ -107,9 +107,10 @@ fn passes_conforming_agent() {
     agent.at += COOLDOWN;
     agent.upsert(&other);
     assert_eq!(agent.violations(), NONE);
-    let unseen = agent.checker.verdicts().into_iter().filter(|verdict| verdict.outcome == Outcome::NotExercised);
+    let unseen =
+        agent.checker.results.verdicts().into_iter().filter(|verdict| verdict.outcome == Outcome::NotExercised);
     assert_eq!(unseen.map(|verdict| verdict.rule).collect::<Vec<_>>(), NONE);
-    assert!(agent.checker.is_complete());
+    assert!(agent.checker.results.is_complete());
 }
 
 #[test]
@@ -222,7 +223,7 @@ fn reports_invalid_endpoint_reasons() {
     agent.upsert(&Endpoint { boot_token: vec![0; 16], workload_ip: "224.0.0.1".into(), ..pod("a", 1) });
     agent.upsert(&Endpoint { isolation: "dedicated".into(), workload_ip: "10.64.3.22".into(), ..pod("b", 1) });
     assert_eq!(agent.violations(), [Rule::ValidEndpoints, Rule::EndpointIsolation]);
-    let verdicts = agent.checker.verdicts();
+    let verdicts = agent.checker.results.verdicts();
     let observed = &verdicts.iter().find(|verdict| verdict.rule == Rule::ValidEndpoints).unwrap().observed;
     assert!(observed.contains("bad_token: ") && observed.contains("bad_ip: "), "{observed}");
 }

@@ -102,18 +102,14 @@ struct SupervisorPort {
 /// An error updating the switch.
 #[derive(Debug, thiserror::Error)]
 pub enum FlowError {
-    /// A tool could not be run.
     #[error("cannot run {0}: install openvswitch-switch, iproute2, util-linux and ethtool")]
     Spawn(&'static str, #[source] io::Error),
-    /// A tool exited with an error.
     #[error(
         "{0} failed: {1}; check that ovs-vswitchd is running and that the bridge and ports match the --ovs-* options"
     )]
     CommandFailed(&'static str, String),
-    /// The supervisor's network namespace has no gateway.
     #[error("the supervisor's network namespace has no gateway to {0}: configure its address and default route first")]
     NoGateway(Ipv4Addr),
-    /// The flow templates support only IPv4.
     #[error("{0} is not an IPv4 address: the flows in deploy/ovs support only IPv4")]
     NotIpv4(IpAddr),
     /// The address belongs to a supervisor, whose flows keep its port restricted.
@@ -309,9 +305,8 @@ mod tests {
     fn rejects_reserved_workload_ips() {
         let flows = flows();
         for reserved in [flows.shared.management, Ipv4Addr::UNSPECIFIED] {
-            assert!(
-                matches!(flows.check_workload_ip(reserved.into()), Err(FlowError::ReservedAddress(ip)) if ip == reserved)
-            );
+            let result = flows.check_workload_ip(reserved.into());
+            assert!(matches!(result, Err(FlowError::ReservedAddress(ip)) if ip == reserved));
         }
         assert!(flows.check_workload_ip(Ipv4Addr::new(10, 64, 3, 21).into()).is_ok());
     }
@@ -319,10 +314,8 @@ mod tests {
     #[test]
     fn ignores_foreign_flows() {
         assert_eq!(flow_address(" cookie=0x0, priority=0 actions=NORMAL"), None);
-        assert_eq!(
-            flow_address(" cookie=0x6e6f76610a400315, table=1, priority=200"),
-            Some(Ipv4Addr::new(10, 64, 3, 21))
-        );
+        let own = " cookie=0x6e6f76610a400315, table=1, priority=200";
+        assert_eq!(flow_address(own), Some(Ipv4Addr::new(10, 64, 3, 21)));
         assert!(require_ipv4("fd00::1".parse().unwrap()).is_err());
     }
 }

@@ -8,12 +8,12 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::sync::{MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
 use super::route::run;
 use super::{FlowError, FlowManager, SUPERVISOR_FLOWS, SupervisorPort};
+use crate::lock;
 
 const OPEN_PORT_SCRIPT: &str = include_str!("../../../../../deploy/ovs/open-port.sh");
 const CLOSE_PORT_SCRIPT: &str = include_str!("../../../../../deploy/ovs/close-port.sh");
@@ -77,7 +77,7 @@ impl FlowManager {
         if network.0 == self.shared.management {
             return Err(FlowError::ReservedAddress(network.0));
         }
-        if self.closing().contains(&network) {
+        if lock(&self.closing).contains(&network) {
             // The leftover state belongs to another workload.
             self.close_network(network).await?;
         }
@@ -97,16 +97,12 @@ impl FlowManager {
 
     /// Removes the network of an exited supervisor, along with anything left in it.
     pub(crate) async fn close_network(&self, network: DedicatedNetwork) -> Result<(), FlowError> {
-        self.closing().insert(network);
+        lock(&self.closing).insert(network);
         run("sh", &["-euc", &self.render(CLOSE_PORT_SCRIPT, &network.port(), network.0)], "").await?;
         // Remove the flows last. Without them, the port would get the bridge's default forwarding.
         self.remove(network.0.into()).await?;
-        self.closing().remove(&network);
+        lock(&self.closing).remove(&network);
         Ok(())
-    }
-
-    pub(super) fn closing(&self) -> MutexGuard<'_, BTreeSet<DedicatedNetwork>> {
-        self.closing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -119,8 +115,8 @@ mod tests {
         let (flows, network) = (super::super::tests::flows(), DedicatedNetwork(Ipv4Addr::new(10, 64, 99, 130)));
         // Fails because the bridge does not exist.
         assert!(flows.close_network(network).await.is_err());
-        assert!(flows.closing().contains(&network));
-        assert!(flows.open_network(network, 0).await.is_err() && flows.closing().contains(&network));
+        assert!(lock(&flows.closing).contains(&network));
+        assert!(flows.open_network(network, 0).await.is_err() && lock(&flows.closing).contains(&network));
     }
 
     #[test]

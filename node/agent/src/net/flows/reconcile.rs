@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::network::namespaces;
 use super::{FlowError, FlowManager, NODE_FLOWS, SUPERVISOR_FLOWS};
+use crate::lock;
 
 /// Interval between checks of the switch.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +40,7 @@ impl FlowManager {
     async fn restore(&self) -> Result<(), FlowError> {
         let installed = self.installed_addresses().await?;
         for network in namespaces().filter(|network| !installed.contains(&network.0)) {
-            if !self.closing().contains(&network) {
+            if !lock(&self.closing).contains(&network) {
                 // This fails for a network still being created, which gets its flows along with its port.
                 let _ = self.apply(SUPERVISOR_FLOWS, &network.port(), network.0).await;
             }

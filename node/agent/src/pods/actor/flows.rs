@@ -55,11 +55,10 @@ impl PodActor {
         let node = Arc::clone(&self.node);
         let has_flows = resources.flow_mode.is_some() || resources.inherited;
         let Some(flows) = node.flows.as_ref().filter(|_| has_flows) else { return resources };
-        let (step, detail) = match flows.remove(resources.address).await {
-            Ok(()) => (Step::FlowsRemoved, resources.address.to_string()),
-            Err(error) => (Step::Failed, error.to_string()),
-        };
-        node.history.record(&self.uid(), resources.generation, step, detail);
+        match flows.remove(resources.address).await {
+            Ok(()) => self.record_address(resources, Step::FlowsRemoved),
+            Err(error) => node.history.record(&self.uid(), resources.generation, Step::Failed, error.to_string()),
+        }
         let resources = PodResources { flow_mode: None, inherited: false, flow_update_failed: false, ..resources };
         self.resources = Some(resources);
         resources
@@ -91,7 +90,7 @@ impl PodActor {
         let network = node.supervisors.network_of_pod(&uid);
         let result = flows.set_ingress(resources.address, network, flow_mode).await;
         match &result {
-            Ok(()) => node.history.record(&uid, resources.generation, flow_mode.step(), resources.address.to_string()),
+            Ok(()) => self.record_address(resources, flow_mode.step()),
             // Report only the first failure, not every retry.
             Err(error) if !resources.flow_update_failed => {
                 node.history.record(&uid, resources.generation, Step::Failed, error.to_string());

@@ -2,10 +2,8 @@
 //!
 //! ```text
 //! start:   lease IP -> directories -> guest -> PENDING -(HEALTHY)-> READY -(SERVING)-> running
-//! stop:    DRAINING -(all slots DRAINED, or timeout)-> app exits -> remove -> stop guest ->
-//! cleanup -> IP cooldown
-//! restart: DRAINING -> app exits -> stop guest -> new guest -> PENDING with a higher generation
-//! and the same IP
+//! stop:    DRAINING -(all slots DRAINED, or timeout)-> app exits -> remove -> stop guest -> cleanup -> IP cooldown
+//! restart: DRAINING -> app exits -> stop guest -> new guest -> PENDING with a higher generation and the same IP
 //! ```
 //!
 //! A pod is marked ready only after a supervisor has shown that it can reach it. A guest is not stopped while a
@@ -14,20 +12,19 @@
 mod flows;
 mod persist;
 mod resources;
-mod restart;
 mod shutdown;
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use nova_proto::control;
-use nova_proto::control::State;
+use nova_proto::control::{self, State};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::endpoint::endpoint;
 use super::{DesiredState, Goal, Node, Phase, PodStatus, SandboxAssignment};
 use crate::failure::FailureReason;
+use crate::generation::changed_immutable_field;
 use crate::guest::{BootSpec, Guest, PodDirs};
 use crate::history::Step;
 use crate::net::flows::IngressMode;
@@ -76,6 +73,44 @@ struct PodResources {
     inherited: bool,
     /// Whether the last flow update failed and must be retried.
     flow_update_failed: bool,
+}
+
+impl PodInstance {
+    /// Returns whether `next` changes the address or supervisor, in which case all node resources must be released
+    /// first.
+    fn relocates(&self, next: &Placement) -> bool {
+        let current = &self.placement;
+        current.endpoint.ip != next.endpoint.ip || current.dedicated_workload() != next.dedicated_workload()
+    }
+
+    /// Returns whether the guest must restart. Within one generation, supervisors reject transitions out of `DRAINING`
+    /// and from `READY` to `PENDING`.
+    fn is_stale(&self, desired: &DesiredState, node: &Node) -> bool {
+        let is_regression =
+            self.published_state == State::Ready && desired.placement.endpoint.state == nova_model::State::Pending;
+        is_regression
+            || self.published_state == State::Draining
+            || self.restarts != desired.restarts
+            || self.placement.needs_restart(&desired.placement)
+            || desired.placement.endpoint.generation > self.generation
+            || self.changes_immutable_field(&desired.placement, node)
+    }
+
+    /// Returns whether `next` changes a field that is immutable within a generation, such as the identity.
+    fn changes_immutable_field(&self, next: &Placement, node: &Node) -> bool {
+        let to_endpoint = |placement: &Placement| {
+            let (backend, socket) = (node.backend(placement), node.delivery.resolve(placement));
+            endpoint(placement, self.generation, &self.token, self.published_state, &backend, socket.as_ref())
+        };
+        self.placement != *next && changed_immutable_field(&to_endpoint(&self.placement), &to_endpoint(next)).is_some()
+    }
+}
+
+impl PodResources {
+    /// Returns the resources of a pod that has no route or flows yet.
+    fn new(generation: u64, address: IpAddr) -> Self {
+        Self { generation, address, routed: false, flow_mode: None, inherited: false, flow_update_failed: false }
+    }
 }
 
 impl PodActor {
@@ -130,9 +165,8 @@ impl PodActor {
         if self.failed.is_some() {
             return;
         }
-        let stale = self.instance.as_ref().is_some_and(|instance| instance.is_stale(desired, &self.node));
-        if stale {
-            let relocating = self.instance.as_ref().is_some_and(|instance| instance.relocates(&desired.placement));
+        if let Some(instance) = self.instance.as_ref().filter(|instance| instance.is_stale(desired, &self.node)) {
+            let relocating = instance.relocates(&desired.placement);
             self.stop_instance(desired.goal, relocating).await;
             if relocating {
                 // Files left by one supervisor must not be visible to the next.
@@ -145,11 +179,8 @@ impl PodActor {
             let needs_sandbox = self.node.guests.needs_sandbox() && !desired.placement.is_container();
             if needs_sandbox && (desired.sandbox.is_none() || desired.sandbox == self.last_sandbox) {
                 let generation = self.status.borrow().generation;
-                return self.set_status(
-                    Phase::Starting,
-                    generation,
-                    "waiting for `nova-agent sandbox` to assign a sandbox",
-                );
+                let reason = "waiting for `nova-agent sandbox` to assign a sandbox";
+                return self.set_status(Phase::Starting, generation, reason);
             }
             self.start(desired).await;
         }
@@ -185,24 +216,20 @@ impl PodActor {
             resources.generation = generation;
             (resources.flow_mode, resources.inherited) = (None, false);
         }
-        let published_state = State::Unspecified;
-        let (restarts, reconnect_deadline) = (desired.restarts, Instant::now());
         self.instance = Some(PodInstance {
             placement,
-            restarts,
+            restarts: desired.restarts,
             generation,
             token,
             guest,
-            published_state,
-            reconnect_deadline,
+            published_state: State::Unspecified,
+            reconnect_deadline: Instant::now(),
             supervisor_started: true,
         });
         self.publish(State::Pending, Step::Pending);
-        let configured = match &mut self.instance {
-            Some(instance) => instance.guest.configure().await,
-            None => Ok(()),
-        };
-        if let Err(error) = configured {
+        if let Some(instance) = &mut self.instance
+            && let Err(error) = instance.guest.configure().await
+        {
             // Skip the drain: the guest is in an unknown state and nothing would acknowledge it.
             self.stop_instance(Goal::Killed, true).await;
             return self.fail(desired, generation, FailureReason::VmBootFailed, &error.to_string());
@@ -215,16 +242,8 @@ impl PodActor {
         let node = Arc::clone(&self.node);
         let (ip, uid) = (placement.endpoint.ip, placement.pod_uid());
         // During a restart the table still holds the previous generation, which is removed if this boot fails.
-        let initial = PodResources {
-            generation,
-            address: ip,
-            routed: false,
-            flow_mode: None,
-            inherited: false,
-            flow_update_failed: false,
-        };
-        self.resources =
-            Some(PodResources { address: ip, flow_update_failed: false, ..self.resources.unwrap_or(initial) });
+        let resources = self.resources.unwrap_or(PodResources::new(generation, ip));
+        self.resources = Some(PodResources { address: ip, flow_update_failed: false, ..resources });
         if node.ipam.try_acquire(ip, uid).is_ok() {
             return true;
         }
@@ -270,8 +289,7 @@ impl PodActor {
         if let Some(cid) = guest.cid() {
             children.cids.reserve(uid, cid);
         }
-        let pids: Vec<_> = guest.pids().iter().map(|(name, pid)| format!("{name} {pid}")).collect();
-        self.node.history.record(uid, generation, Step::GuestStarted, pids.join(", "));
+        self.node.history.record(uid, generation, Step::GuestStarted, guest.describe_pids());
         Ok(guest)
     }
 

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::{PodActor, PodInstance, PodResources};
 use crate::children::BootRecord;
+use crate::lock;
 use crate::pods::{Node, Phase};
 
 /// Time allowed for supervisors to reconnect after an agent restart. Their backoff is capped at 5 s.
@@ -16,21 +17,14 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 impl PodActor {
     /// Resumes the guest adopted from a previous agent process, if any.
     pub(super) fn resume(&mut self) {
-        let adopted = self.node.adopted().remove(&self.uid());
+        let adopted = lock(&self.node.adopted).remove(&self.uid());
         let Some(mut adopted) = adopted else { return };
         self.node.guests.resume_boot(&mut adopted.guest, &self.dirs, &adopted.placement.socket_file);
         let (generation, address) = (adopted.generation, adopted.placement.endpoint.ip);
         let inherited = self.node.flows.is_some();
         // Reinstall the flows, since the switch may have lost them.
-        let resources = PodResources {
-            generation,
-            address,
-            routed: adopted.routed,
-            flow_mode: None,
-            inherited,
-            flow_update_failed: false,
-        };
-        self.resources = Some(resources);
+        self.resources =
+            Some(PodResources { routed: adopted.routed, inherited, ..PodResources::new(generation, address) });
         self.instance = Some(PodInstance {
             placement: adopted.placement,
             restarts: 0,

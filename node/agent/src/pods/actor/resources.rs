@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use nova_proto::control;
-use nova_proto::control::State;
+use nova_proto::control::{self, State};
 use tokio::time::Instant;
 
 use super::{PodActor, PodResources};
@@ -32,18 +31,18 @@ impl PodActor {
         let network = self.node.supervisors.network_of_pod(&self.uid());
         match self.node.routes.add(resources.address, network).await {
             Ok(false) => {}
-            Ok(true) => self.node.history.record(
-                &self.uid(),
-                resources.generation,
-                Step::RouteAdded,
-                resources.address.to_string(),
-            ),
+            Ok(true) => self.record_address(resources, Step::RouteAdded),
             Err(error) => return self.record_route_error(resources, &error),
         }
         self.resources = Some(PodResources { routed: true, ..resources });
         if let Some(instance) = &self.instance {
             self.node.persist_instance(instance, true);
         }
+    }
+
+    /// Records an event whose detail is the pod's address.
+    pub(super) fn record_address(&self, resources: PodResources, step: Step) {
+        self.node.history.record(&self.uid(), resources.generation, step, resources.address.to_string());
     }
 
     fn record_route_error(&self, resources: PodResources, error: &RouteError) {
@@ -105,18 +104,15 @@ impl PodActor {
         let network = self.node.supervisors.network_of_pod(&uid);
         match self.node.routes.remove(resources.address, network).await {
             Ok(false) => {}
-            Ok(true) => {
-                self.node.history.record(&uid, resources.generation, Step::RouteRemoved, resources.address.to_string())
-            }
+            Ok(true) => self.record_address(resources, Step::RouteRemoved),
             Err(error) => self.record_route_error(resources, &error),
         }
     }
 
     pub(super) fn release_address(&mut self) {
         let Some(resources) = self.resources.take() else { return };
-        let uid = self.uid();
-        if self.node.ipam.release(resources.address, &uid) {
-            self.node.history.record(&uid, resources.generation, Step::IpCooling, resources.address.to_string());
+        if self.node.ipam.release(resources.address, &self.uid()) {
+            self.record_address(resources, Step::IpCooling);
         }
     }
 

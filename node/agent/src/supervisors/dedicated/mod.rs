@@ -14,13 +14,13 @@ use tokio::task::JoinHandle;
 use super::config::{self, InstanceParams, TemplateError};
 use super::handover::{self, PRIVATE_DIR};
 use super::managed::{ManagedSupervisor, SupervisorLauncher};
-use super::{SupervisorPorts, SupervisorRecord, SupervisorStatus, lock, managed};
+use super::{SupervisorPorts, SupervisorRecord, SupervisorStatus, managed};
 use crate::children::IdRange;
 use crate::dedicated::{self, DedicatedInstance, SecretSources};
 use crate::launch::{VacateError, vacate_uid};
 use crate::net::flows::{DedicatedNetwork, FlowError, FlowManager};
 use crate::table::EndpointTable;
-use crate::{dirs, sockets};
+use crate::{dirs, lock, sockets};
 
 /// Highest instance index when no UID range is configured.
 const MAX_INSTANCE_INDEX: u32 = 1000;
@@ -207,10 +207,8 @@ impl DedicatedSupervisors {
     pub(super) fn restore(&self, records: &BTreeMap<String, SupervisorRecord>) {
         let allocations = records.iter().filter_map(|(name, record)| {
             let index = record.index?;
-            Some((
-                WorkloadId::new(name.as_str()).ok()?,
-                Allocation { index, user: record.user.or(self.uid_for(index)) },
-            ))
+            let allocation = Allocation { index, user: record.user.or(self.uid_for(index)) };
+            Some((WorkloadId::new(name.as_str()).ok()?, allocation))
         });
         let mut state = lock(&self.state);
         state.allocations.extend(allocations);
@@ -275,18 +273,9 @@ impl DedicatedSupervisors {
         }
         let server = dedicated::serve(listener, instance, self.sources.clone(), Arc::clone(&self.table));
         let socket_task = AgentSocketTask(tokio::spawn(server));
-        launcher.records.update(workload.as_str(), |record| {
-            (record.index, record.user) = (Some(allocation.index), allocation.user)
-        });
-        let running = ManagedSupervisor::new(
-            launcher,
-            workload.to_string(),
-            workload.to_string(),
-            config,
-            network,
-            allocation.user,
-            take_orphan(),
-        );
+        let (name, Allocation { index, user }) = (workload.to_string(), allocation);
+        launcher.records.update(&name, |record| (record.index, record.user) = (Some(index), user));
+        let running = ManagedSupervisor::new(launcher, name.clone(), name, config, network, user, take_orphan());
         lock(&self.state).running.insert(workload.clone(), (running, socket_task));
         Ok(())
     }

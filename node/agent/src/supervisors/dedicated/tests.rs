@@ -18,18 +18,9 @@ fn fixture(dir: &Path, first: u32) -> (DedicatedSupervisors, Arc<SupervisorLaunc
         state: Mutex::default(),
         lifecycle_lock: RwLock::default(),
     };
-    let store = RecordStore::open(dir, false).unwrap().0;
-    let (run_dir, program) = (dir.to_owned(), PathBuf::new());
-    (
-        supervisors,
-        Arc::new(SupervisorLauncher {
-            self_exe: "/bin/true".into(),
-            program,
-            namespace: None,
-            run_dir,
-            records: store,
-        }),
-    )
+    let records = RecordStore::open(dir, false).unwrap().0;
+    let (self_exe, program, run_dir) = ("/bin/true".into(), PathBuf::new(), dir.to_owned());
+    (supervisors, Arc::new(SupervisorLauncher { self_exe, program, namespace: None, run_dir, records }))
 }
 
 fn id(workload: &str) -> WorkloadId {
