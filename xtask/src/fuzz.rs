@@ -1,7 +1,7 @@
-//! `cargo xtask fuzz`: builds the targets in `fuzz/` with coverage instrumentation and runs them with libFuzzer.
+//! `cargo xtask fuzz`: builds the targets in `tests/fuzz` with coverage instrumentation and runs them with libFuzzer.
 //!
 //! SanitizerCoverage is an LLVM pass that stable rustc also has, so neither nightly nor cargo-fuzz is needed, only a
-//! C++ compiler for libFuzzer. Findings go to `fuzz/artifacts`, and the corpus stays under `target/`.
+//! C++ compiler for libFuzzer. Findings go to `tests/fuzz/artifacts`, and the corpus stays under `target/`.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};

@@ -92,7 +92,7 @@ fn node_example_and_readme_commands_run() {
          curl() {{ command curl --retry 6 --retry-connrefused \"$@\"; }}\n",
         programs().display()
     );
-    let script = format!("set -eux\n{prelude}{example}\n{}\necho done with it\n", extra_commands.join("\n"));
+    let script = format!("set -eux\n{prelude}{example}\n{}\necho finished\n", extra_commands.join("\n"));
     let output = Command::new("timeout")
         .args(["--kill-after=10", TIMEOUT_SECONDS, "unshare", "--user", "--map-root-user", "--net", "--mount"])
         // The PID namespace kills any remaining processes when the shell exits.
@@ -105,7 +105,7 @@ fn node_example_and_readme_commands_run() {
         .output()
         .expect("failed to run timeout; is it installed?");
     let (stdout, stderr) = stdout_stderr(&output);
-    assert!(output.status.success() && stdout.ends_with("done with it\n"), "the example failed:\n{stdout}\n{stderr}");
+    assert!(output.status.success() && stdout.ends_with("finished\n"), "the example failed:\n{stdout}\n{stderr}");
     assert!(stdout.contains("configuration is valid\n"), "{stdout}");
 }
 

@@ -16,4 +16,5 @@ mod source;
 mod uds;
 mod upgrade;
 mod upgrade_script;
+mod vm;
 mod vsock;

@@ -1,4 +1,4 @@
-//! Runs the `nova_tests::ovs` checks against a node behind userspace Open vSwitch.
+//! Runs the `nova_e2e::ovs` checks against a node behind userspace Open vSwitch.
 
 use anyhow::{anyhow, ensure};
 use nova_e2e::ovs::{self, CheckResult};

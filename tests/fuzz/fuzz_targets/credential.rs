@@ -26,10 +26,8 @@ fuzz_target!(|data: &[u8]| {
         match action {
             BodyAction::Substitute(kind) => {
                 if let Ok(substituted) = injection.substitute_body(&mut head, kind, body.to_vec(), 1 << 20) {
-                    assert_eq!(
-                        injection.substitute_body(&mut head, kind, substituted.to_vec(), 1 << 20).as_ref(),
-                        Ok(&substituted)
-                    );
+                    let again = injection.substitute_body(&mut head, kind, substituted.to_vec(), 1 << 20);
+                    assert_eq!(again, Ok(substituted));
                 }
             }
             BodyAction::Sign => assert_eq!(injection.sign(&mut head, body), Ok(())),

@@ -26,9 +26,7 @@ fuzz_target!(|text: &str| {
     if let Ok(input) = serde_json::from_str::<Input>(text) {
         check_decision(policy, &input);
     }
-    if let Ok(inputs) =
-        text.parse::<Query>().map_err(drop).and_then(|query| query.inputs(policy, &|_| Vec::new()).map_err(drop))
-    {
+    if let Ok(Ok(inputs)) = text.parse::<Query>().map(|query| query.inputs(policy, &|_| Vec::new())) {
         inputs.iter().for_each(|input| check_decision(policy, input));
     }
     let _ = InUse::parse(text);

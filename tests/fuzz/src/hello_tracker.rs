@@ -102,9 +102,8 @@ fn server_names(mut stream: &[u8], count: usize) -> Vec<String> {
             let mut list = read_vector(&mut read_vector(&mut extensions, 2), 2);
             while let ([0, 0], [0, rest @ ..]) = (kind, list) {
                 list = rest;
-                names.push(
-                    String::from_utf8_lossy(read_vector(&mut list, 2)).trim_end_matches('.').to_ascii_lowercase(),
-                );
+                let name = String::from_utf8_lossy(read_vector(&mut list, 2));
+                names.push(name.trim_end_matches('.').to_ascii_lowercase());
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The properties of the fuzz targets that have a seed corpus in `fuzz/seeds`. They live in a library so that
+//! The properties of the fuzz targets that have a seed corpus in `tests/fuzz/seeds`. They live in a library so that
 //! `cargo test` runs the seeds without libFuzzer.
 
 pub mod h2_frames;

@@ -17,23 +17,16 @@ pub(super) const UNDECLARED: u16 = 8083;
 /// Sent by the app before it reads anything.
 pub(super) const GREETING: &[u8] = b"the app speaks first\n";
 
-/// Handle to the running app.
-pub(super) struct Apps {
-    /// Bytes received on each [`HALF_CLOSE`] connection.
-    pub(super) byte_counts: mpsc::UnboundedReceiver<usize>,
-}
+/// Bytes received on each [`HALF_CLOSE`] connection.
+pub(super) type ByteCounts = mpsc::UnboundedReceiver<usize>;
 
 /// Starts all listeners.
-pub(super) async fn start() -> std::io::Result<Apps> {
+pub(super) async fn start() -> std::io::Result<ByteCounts> {
     let (count_tx, byte_counts) = mpsc::unbounded_channel();
-    serve(ECHO, |stream| async move { echo(stream).await }).await?;
-    serve(UNDECLARED, |stream| async move { echo(stream).await }).await?;
-    serve(HALF_CLOSE, move |stream| {
-        let count_tx = count_tx.clone();
-        async move { half_close_then_count(stream, &count_tx).await }
-    })
-    .await?;
-    Ok(Apps { byte_counts })
+    serve(ECHO, echo).await?;
+    serve(UNDECLARED, echo).await?;
+    serve(HALF_CLOSE, move |stream| half_close_then_count(stream, count_tx.clone())).await?;
+    Ok(byte_counts)
 }
 
 async fn serve<F, W>(port: u16, handler: F) -> std::io::Result<()>
@@ -58,7 +51,7 @@ async fn echo(mut stream: TcpStream) -> std::io::Result<()> {
     write.shutdown().await
 }
 
-async fn half_close_then_count(mut stream: TcpStream, count_tx: &mpsc::UnboundedSender<usize>) -> std::io::Result<()> {
+async fn half_close_then_count(mut stream: TcpStream, count_tx: mpsc::UnboundedSender<usize>) -> std::io::Result<()> {
     stream.write_all(GREETING).await?;
     stream.shutdown().await?;
     let mut received = Vec::new();

@@ -30,24 +30,15 @@ pub(super) async fn checks(report: &mut Reporter, fixture: &Fixture, acceptor: &
     report.check("a presence connection is identified by peer CID", presence(acceptor)).await;
     report.check("a proxy connection is identified by peer CID and supports half-close", proxy(acceptor)).await;
     report.check("a dependency hello carries the target, not the source", dependency(acceptor)).await;
-    report
-        .check("a hello naming another workload is attributed to the peer", ignores_claimed_name(fixture, acceptor))
-        .await;
-    report
-        .check(
-            "another endpoint's boot token is rejected and attributed to the peer",
-            rejects_foreign_token(fixture, acceptor),
-        )
-        .await;
+    let name = "a hello naming another workload is attributed to the peer";
+    report.check(name, ignores_claimed_name(fixture, acceptor)).await;
+    let name = "another endpoint's boot token is rejected and attributed to the peer";
+    report.check(name, rejects_foreign_token(fixture, acceptor)).await;
     report.check("a host-only hello from a guest is rejected", rejects_host_only_hello(fixture, acceptor)).await;
     report.check("a malformed hello is rejected", rejects_garbage(acceptor)).await;
     report.check("an incomplete hello times out after two seconds", times_out_partial_hello(acceptor)).await;
-    report
-        .check(
-            "connecting to the host CID does not change the peer identity",
-            host_cid_keeps_identity(fixture, acceptor),
-        )
-        .await;
+    let name = "connecting to the host CID does not change the peer identity";
+    report.check(name, host_cid_keeps_identity(fixture, acceptor)).await;
     report.check("a process cannot choose its source CID", async { cannot_bind_other_cid() }).await;
 }
 

@@ -48,12 +48,9 @@ impl GuestAcceptor {
         Ok(Self { receiver, held: Vec::new() })
     }
 
-    /// Waits for the next connection.
     pub(super) async fn next(&mut self) -> anyhow::Result<GuestConnection> {
-        timeout(ACCEPT_TIMEOUT, self.receiver.recv())
-            .await
-            .context("timed out waiting for a guest connection")?
-            .context("the listener failed")
+        let next = timeout(ACCEPT_TIMEOUT, self.receiver.recv()).await;
+        next.context("timed out waiting for a guest connection")?.context("the listener failed")
     }
 
     /// Keeps a connection open so that its guest does not reconnect.

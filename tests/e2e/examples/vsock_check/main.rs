@@ -54,11 +54,11 @@ fn run() -> anyhow::Result<bool> {
 
 async fn run_all() -> anyhow::Result<bool> {
     let fixture = Fixture::from_environment()?;
-    let apps = app::start().await?;
+    let byte_counts = app::start().await?;
     let mut acceptor = GuestAcceptor::listen(HOST_PORT, fixture.table())?;
     let mut report = Reporter::default();
     from_guest::checks(&mut report, &fixture, &mut acceptor).await;
-    to_guest::checks(&mut report, &fixture, apps).await;
+    to_guest::checks(&mut report, &fixture, byte_counts).await;
     supervisor_process::checks(&mut report, &fixture).await;
     println!("{}", serde_json::json!({"done": report.checks, "failed": report.failed}));
     Ok(report.failed == 0)
@@ -77,9 +77,8 @@ struct Reporter {
 impl Reporter {
     async fn check(&mut self, name: &str, future: impl Future<Output = CheckResult>) {
         let start = Instant::now();
-        let outcome = tokio::time::timeout(CHECK_TIMEOUT, future)
-            .await
-            .unwrap_or_else(|_| bail!("timed out after {CHECK_TIMEOUT:?}"));
+        let outcome = tokio::time::timeout(CHECK_TIMEOUT, future).await;
+        let outcome = outcome.unwrap_or_else(|_| bail!("timed out after {CHECK_TIMEOUT:?}"));
         self.checks += 1;
         self.failed += usize::from(outcome.is_err());
         let (ok, detail) = match outcome {

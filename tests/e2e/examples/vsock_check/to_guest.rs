@@ -18,7 +18,7 @@ use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 use tokio_vsock::{VsockAddr, VsockStream};
 
-use crate::app::{Apps, CLOSED, ECHO, GREETING, HALF_CLOSE, UNDECLARED};
+use crate::app::{ByteCounts, CLOSED, ECHO, GREETING, HALF_CLOSE, UNDECLARED};
 use crate::fixture::{CID_UNKNOWN, CID_X, Fixture, GUEST_PORT, UNUSED_PORT, connector_for};
 use crate::{CheckResult, Reporter};
 
@@ -29,26 +29,21 @@ const BURST_CONNECTIONS: usize = 200;
 /// Guest port of the relay that accepts only CID 2.
 const STRICT_PORT: u32 = 15090;
 
-pub(super) async fn checks(report: &mut Reporter, fixture: &Fixture, mut apps: Apps) {
+pub(super) async fn checks(report: &mut Reporter, fixture: &Fixture, mut byte_counts: ByteCounts) {
     report.check("an undeclared port reports Absent", expect_status(&fixture.x, UNDECLARED, HelloStatus::Absent)).await;
-    report
-        .check("a port without a listener reports Refused", expect_status(&fixture.x, CLOSED, HelloStatus::Refused))
-        .await;
+    let name = "a port without a listener reports Refused";
+    report.check(name, expect_status(&fixture.x, CLOSED, HelloStatus::Refused)).await;
     let stale = fixture.x.clone().with_guest(Guest { boot_token: BootToken([0x33; 16]), ..fixture.x.guest.clone() });
     report.check("a wrong boot token is denied", expect_status(&stale, ECHO, HelloStatus::Denied)).await;
     report.check("the relay rejects a peer other than the host", relay_rejects_non_host(fixture)).await;
-    report
-        .check(
-            "an unconfigured guest accepts a configuration only from the host",
-            init_rejects_non_host_config(fixture),
-        )
-        .await;
+    let name = "an unconfigured guest accepts a configuration only from the host";
+    report.check(name, init_rejects_non_host_config(fixture)).await;
     let unused = fails_immediately(UNUSED_PORT, CID_X, fixture, Errno::ECONNRESET);
     report.check("connecting to a port without a relay fails immediately", unused).await;
     let unknown_cid = fails_immediately(GUEST_PORT, CID_UNKNOWN, fixture, Errno::ENODEV);
     report.check("connecting to an unknown CID fails immediately", unknown_cid).await;
     report.check("a server-first stream carries 8 MiB each way, then EOF", echo(fixture)).await;
-    report.check("the app receives all data after half-closing", app_half_closes(fixture, &mut apps)).await;
+    report.check("the app receives all data after half-closing", app_half_closes(fixture, &mut byte_counts)).await;
     report.check("200 concurrent connections are all served", burst(fixture)).await;
 }
 
@@ -62,10 +57,15 @@ async fn expect_status(spec: &EndpointSpec, port: u16, expected: HelloStatus) ->
 
 async fn dial(fixture: &Fixture, port: u16) -> anyhow::Result<GuestStream> {
     let mut stream = connector_for(GUEST_PORT).open(&fixture.x, &PortTarget::Tcp(port)).await?;
+    expect_greeting(&mut stream).await?;
+    Ok(stream)
+}
+
+async fn expect_greeting(stream: &mut GuestStream) -> anyhow::Result<()> {
     let mut greeting = [0; GREETING.len()];
     stream.read_exact(&mut greeting).await.context("failed to read the app's greeting")?;
     ensure!(greeting == GREETING, "unexpected greeting {greeting:?}");
-    Ok(stream)
+    Ok(())
 }
 
 async fn echo(fixture: &Fixture) -> CheckResult {
@@ -74,25 +74,23 @@ async fn echo(fixture: &Fixture) -> CheckResult {
     let sent: Vec<u8> = (0..=250).cycle().take(TRANSFER_LEN).collect();
     let mut received = Vec::with_capacity(TRANSFER_LEN + 8);
     let start = Instant::now();
-    tokio::try_join!(
-        async {
-            write.write_all(&sent).await?;
-            write.shutdown().await
-        },
-        read.read_to_end(&mut received)
-    )?;
+    let send = async {
+        write.write_all(&sent).await?;
+        write.shutdown().await
+    };
+    tokio::try_join!(send, read.read_to_end(&mut received))?;
     let count = received.split_off(TRANSFER_LEN.min(received.len()));
     ensure!(received == sent, "echoed data differs ({} bytes received)", received.len());
     ensure!(count == (TRANSFER_LEN as u64).to_be_bytes(), "unexpected byte count after EOF: {count:?}");
     Ok(format!("{TRANSFER_LEN} bytes each way in {:?}", start.elapsed()))
 }
 
-async fn app_half_closes(fixture: &Fixture, apps: &mut Apps) -> CheckResult {
+async fn app_half_closes(fixture: &Fixture, byte_counts: &mut ByteCounts) -> CheckResult {
     let mut stream = dial(fixture, HALF_CLOSE).await?;
     ensure!(stream.read(&mut [0]).await? == 0, "expected EOF");
     stream.write_all(&vec![7; TRANSFER_LEN]).await?;
     stream.shutdown().await?;
-    let received = apps.byte_counts.recv().await.context("the app has stopped")?;
+    let received = byte_counts.recv().await.context("the app has stopped")?;
     ensure!(received == TRANSFER_LEN, "the app received only {received} bytes");
     Ok(format!("{received} bytes delivered after half-close"))
 }
@@ -108,9 +106,7 @@ async fn burst(fixture: &Fixture) -> CheckResult {
         streams.push(opened?.with_context(|| format!("after {} successful connections", streams.len()))?);
     }
     for stream in &mut streams {
-        let mut greeting = [0; GREETING.len()];
-        stream.read_exact(&mut greeting).await?;
-        ensure!(greeting == GREETING, "unexpected greeting {greeting:?}");
+        expect_greeting(stream).await?;
     }
     Ok(format!("{} connections", streams.len()))
 }
@@ -185,12 +181,7 @@ async fn start_strict_relay(spec: &EndpointSpec) -> anyhow::Result<Child> {
         .context("failed to start the second relay")?;
     relay.stdin.take().context("stdin is not piped")?.write_all(config.to_string().as_bytes()).await?;
     let mut ready = [0; 6];
-    relay
-        .stdout
-        .as_mut()
-        .context("stdout is not piped")?
-        .read_exact(&mut ready)
-        .await
-        .context("the second relay is not ready")?;
+    let stdout = relay.stdout.as_mut().context("stdout is not piped")?;
+    stdout.read_exact(&mut ready).await.context("the second relay is not ready")?;
     Ok(relay)
 }

@@ -7,7 +7,8 @@ use anyhow::{Context, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::target::{Stream, Target};
+use super::target::Target;
+use crate::programs::link::Duplex;
 
 /// Timeout for each client operation.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -16,7 +17,7 @@ const CHUNK_SIZE: usize = 64 * 1024;
 
 /// An open client connection.
 pub(super) struct Client {
-    stream: Box<dyn Stream>,
+    stream: Box<dyn Duplex>,
     buffer: Vec<u8>,
 }
 
@@ -40,7 +41,17 @@ impl Client {
     pub(super) async fn start_request(&mut self, request: &str) -> anyhow::Result<(u16, usize)> {
         self.stream.write_all(request.as_bytes()).await?;
         self.stream.flush().await?;
-        self.read_response_head().await
+        let mut filled = 0;
+        let end = loop {
+            filled += read(&mut self.stream, &mut self.buffer[filled..]).await?;
+            if let Some(offset) = self.buffer[..filled].windows(4).position(|bytes| bytes == b"\r\n\r\n") {
+                break offset + 4;
+            }
+            ensure!(filled < self.buffer.len(), "response head is too large");
+        };
+        let (status, length) = parse_head(std::str::from_utf8(&self.buffer[..end])?)?;
+        let remaining = length.checked_sub(filled - end).context("unexpected data after the response")?;
+        Ok((status, remaining))
     }
 
     /// Reads and discards `remaining` body bytes.
@@ -66,21 +77,6 @@ impl Client {
     pub(super) async fn send_head(&mut self, request: &str) -> anyhow::Result<()> {
         Ok(self.stream.write_all(request.as_bytes()).await?)
     }
-
-    /// Reads a response head. Returns the status and the number of unread body bytes.
-    pub(super) async fn read_response_head(&mut self) -> anyhow::Result<(u16, usize)> {
-        let mut filled = 0;
-        let end = loop {
-            filled += read(&mut self.stream, &mut self.buffer[filled..]).await?;
-            if let Some(offset) = self.buffer[..filled].windows(4).position(|bytes| bytes == b"\r\n\r\n") {
-                break offset + 4;
-            }
-            ensure!(filled < self.buffer.len(), "response head is too large");
-        };
-        let (status, length) = parse_head(std::str::from_utf8(&self.buffer[..end])?)?;
-        let remaining = length.checked_sub(filled - end).context("unexpected data after the response")?;
-        Ok((status, remaining))
-    }
 }
 
 /// Applies [`OPERATION_TIMEOUT`], so that a stall fails the benchmark instead of hanging it.
@@ -88,7 +84,7 @@ pub(super) async fn with_timeout<T>(future: impl Future<Output = anyhow::Result<
     timeout(OPERATION_TIMEOUT, future).await.context("timed out")?
 }
 
-async fn read(stream: &mut Box<dyn Stream>, buffer: &mut [u8]) -> io::Result<usize> {
+async fn read(stream: &mut Box<dyn Duplex>, buffer: &mut [u8]) -> io::Result<usize> {
     match stream.read(buffer).await? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
         read => Ok(read),

@@ -4,6 +4,8 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
+use anyhow::Context;
+
 use super::Suite;
 
 const SECTIONS: [Suite; 3] = [Suite::Ingress, Suite::Egress, Suite::Syscalls];
@@ -12,9 +14,11 @@ const SECTIONS: [Suite; 3] = [Suite::Ingress, Suite::Egress, Suite::Syscalls];
 pub(super) fn write_section(file: &Path, suite: Suite, section: &str) -> anyhow::Result<()> {
     let old = match fs::read_to_string(file) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-        read => read?,
+        read => read.with_context(|| file.display().to_string())?,
     };
-    Ok(fs::write(file, replace_section(&old, suite, section))?)
+    fs::write(file, replace_section(&old, suite, section)).with_context(|| file.display().to_string())?;
+    eprintln!("wrote {}", file.display());
+    Ok(())
 }
 
 fn replace_section(old: &str, suite: Suite, section: &str) -> String {
@@ -54,10 +58,8 @@ mod tests {
         let both = replace_section(&first, Suite::Ingress, "- ingress 1\n");
         assert!(both.find("- ingress 1") < both.find("- egress 1\n\n### table"), "{both}");
         let updated = replace_section(&both, Suite::Egress, "- egress 2\n");
-        assert!(
-            updated.contains("- ingress 1\n") && updated.contains("- egress 2\n") && !updated.contains("egress 1"),
-            "{updated}"
-        );
+        assert!(updated.contains("- ingress 1\n") && updated.contains("- egress 2\n"), "{updated}");
+        assert!(!updated.contains("egress 1"), "{updated}");
         assert_eq!(replace_section(&updated, Suite::Egress, "- egress 2\n"), updated);
     }
 }

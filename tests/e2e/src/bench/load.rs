@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use tokio::task::JoinSet;
 
 use super::case::{Case, Denial, Pattern, Row};
@@ -12,6 +12,7 @@ use super::target::Target;
 use super::testbed::Proxy;
 use super::upstream::LARGE_BODY_LEN;
 use super::usage;
+use crate::programs::block_on;
 
 const LOAD_THREADS: usize = 2;
 /// Time for all clients to connect and reach a steady state before measuring.
@@ -88,11 +89,10 @@ pub(super) fn measure(proxy: &Proxy, row: &Row, case: &Case, duration: Duration)
     let memory_kb = usage::memory_kb(&proxy.pids)?;
     let mut total = Stats::default();
     for thread in threads {
-        let stats = thread.join().map_err(|_| anyhow::anyhow!("load generator thread panicked"))??;
-        total.merge(stats);
+        total.merge(thread.join().map_err(|_| anyhow!("load generator thread panicked"))??);
     }
     if total.latencies.is_empty() {
-        let error = total.last_error.unwrap_or_else(|| anyhow::anyhow!("no response in {seconds:.1} s"));
+        let error = total.last_error.unwrap_or_else(|| anyhow!("no response in {seconds:.1} s"));
         return Err(error.context("no request succeeded"));
     }
     total.latencies.sort_unstable();
@@ -228,8 +228,4 @@ pub(super) fn idle_memory(proxy: &Proxy, target: &Target, count: usize) -> anyho
         let after = usage::memory_kb(&proxy.pids)?;
         Ok((after.saturating_sub(before) as f64 / count as f64, open))
     })
-}
-
-pub(super) fn block_on<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(future)
 }

@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde::Serialize;
 
@@ -109,9 +109,7 @@ fn compare(args: &Args, mut testbed: Testbed, description: &str) -> anyhow::Resu
         println!("{}", report.to_text());
     }
     if let Some(file) = &args.out {
-        document::write_section(file, args.suite, &report.to_markdown(description))
-            .with_context(|| file.display().to_string())?;
-        eprintln!("wrote {}", file.display());
+        document::write_section(file, args.suite, &report.to_markdown(description))?;
     }
     Ok(())
 }
@@ -156,18 +154,15 @@ fn measure(testbed: &mut Testbed, case: &Case, rounds: usize, duration: Duration
 fn check_audit_log(testbed: &Testbed, row: &Row, sample: &Sample) -> anyhow::Result<()> {
     let Some(kind) = row.audit_kind else { return Ok(()) };
     let records = testbed.count_audit_records(kind, sample.count)?;
-    if records < sample.count {
-        bail!("counted {} operations but found only {records} audit records", sample.count);
-    }
+    ensure!(records >= sample.count, "counted {} operations but found only {records} audit records", sample.count);
     Ok(())
 }
 
 fn idle_memory(testbed: &Testbed) -> anyhow::Result<Vec<(&'static str, f64)>> {
     let (mut results, mut connections) = (Vec::new(), Vec::new());
     for idle in &testbed.idle {
-        let measured =
-            load::idle_memory(&testbed.proxies[idle.proxy], &idle.target, IDLE_CONNECTIONS).context(idle.name)?;
-        let (per_connection, open) = measured;
+        let proxy = &testbed.proxies[idle.proxy];
+        let (per_connection, open) = load::idle_memory(proxy, &idle.target, IDLE_CONNECTIONS).context(idle.name)?;
         connections.extend(open);
         eprintln!("{}: {per_connection:.1} kB", idle.name);
         results.push((idle.name, per_connection));

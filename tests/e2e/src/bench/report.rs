@@ -117,11 +117,7 @@ impl Report {
 
 impl CaseReport {
     fn new(case: &Case, samples: &[Vec<Sample>]) -> Self {
-        let rows = case
-            .rows
-            .iter()
-            .zip(samples)
-            .map(|(row, row_samples)| RowReport::new(row.name, row_samples, &samples[BASELINE]));
+        let rows = case.rows.iter().zip(samples).map(|(row, own)| RowReport::new(row.name, own, &samples[BASELINE]));
         Self { case: case.id, title: case.title, unit: case.pattern.unit(), rows: rows.collect() }
     }
 }

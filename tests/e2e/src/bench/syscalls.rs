@@ -92,8 +92,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         let head =
             format!("- date: {}\n- machine: {}, guests emulated unless it has KVM", today()?, describe_machine()?);
         let section = format!("{head}\n- {} rounds; medians\n\n{DESCRIPTION}\n\n{table}\n", rounds.len());
-        document::write_section(file, Suite::Syscalls, &section).with_context(|| file.display().to_string())?;
-        eprintln!("wrote {}", file.display());
+        document::write_section(file, Suite::Syscalls, &section)?;
     }
     Ok(ExitCode::SUCCESS)
 }

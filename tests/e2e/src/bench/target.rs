@@ -6,17 +6,18 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use nova_proto::hello::{Hello, HelloKind};
-use rustls_pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use rustls::client::Resumption;
+use rustls::{ClientConfig, RootCertStore};
+use rustls_pki_types::pem::PemObject;
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
 
+use crate::programs::link::Duplex;
+
 /// Maximum size of a CONNECT response head, in bytes.
 const MAX_HEAD_LEN: usize = 4096;
-
-/// A type-erased byte stream.
-pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 /// The transport to the proxy.
 #[derive(Clone)]
@@ -48,7 +49,7 @@ pub(super) struct Target {
 
 impl Target {
     /// Connects to the app, or to a proxy that parses the requests.
-    pub(super) async fn connect(&self) -> anyhow::Result<Box<dyn Stream>> {
+    pub(super) async fn connect(&self) -> anyhow::Result<Box<dyn Duplex>> {
         let mut stream = self.transport.open(HelloKind::Proxy).await?;
         match &self.tunnel {
             None => {}
@@ -68,7 +69,7 @@ impl Target {
 }
 
 impl Transport {
-    pub(super) async fn open(&self, kind: HelloKind) -> anyhow::Result<Box<dyn Stream>> {
+    pub(super) async fn open(&self, kind: HelloKind) -> anyhow::Result<Box<dyn Duplex>> {
         Ok(match self {
             Self::Tcp(addr) => {
                 let tcp = TcpStream::connect(addr).await?;
@@ -86,8 +87,31 @@ impl Transport {
     }
 }
 
+/// Returns a connector that trusts `ca` and presents `identity`, both in PEM. Resumption is disabled so that neither
+/// proxy benefits from it.
+pub(super) fn connector(ca: &str, identity: Option<&str>) -> anyhow::Result<TlsConnector> {
+    let mut roots = RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {
+        roots.add(certificate?)?;
+    }
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .with_root_certificates(roots);
+    let mut config = match identity.map(str::as_bytes) {
+        Some(pem) => {
+            let chain = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>()?;
+            builder.with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(pem)?)?
+        }
+        None => builder.with_no_client_auth(),
+    };
+    config.resumption = Resumption::disabled();
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(TlsConnector::from(Arc::new(config)))
+}
+
 /// Establishes an HTTP CONNECT tunnel (RFC 9110, section 9.3.6).
-async fn http_connect(stream: &mut Box<dyn Stream>, target: &str) -> anyhow::Result<()> {
+async fn http_connect(stream: &mut Box<dyn Duplex>, target: &str) -> anyhow::Result<()> {
     stream.write_all(format!("CONNECT {target} HTTP/1.1\r\nhost: {target}\r\n\r\n").as_bytes()).await?;
     let mut head = Vec::with_capacity(256);
     while !head.ends_with(b"\r\n\r\n") {
@@ -99,7 +123,7 @@ async fn http_connect(stream: &mut Box<dyn Stream>, target: &str) -> anyhow::Res
 }
 
 /// Performs a SOCKS5 handshake without authentication (RFC 1928).
-async fn socks5_connect(stream: &mut Box<dyn Stream>, host: &str, port: u16) -> anyhow::Result<()> {
+async fn socks5_connect(stream: &mut Box<dyn Duplex>, host: &str, port: u16) -> anyhow::Result<()> {
     stream.write_all(&[5, 1, 0]).await?;
     let mut method = [0; 2];
     stream.read_exact(&mut method).await?;

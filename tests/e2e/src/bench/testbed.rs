@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Context;
-use serde_json::json;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::case::Case;
@@ -62,8 +62,9 @@ impl Testbed {
     }
 
     /// Spawns a process that runs until the benchmark ends, and returns its PID.
-    pub(super) fn start(&mut self, name: &str, argv: &[String]) -> anyhow::Result<u32> {
-        let process = LabProcess::start_in_current_netns(name, self.dir.path(), argv)?;
+    pub(super) fn start(&mut self, name: &str, argv: &[&str]) -> anyhow::Result<u32> {
+        let argv: Vec<_> = argv.iter().map(|arg| (*arg).to_owned()).collect();
+        let process = LabProcess::start_in_current_netns(name, self.dir.path(), &argv)?;
         let pid = process.pid();
         self.processes.push(process);
         Ok(pid)
@@ -107,17 +108,12 @@ impl Testbed {
         let program = path_string(&bins.join("nova-supervisor"));
         self.versions.push(first_line(&run(Command::new(&program).arg("--version"))?.stdout));
         let config = path_string(&dir.join("supervisor.toml"));
-        self.start("supervisor", &[program, "run".into(), "--config".into(), config])
+        self.start("supervisor", &[&program, "run", "--config", &config])
     }
 
     /// Starts an emulated muxer and a relay for `pod`, modelling a link that does not preserve half-close. `relay` is
     /// merged into the relay's configuration.
-    pub(super) fn start_guest(
-        &mut self,
-        bins: &Path,
-        pod: &str,
-        relay: &serde_json::Value,
-    ) -> anyhow::Result<Vec<u32>> {
+    pub(super) fn start_guest(&mut self, bins: &Path, pod: &str, relay: &Value) -> anyhow::Result<Vec<u32>> {
         let dir = self.dir().to_owned();
         let guest = dir.join("relay");
         fs::create_dir_all(&guest)?;
@@ -130,18 +126,11 @@ impl Testbed {
         }
         write_secret(&dir.join("relay.json"), &config.to_string())?;
         let socket = path_string(&dir.join("guests").join(pod).join("v.sock"));
-        let muxer = [
-            path_string(&bins.join("nova-agent")),
-            "mux".into(),
-            "--socket".into(),
-            socket,
-            "--guest".into(),
-            path_string(&guest),
-        ];
-        let muxer = self.start("mux", &muxer)?;
+        let agent = path_string(&bins.join("nova-agent"));
+        let muxer = self.start("mux", &[&agent, "mux", "--socket", &socket, "--guest", &path_string(&guest)])?;
         // The relay reads its configuration from stdin, where `nova-init` normally supplies it.
         let (program, file) = (path_string(&bins.join("nova-relay")), path_string(&dir.join("relay.json")));
-        let relay = self.start("relay", &["sh".into(), "-c".into(), "exec \"$0\" < \"$1\"".into(), program, file])?;
+        let relay = self.start("relay", &["sh", "-c", "exec \"$0\" < \"$1\"", &program, &file])?;
         Ok(vec![muxer, relay])
     }
 

@@ -5,7 +5,7 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use anyhow::{Context, bail, ensure};
 use nova_proto::hello::{HEADER_LEN, HelloStatus, parse_header};
@@ -14,6 +14,8 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
 /// Size of the `/large` response body, in bytes.
@@ -26,13 +28,18 @@ pub(super) const BEARER_TOKEN: &str = "bench-key-0123456789abcdef";
 const MAX_HEAD_LEN: usize = 8192;
 const BODY: &[u8; 44] = b"{\"order\": 42, \"state\": \"paid\", \"items\": 30}\n";
 
-/// The upstream's listeners.
+/// The upstream's accept loops. Connection errors are ignored because the clients count them.
 pub(super) struct Upstream {
-    tcp: std::net::TcpListener,
-    tls: Option<(std::net::TcpListener, TlsAcceptor)>,
-    unix: Option<std::os::unix::net::UnixListener>,
-    hybrid: Option<std::os::unix::net::UnixListener>,
+    runtime: Runtime,
+    accept_loops: JoinSet<anyhow::Result<()>>,
 }
+
+static RESPONSES: LazyLock<Responses> = LazyLock::new(|| Responses {
+    small: ok_response(BODY),
+    large: ok_response(&vec![b'x'; LARGE_BODY_LEN]),
+    huge_head: response_head("200 OK", HUGE_BODY_CHUNKS * LARGE_BODY_LEN),
+    unauthorized: response_head("401 Unauthorized", 0),
+});
 
 /// Precomputed responses.
 struct Responses {
@@ -43,23 +50,24 @@ struct Responses {
 }
 
 impl Upstream {
-    /// Binds a loopback TCP listener.
-    pub(super) fn bind() -> anyhow::Result<Self> {
-        Ok(Self { tcp: listener()?, tls: None, unix: None, hybrid: None })
+    pub(super) fn new() -> anyhow::Result<Self> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        Ok(Self { runtime, accept_loops: JoinSet::new() })
     }
 
-    pub(super) fn addr(&self) -> anyhow::Result<SocketAddr> {
-        Ok(self.tcp.local_addr()?)
+    /// Adds a loopback listener and returns its address.
+    pub(super) fn listen_tcp(&mut self, tls: Option<TlsAcceptor>) -> anyhow::Result<SocketAddr> {
+        let listener = self.runtime.block_on(TcpListener::bind("127.0.0.1:0"))?;
+        let addr = listener.local_addr()?;
+        self.accept_loops.spawn_on(accept_tcp(listener, tls), self.runtime.handle());
+        Ok(addr)
     }
 
-    pub(super) fn listen_unix(&mut self, path: &Path) -> anyhow::Result<()> {
-        self.unix = Some(unix_listener(path)?);
-        Ok(())
-    }
-
-    /// Also listens on a guest's hybrid vsock socket.
-    pub(super) fn listen_hybrid(&mut self, path: &Path) -> anyhow::Result<()> {
-        self.hybrid = Some(unix_listener(path)?);
+    /// Adds a Unix socket, which is a guest's hybrid vsock socket if `is_hybrid` is set.
+    pub(super) fn listen_unix(&mut self, path: &Path, is_hybrid: bool) -> anyhow::Result<()> {
+        let _context = self.runtime.enter();
+        let listener = UnixListener::bind(path).with_context(|| path.display().to_string())?;
+        self.accept_loops.spawn(accept_unix(listener, is_hybrid));
         Ok(())
     }
 
@@ -73,17 +81,14 @@ impl Upstream {
             .with_no_client_auth()
             .with_single_cert(chain, key)?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        let tcp = listener()?;
-        let addr = tcp.local_addr()?;
-        self.tls = Some((tcp, TlsAcceptor::from(Arc::new(config))));
-        Ok(addr)
+        self.listen_tcp(Some(TlsAcceptor::from(Arc::new(config))))
     }
 
     /// Serves on a background thread until the process exits.
-    pub(super) fn serve(self) -> anyhow::Result<()> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    pub(super) fn serve(mut self) -> anyhow::Result<()> {
         std::thread::Builder::new().name("upstream".into()).spawn(move || {
-            if let Err(error) = runtime.block_on(accept(self)) {
+            // An accept loop ends only on failure.
+            if let Some(Err(error)) = self.runtime.block_on(self.accept_loops.join_next()).map(|result| result?) {
                 eprintln!("upstream: {error:#}");
             }
         })?;
@@ -91,70 +96,28 @@ impl Upstream {
     }
 }
 
-fn listener() -> anyhow::Result<std::net::TcpListener> {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
-    listener.set_nonblocking(true)?;
-    Ok(listener)
-}
-
-fn unix_listener(path: &Path) -> anyhow::Result<std::os::unix::net::UnixListener> {
-    let listener = std::os::unix::net::UnixListener::bind(path).with_context(|| path.display().to_string())?;
-    listener.set_nonblocking(true)?;
-    Ok(listener)
-}
-
-/// Runs all accept loops. Connection errors are ignored here because the clients count them.
-async fn accept(upstream: Upstream) -> anyhow::Result<()> {
-    let responses: &'static Responses = Box::leak(Box::new(Responses::new()));
-    let mut tasks = tokio::task::JoinSet::new();
-    tasks.spawn(accept_tcp(upstream.tcp, None, responses));
-    if let Some((tcp, acceptor)) = upstream.tls {
-        tasks.spawn(accept_tcp(tcp, Some(acceptor), responses));
-    }
-    if let Some(unix) = upstream.unix {
-        tasks.spawn(accept_unix(unix, false, responses));
-    }
-    if let Some(hybrid) = upstream.hybrid {
-        tasks.spawn(accept_unix(hybrid, true, responses));
-    }
-    while let Some(result) = tasks.join_next().await {
-        result??;
-    }
-    Ok(())
-}
-
-async fn accept_tcp(
-    tcp: std::net::TcpListener,
-    tls: Option<TlsAcceptor>,
-    responses: &'static Responses,
-) -> anyhow::Result<()> {
-    let tcp = TcpListener::from_std(tcp)?;
+async fn accept_tcp(tcp: TcpListener, tls: Option<TlsAcceptor>) -> anyhow::Result<()> {
     loop {
         let (stream, _) = tcp.accept().await?;
         stream.set_nodelay(true)?;
         let tls = tls.clone();
         tokio::spawn(async move {
             match tls {
-                Some(tls) => serve(tls.accept(stream).await?, responses).await,
-                None => serve(stream, responses).await,
+                Some(tls) => serve(tls.accept(stream).await?).await,
+                None => serve(stream).await,
             }
         });
     }
 }
 
-async fn accept_unix(
-    unix: std::os::unix::net::UnixListener,
-    is_hybrid: bool,
-    responses: &'static Responses,
-) -> anyhow::Result<()> {
-    let unix = UnixListener::from_std(unix)?;
+async fn accept_unix(unix: UnixListener, is_hybrid: bool) -> anyhow::Result<()> {
     loop {
         let (mut stream, _) = unix.accept().await?;
         tokio::spawn(async move {
             if is_hybrid {
                 accept_link_handshake(&mut stream).await?;
             }
-            serve(stream, responses).await
+            serve(stream).await
         });
     }
 }
@@ -178,7 +141,7 @@ async fn accept_link_handshake(stream: &mut UnixStream) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn serve<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, responses: &Responses) -> anyhow::Result<()> {
+async fn serve<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S) -> anyhow::Result<()> {
     let mut buffer = vec![0; MAX_HEAD_LEN];
     let mut filled = 0;
     loop {
@@ -192,7 +155,7 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, responses: &Res
         }
         // Clients never pipeline, and no other request has a body.
         if buffer[..filled].ends_with(b"\r\n\r\n") {
-            respond(&mut stream, &buffer[..filled], responses).await.context("failed to write response")?;
+            respond(&mut stream, &buffer[..filled]).await.context("failed to write response")?;
             filled = 0;
         } else if filled == buffer.len() {
             bail!("request head is too large");
@@ -200,19 +163,19 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S, responses: &Res
     }
 }
 
-async fn respond<S: AsyncWrite + Unpin>(stream: &mut S, head: &[u8], responses: &Responses) -> anyhow::Result<()> {
+async fn respond<S: AsyncWrite + Unpin>(stream: &mut S, head: &[u8]) -> anyhow::Result<()> {
     match head {
-        _ if head.starts_with(b"GET /large ") => stream.write_all(&responses.large).await?,
+        _ if head.starts_with(b"GET /large ") => stream.write_all(&RESPONSES.large).await?,
         _ if head.starts_with(b"GET /huge ") => {
-            stream.write_all(&responses.huge_head).await?;
+            stream.write_all(&RESPONSES.huge_head).await?;
             for _ in 0..HUGE_BODY_CHUNKS {
-                stream.write_all(&responses.large[responses.large.len() - LARGE_BODY_LEN..]).await?;
+                stream.write_all(&RESPONSES.large[RESPONSES.large.len() - LARGE_BODY_LEN..]).await?;
             }
         }
         _ if head.starts_with(b"GET /v1/locked ") && !has_bearer_token(head) => {
-            stream.write_all(&responses.unauthorized).await?
+            stream.write_all(&RESPONSES.unauthorized).await?
         }
-        _ => stream.write_all(&responses.small).await?,
+        _ => stream.write_all(&RESPONSES.small).await?,
     }
     Ok(stream.flush().await?)
 }
@@ -227,17 +190,6 @@ async fn discard_body<S: AsyncRead + Unpin>(mut stream: S) -> anyhow::Result<()>
     let mut buffer = vec![0; 256 * 1024];
     while stream.read(&mut buffer).await? > 0 {}
     Ok(())
-}
-
-impl Responses {
-    fn new() -> Self {
-        Self {
-            small: ok_response(BODY),
-            large: ok_response(&vec![b'x'; LARGE_BODY_LEN]),
-            huge_head: response_head("200 OK", HUGE_BODY_CHUNKS * LARGE_BODY_LEN),
-            unauthorized: response_head("401 Unauthorized", 0),
-        }
-    }
 }
 
 fn ok_response(body: &[u8]) -> Vec<u8> {

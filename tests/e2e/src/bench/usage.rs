@@ -8,10 +8,7 @@ use nix::unistd::{SysconfVar, sysconf};
 /// Returns the total user and system time of all threads of these processes.
 pub(super) fn cpu_time(pids: &[u32]) -> anyhow::Result<Duration> {
     let ticks_per_second = sysconf(SysconfVar::CLK_TCK)?.context("CLK_TCK")?;
-    let mut ticks = 0;
-    for pid in pids {
-        ticks += cpu_ticks(*pid)?;
-    }
+    let ticks = pids.iter().copied().map(cpu_ticks).sum::<anyhow::Result<u64>>()?;
     Ok(Duration::from_secs_f64(ticks as f64 / ticks_per_second as f64))
 }
 

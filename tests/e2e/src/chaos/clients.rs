@@ -5,14 +5,12 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
-
 use super::context::ChaosContext;
 use super::history::TimeSpan;
 use crate::lab::external::{TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::lab::files::{A, X};
-use crate::lab::pki::SecretPipe;
-use crate::lab::spawn::{command, run};
+use crate::lab::guest::PROXY;
+use crate::lab::spawn::run_client;
 use crate::programs::load::{LoadOutcome, RequestResult};
 use crate::programs::now_ms;
 use crate::programs::talk::Step;
@@ -26,8 +24,6 @@ const REQUEST_INTERVAL: Duration = Duration::from_millis(150);
 const ROUND_TIMEOUT: Duration = Duration::from_secs(90);
 /// A stream that takes longer than this counts as hung.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
-/// Address of the egress proxy inside a guest.
-const PROXY: &str = "tcp:127.0.0.1:3128";
 
 /// The configuration of one request-sending client.
 pub(super) struct ClientSpec {
@@ -102,10 +98,10 @@ pub(super) fn run_requests(context: &ChaosContext<'_>, client: &'static ClientSp
     let mut rounds = Vec::new();
     while Instant::now() < context.deadline {
         let (started_ms, path_prefix) = (now_ms(), format!("{}{}-{}-", client.path_prefix, client.name, rounds.len()));
-        let results = if client.is_app {
-            run_guest_round(context, client, &path_prefix).map_err(|error| format!("{error:#}"))
-        } else {
-            Ok(run_external_round(context, client, &path_prefix)?)
+        let results = match run_round(context, client, &path_prefix) {
+            // An app's client dies with its guest.
+            Err(error) if client.is_app => Err(format!("{error:#}")),
+            outcome => Ok(outcome?.calls),
         };
         if results.is_err() {
             std::thread::sleep(REQUEST_INTERVAL);
@@ -115,40 +111,18 @@ pub(super) fn run_requests(context: &ChaosContext<'_>, client: &'static ClientSp
     Ok(rounds)
 }
 
-fn run_external_round(
-    context: &ChaosContext<'_>,
-    client: &ClientSpec,
-    path_prefix: &str,
-) -> anyhow::Result<Vec<RequestResult>> {
-    let (current_exe, url) =
-        (std::env::current_exe()?.display().to_string(), format!("https://{}{path_prefix}", client.host));
-    let (to, roots) =
-        (format!("tcp:{}:443", A.ip), context.node.run_dir.join("svids/bundle.pem").display().to_string());
-    let handover = SecretPipe::new(&context.identity())?;
-    let (identity_fd, pause) = (handover.fd().to_string(), REQUEST_INTERVAL.as_millis().to_string());
-    let mut argv = vec![current_exe.as_str()];
-    argv.extend(load_args(client, &url, &pause));
-    argv.extend(["--to", &to, "--roots", &roots, "--identity-fd", &identity_fd]);
-    let output = run(&mut command(context.node.net.outside, argv)?)?;
-    Ok(serde_json::from_slice::<LoadOutcome>(&output.stdout)?.calls)
-}
-
-fn run_guest_round(
-    context: &ChaosContext<'_>,
-    client: &ClientSpec,
-    path_prefix: &str,
-) -> anyhow::Result<Vec<RequestResult>> {
-    let (url, pause) = (format!("http://{}{path_prefix}", client.host), REQUEST_INTERVAL.as_millis().to_string());
-    let mut argv = vec!["nova-lab"];
-    argv.extend(load_args(client, &url, &pause));
-    argv.extend(["--to", PROXY, "--proxy"]);
-    let output = context.node.guest(X).exec(&argv, b"", ROUND_TIMEOUT)?;
-    let outcome: LoadOutcome = serde_json::from_str(&output.stdout).with_context(|| output.stderr)?;
-    Ok(outcome.calls)
-}
-
-fn load_args<'a>(client: &ClientSpec, url: &'a str, pause: &'a str) -> [&'a str; 10] {
-    ["load", "--each", "--mode", client.mode, "--seconds", ROUND_SECONDS, "--pause-ms", pause, "--url", url]
+fn run_round(context: &ChaosContext<'_>, client: &ClientSpec, path_prefix: &str) -> anyhow::Result<LoadOutcome> {
+    let scheme = if client.is_app { "http" } else { "https" };
+    let (url, pause) = (format!("{scheme}://{}{path_prefix}", client.host), REQUEST_INTERVAL.as_millis().to_string());
+    let mut args = vec!["load", "--each", "--mode", client.mode, "--seconds", ROUND_SECONDS, "--pause-ms", &pause];
+    if client.is_app {
+        args.extend(["--url", &url, "--to", PROXY, "--proxy"]);
+        return context.node.guest(X).run_client(&args, b"", ROUND_TIMEOUT);
+    }
+    let to = format!("tcp:{}:443", A.ip);
+    let roots = context.node.run_dir.join("svids/bundle.pem").display().to_string();
+    args.extend(["--url", &url, "--to", &to, "--roots", &roots]);
+    run_client(context.node.net.outside, &args, Some(&context.identity()))
 }
 
 /// Runs byte streams in sequence until the deadline, either from outside to service-a or from the app of x to an
@@ -164,7 +138,7 @@ pub(super) fn run_streams(context: &ChaosContext<'_>, is_app: bool) -> anyhow::R
             script.insert(0, Step::Send(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n\r\n")));
             guest.run_script(PROXY, &script, STREAM_TIMEOUT).map_err(|error| format!("{error:#}"))
         } else {
-            Ok(context.node.run_script_from_outside(address, &script, STREAM_TIMEOUT)?)
+            Ok(context.node.net.run_script_from_outside(address, &script, STREAM_TIMEOUT)?)
         };
         let is_complete =
             outcome.as_ref().is_ok_and(|outcome| outcome.received.ends_with(&format!("bye after {bytes} bytes\n")));

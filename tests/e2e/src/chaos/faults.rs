@@ -5,18 +5,19 @@
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
+use fastrand::Rng;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use super::context::{ChaosContext, rules};
 use super::history::FaultKind;
 use super::resources;
-use super::rng::SeededRng;
 use crate::lab::files::{A, Workload, X};
 use crate::lab::identities::Identities;
 use crate::lab::instance::SupervisorInstance;
@@ -43,22 +44,22 @@ pub(super) fn inject_supervisor_faults(
 ) -> anyhow::Result<()> {
     let mut faults =
         [SupervisorFault::Kill(0), SupervisorFault::Kill(1), SupervisorFault::KillBoth, SupervisorFault::FillDisk];
-    inject_until_deadline(context, "supervisors", &mut faults, |fault, rng| match fault {
+    inject_until_deadline(context, 0, &mut faults, |fault, rng| match fault {
         SupervisorFault::Kill(slot) => {
             kill_supervisor(context, instances, slot)?;
-            sleep(rng.millis(20, 1500));
+            sleep(millis(rng, 20..=1500));
             start_supervisor(context, instances, slot)
         }
         SupervisorFault::KillBoth => {
             kill_supervisor(context, instances, 0)?;
-            sleep(rng.millis(0, 300));
+            sleep(millis(rng, 0..=300));
             kill_supervisor(context, instances, 1)?;
-            sleep(rng.millis(0, 500));
+            sleep(millis(rng, 0..=500));
             start_supervisor(context, instances, 0)?;
             start_supervisor(context, instances, 1)
         }
         SupervisorFault::FillDisk => {
-            let (filler, duration) = (instances[SMALL_DISK_SLOT].dir.join("fill"), rng.millis(300, 2000));
+            let (filler, duration) = (instances[SMALL_DISK_SLOT].dir.join("fill"), millis(rng, 300..=2000));
             context.history.record(FaultKind::Other, format!("fill the disk of supervisor {SMALL_DISK_SLOT}"), || {
                 fill_disk(&filler)?;
                 sleep(duration);
@@ -129,7 +130,7 @@ pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<
         GuestFault::SlowLink(X),
         GuestFault::ExternalLinkDown,
     ];
-    inject_until_deadline(context, "guests", &mut faults, |fault, rng| match fault {
+    inject_until_deadline(context, 1, &mut faults, |fault, rng| match fault {
         GuestFault::Restart(workload) => {
             if workload.id == A.id {
                 context.collect_app_requests()?;
@@ -143,7 +144,7 @@ pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<
             })
         }
         GuestFault::KillAgent => {
-            let downtime = rng.millis(50, 2000);
+            let downtime = millis(rng, 50..=2000);
             context.history.record(FaultKind::Other, "kill and restart the node agent".to_owned(), || {
                 node.agent.kill();
                 sleep(downtime);
@@ -152,13 +153,13 @@ pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<
             })
         }
         GuestFault::StallLink(workload) => {
-            let duration = rng.millis(200, 2000);
+            let duration = millis(rng, 200..=2000);
             context.history.record(FaultKind::Other, format!("stall the link of {}", workload.pod), || {
                 suspend(muxer_pid(node, workload)?, duration)
             })
         }
         GuestFault::SlowLink(workload) => {
-            let interval = rng.millis(20, 80);
+            let interval = millis(rng, 20..=80);
             context.history.record(FaultKind::Other, format!("slow down the link of {}", workload.pod), || {
                 let muxer = muxer_pid(node, workload)?;
                 for _ in 0..20 {
@@ -169,7 +170,7 @@ pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<
             })
         }
         GuestFault::ExternalLinkDown => {
-            let duration = rng.millis(200, 1500);
+            let duration = millis(rng, 200..=1500);
             context.history.record(FaultKind::Other, "take the external link down".to_owned(), || {
                 node.net.set_outside_link(false)?;
                 sleep(duration);
@@ -216,9 +217,9 @@ pub(super) fn inject_trust_faults(context: &ChaosContext<'_>) -> anyhow::Result<
         TrustFault::RotateWorkloads,
         TrustFault::RotateClients,
     ];
-    inject_until_deadline(context, "trust", &mut faults, |fault, rng| match fault {
+    inject_until_deadline(context, 2, &mut faults, |fault, rng| match fault {
         TrustFault::RevokeRule(rule) => {
-            let duration = rng.millis(500, 2500);
+            let duration = millis(rng, 500..=2500);
             context.history.record(FaultKind::Other, format!("revoke rule {rule}"), || {
                 node.publish_rules(&rules(Some(rule)))?;
                 sleep(duration);
@@ -239,21 +240,26 @@ pub(super) fn inject_trust_faults(context: &ChaosContext<'_>) -> anyhow::Result<
     })
 }
 
+/// Injects `faults` in random order. `stream` gives each injector its own random sequence.
 fn inject_until_deadline<T: Copy>(
     context: &ChaosContext<'_>,
-    stream: &'static str,
+    stream: u64,
     faults: &mut [T],
-    mut inject: impl FnMut(T, &mut SeededRng) -> anyhow::Result<()>,
+    mut inject: impl FnMut(T, &mut Rng) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut rng = SeededRng::new(context.seed, stream);
+    let mut rng = Rng::with_seed(context.seed ^ (stream << 32));
     loop {
         rng.shuffle(faults);
         for fault in &*faults {
-            sleep(rng.millis(300, 2000));
+            sleep(millis(&mut rng, 300..=2000));
             if Instant::now() >= context.deadline {
                 return Ok(());
             }
             inject(*fault, &mut rng)?;
         }
     }
+}
+
+fn millis(rng: &mut Rng, range: RangeInclusive<u64>) -> Duration {
+    Duration::from_millis(rng.u64(range))
 }

@@ -19,7 +19,6 @@ mod history;
 mod invariants;
 mod logs;
 mod resources;
-mod rng;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -92,7 +91,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Role::Inner(run_dir) => run_dir,
     };
     let stage = Artifacts::from_env()?;
-    let seed = args.seed.map_or_else(random_seed, Ok)?;
+    let seed = args.seed.unwrap_or_else(|| fastrand::u32(..).into());
     eprintln!("seed {seed}: set NOVA_CHAOS_SEED={seed} to reproduce this run");
     mount_small_disk(&run_dir.join("node-b"))?;
     let programs = [stage.binary("nova-supervisor"), stage.binary("nova-supervisor")];
@@ -191,10 +190,4 @@ fn mount_small_disk(dir: &Path) -> anyhow::Result<()> {
     std::fs::create_dir(dir)?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     mount(Some("tmpfs"), dir, Some("tmpfs"), flags, Some(SMALL_DISK_OPTIONS)).context("failed to mount tmpfs")
-}
-
-fn random_seed() -> anyhow::Result<u64> {
-    let mut bytes = [0; 4];
-    getrandom::fill(&mut bytes).map_err(|error| anyhow!("failed to generate a seed: {error}"))?;
-    Ok(u32::from_le_bytes(bytes).into())
 }

@@ -8,13 +8,12 @@ use serde_json::Value;
 use super::{Checks, Scenario, SharedState};
 use crate::lab::external::{STRIPE_HOST, TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::lab::files::{self, A, B, Workload, X};
+use crate::lab::guest::{CurlResponse, PROXY};
 use crate::lab::node::LabNode;
 use crate::lab::wait_for;
 use crate::programs::talk::Step;
 use crate::programs::tcp_first::GREETING;
 
-/// Address of the egress proxy inside a guest.
-pub(super) const PROXY: &str = "tcp:127.0.0.1:3128";
 /// Time allowed for a record to appear, since the audit log is written in batches.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
 const SCRIPT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,17 +37,7 @@ fn allowed(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyh
         let records = audited_requests(node, "/v1/orders/42")?;
         if records.len() >= 2 { Ok(records) } else { anyhow::bail!("{} so far", records.len()) }
     })?;
-    let mut rules: Vec<String> = decisions
-        .iter()
-        .map(|record| {
-            format!(
-                "{} of {}: {}",
-                str_field(record, "direction"),
-                str_field(record, "workload"),
-                str_field(record, "rule")
-            )
-        })
-        .collect();
+    let mut rules: Vec<String> = decisions.iter().map(|record| describe_decision(record, "rule")).collect();
     rules.sort();
     checks.record(rules.join(", "), rules == ["egress of x: x-to-a", "ingress of service-a: x-to-a"]);
     Ok(())
@@ -78,20 +67,10 @@ fn no_rule(node: &mut LabNode, checks: &mut Checks, state: &mut SharedState) -> 
     check_denied(checks, &response);
     let id = response.header("x-nova-decision-id").unwrap_or_default().to_owned();
     let record = wait_for("the decision in the audit log", AUDIT_TIMEOUT, || {
-        node.audit_records()?
-            .into_iter()
-            .find(|record| record["decision_id"] == id.as_str())
-            .context("decision is not in the audit log")
+        node.audit_records()?.into_iter().find(|record| record["decision_id"] == id.as_str()).context("not found")
     })?;
-    let summary = format!(
-        "{} of {}: {} ({})",
-        str_field(&record, "direction"),
-        str_field(&record, "workload"),
-        str_field(&record, "verdict"),
-        str_field(&record, "reason")
-    );
-    checks
-        .record(&summary, record["direction"] == "egress" && record["workload"] == "x" && record["verdict"] == "deny");
+    let decision = describe_decision(&record, "verdict");
+    checks.record(format!("{decision} ({})", str_field(&record, "reason")), decision == "egress of x: deny");
     let delivered = node.guest(B).requests()?.len();
     checks.record(format!("{delivered} requests at b"), delivered == 0);
     state.denial_id = Some(id);
@@ -114,10 +93,8 @@ fn credential_injection(node: &mut LabNode, checks: &mut Checks, _: &mut SharedS
     let (sni, peer) = (str_field(request, "sni"), str_field(request, "peer"));
     checks.record(format!("TLS with SNI {sni}"), request["tls"] == true && sni == STRIPE_HOST);
     checks.record(format!("from {peer}"), peer == A.ip);
-    checks.record(
-        format!("{} of {} bytes", str_field(request, "method"), request["body_length"]),
-        request["body_length"] == 8,
-    );
+    let body_len = &request["body_length"];
+    checks.record(format!("{} of {body_len} bytes", str_field(request, "method")), body_len == 8);
     let credential = std::fs::read_to_string(files::credential_path(&node.run_dir.join("node")))?;
     checks.record("credential injected", header(request, "authorization") == format!("Bearer {credential}"));
     Ok(())
@@ -146,23 +123,15 @@ fn tunnel(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyho
     checks.record("greeting received", outcome.received.contains(GREETING));
     let bye = format!("bye after {PAYLOAD_LEN} bytes");
     let last = outcome.received.lines().last().unwrap_or_default();
-    checks.record(
-        format!("{} zeros echoed", count_zeros(&outcome.received)),
-        count_zeros(&outcome.received) == PAYLOAD_LEN,
-    );
+    let zeros = outcome.received.matches('\0').count();
+    checks.record(format!("{zeros} zeros echoed"), zeros == PAYLOAD_LEN);
     checks.record(format!("after half-close: {last:.60}"), last == bye && outcome.end == "fin");
-    let close_record = wait_for("the server's record", AUDIT_TIMEOUT, || {
+    let close = wait_for("the server's record", AUDIT_TIMEOUT, || {
         node.external.records("tcp-first")?.into_iter().find(|record| record["event"] == "close").context("still open")
     })?;
-    checks.record(
-        format!(
-            "the server received {} bytes from {}, then {}",
-            close_record["bytes"],
-            str_field(&close_record, "peer"),
-            str_field(&close_record, "end")
-        ),
-        close_record["bytes"] == PAYLOAD_LEN && close_record["peer"] == X.ip && close_record["end"] == "fin",
-    );
+    let (bytes, peer, end) = (&close["bytes"], str_field(&close, "peer"), str_field(&close, "end"));
+    let ok = bytes == PAYLOAD_LEN && peer == X.ip && end == "fin";
+    checks.record(format!("the server received {bytes} bytes from {peer}, then {end}"), ok);
     Ok(())
 }
 
@@ -200,7 +169,7 @@ fn canonical_path(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) 
 }
 
 /// Checks for a 403 response that carries a decision ID.
-pub(super) fn check_denied(checks: &mut Checks, response: &crate::lab::guest::CurlResponse) {
+pub(super) fn check_denied(checks: &mut Checks, response: &CurlResponse) {
     let id = response.header("x-nova-decision-id").unwrap_or_default();
     checks.record(format!("{} with decision ID {id}", response.status), response.status == 403 && !id.is_empty());
 }
@@ -213,11 +182,8 @@ pub(super) fn received_requests(node: &LabNode, workload: Workload, needle: &str
 
 /// Returns the audit records of requests for `path`.
 fn audited_requests(node: &LabNode, path: &str) -> anyhow::Result<Vec<Value>> {
-    Ok(node
-        .audit_records()?
-        .into_iter()
-        .filter(|record| record["kind"] == "request" && record["path"] == path)
-        .collect())
+    let records = node.audit_records()?;
+    Ok(records.into_iter().filter(|record| record["kind"] == "request" && record["path"] == path).collect())
 }
 
 /// Returns a header of a recorded request. Duplicates are joined so that they fail comparisons.
@@ -231,8 +197,9 @@ pub(super) fn str_field(value: &Value, key: &str) -> String {
     value[key].as_str().unwrap_or_default().to_owned()
 }
 
-fn count_zeros(text: &str) -> usize {
-    text.bytes().filter(|byte| *byte == 0).count()
+/// Formats an audit record as `<direction> of <workload>: <value of key>`.
+fn describe_decision(record: &Value, key: &str) -> String {
+    format!("{} of {}: {}", str_field(record, "direction"), str_field(record, "workload"), str_field(record, key))
 }
 
 fn one_line(text: &str) -> String {

@@ -10,10 +10,11 @@ use nova_proto::frame::Record;
 use nova_proto::hello::{Hello, HelloKind};
 use serde_json::Value;
 
-use super::egress::{PROXY, header, received_requests, str_field};
+use super::egress::{header, received_requests, str_field};
 use super::{Checks, Scenario, SharedState};
 use crate::lab::external::{STRIPE_HOST, TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::lab::files::{A, B, X};
+use crate::lab::guest::PROXY;
 use crate::lab::net::{DNS_IP, MANAGEMENT_IP, STRIPE_IP, TCP_FIRST_IP};
 use crate::lab::node::LabNode;
 use crate::lab::wait_for;

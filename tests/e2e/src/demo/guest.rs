@@ -40,10 +40,10 @@ fn check_container_environment(node: &LabNode, checks: &mut Checks) -> anyhow::R
     }
     // This command's stdout is a pipe. Its parent is the app, whose stdout is the console.
     let script = "echo ok > /dev/stdout && echo ok > /proc/$PPID/fd/1 && ulimit -Hn && echo $HOME && ls -d \
-         /run/of-image && cat /proc/sys/kernel/ctrl-alt-del";
+         /run/from-image && cat /proc/sys/kernel/ctrl-alt-del";
     let output = node.guest(X).exec(&["sh", "-c", script], b"", SCRIPT_TIMEOUT)?;
     let lines: Vec<&str> = output.stdout.lines().collect();
-    let ok = lines == ["ok", "524288", "/tmp", "/run/of-image", "0"];
+    let ok = lines == ["ok", "524288", "/tmp", "/run/from-image", "0"];
     checks.record(
         format!("stdout, open file limit, home, image directory, Ctrl-Alt-Del: {} {}", lines.join(" "), output.stderr),
         ok,

@@ -79,7 +79,7 @@ fn closed_port(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> 
     // The app listens on 8080 inside the guest. Nothing listens on 22.
     for port in [8080, 22] {
         let address = format!("{}:{port}", A.ip).parse()?;
-        let outcome = node.run_script_from_outside(address, &[], Duration::from_secs(30))?;
+        let outcome = node.net.run_script_from_outside(address, &[], Duration::from_secs(30))?;
         checks.record(format!("{port}: {}", outcome.end), !outcome.connected && outcome.end.contains("refused"));
     }
     Ok(())

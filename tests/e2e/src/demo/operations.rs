@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 
-use super::egress::{PROXY, check_denied};
+use super::egress::check_denied;
 use super::{Checks, Scenario, SharedState};
 use crate::lab::artifacts::GuestKind;
 use crate::lab::files::{A, RULE_X_TO_B, RULES, X};
-use crate::lab::guest::{EXEC_TIMEOUT, Guest};
+use crate::lab::guest::{EXEC_TIMEOUT, Guest, PROXY};
 use crate::lab::node::LabNode;
 use crate::lab::wait_for;
 use crate::programs::talk::{ScriptOutcome, Step};
@@ -46,8 +46,8 @@ fn failed_tests(node: &LabNode, id: &str) -> anyhow::Result<(Vec<String>, Vec<St
             tests.push(format!(
                 "{name}: {} expected {} got {}",
                 test["test"].as_str().unwrap_or("?"),
-                test["wanted"],
-                test["got"]
+                test["expected"],
+                test["actual"]
             ));
         }
     }
@@ -110,7 +110,7 @@ fn drain(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow
         let draining = scope.spawn(|| node.agent_cli(&["drain", A.pod]));
         // Once the drain starts, new connections are refused while the open request continues.
         let refused = wait_for("new connections are refused", WAIT_TIMEOUT, || {
-            let outcome = node.run_script_from_outside(address, &[], Duration::from_secs(3))?;
+            let outcome = node.net.run_script_from_outside(address, &[], Duration::from_secs(3))?;
             // A connection in flight when the listener closes is reset. All later ones are refused.
             if outcome.end.contains("refused") { Ok(outcome.end) } else { bail!("{}", outcome.end) }
         });
@@ -121,7 +121,7 @@ fn drain(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow
     let outcome = in_flight.join().map_err(|_| anyhow::anyhow!("request thread panicked"))??;
     checks.record(format!("open request: {} of 10 pieces", count_pieces(&outcome)), count_pieces(&outcome) == 10);
     checks.record(format!("new connection during the drain: {}", refused.0), refused.1);
-    let outcome = node.run_script_from_outside(address, &[], Duration::from_secs(4))?;
+    let outcome = node.net.run_script_from_outside(address, &[], Duration::from_secs(4))?;
     checks.record(format!("afterwards: {}", outcome.end), !outcome.connected && !outcome.end.contains("refused"));
     if node.kind == GuestKind::Microvm {
         // QEMU logs the signal if it was killed.

@@ -1,14 +1,10 @@
 //! Runs the node agent as a lab process that can be killed and restarted while other threads use it.
 
-use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::Context;
-
 use super::spawn::{LabProcess, NetNs};
-use super::wait_for;
 
 /// Startup timeout, allowing for emulated guests that boot or are adopted on a busy machine.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(240);
@@ -34,11 +30,7 @@ impl NodeAgent {
     /// Starts the agent again with the same command line.
     pub fn restart(&self) -> anyhow::Result<()> {
         let mut process = LabProcess::start("nova-agent", self.net, &self.log_dir, &self.argv)?;
-        wait_for("the node agent's control socket", STARTUP_TIMEOUT, || {
-            process.check_alive()?;
-            // Connect instead of checking the path: a killed agent leaves a stale socket.
-            UnixStream::connect(&self.control).map(drop).context("failed to connect")
-        })?;
+        process.wait_for_socket(&self.control, STARTUP_TIMEOUT)?;
         *self.process() = Some(process);
         Ok(())
     }

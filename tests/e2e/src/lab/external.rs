@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::files::{WEB, WORKLOADS};
 use super::net::{DNS_IP, Network, STRIPE_IP, TCP_FIRST_IP};
-use super::spawn::{LabProcess, command, run};
+use super::spawn::{LabProcess, command, lab_command, stdout};
 use super::{files, wait_for};
 
 /// Port of the server-first TCP server.
@@ -32,49 +32,25 @@ impl ExternalServers {
         std::fs::create_dir(&records_dir)?;
         let identity = records_dir.join("stripe.pem");
         files::write_secret(&identity, stripe_identity)?;
-        let current_exe = std::env::current_exe()?.display().to_string();
-        let file = |name: &str| records_dir.join(name).display().to_string();
-        let dns_listen = format!("{DNS_IP}:53");
-        let stripe_record = format!("{STRIPE_HOST}={STRIPE_IP}");
-        let tcp_record = format!("{TCP_FIRST_HOST}={TCP_FIRST_IP}");
-        let (stripe_listen, tcp_listen) = (format!("{STRIPE_IP}:443"), format!("{TCP_FIRST_IP}:{TCP_FIRST_PORT}"));
-        let (identity, stripe_file) = (identity.display().to_string(), file("stripe"));
-        let start = |name: &str, arguments: &[&str]| {
-            LabProcess::start(
-                name,
-                net.world,
-                log_dir,
-                [current_exe.as_str()].into_iter().chain(arguments.iter().copied()),
-            )
+        let start = |name: &str, args: &[&str], listen: String| {
+            let mut command = lab_command(net.world, args)?;
+            command.args(["--listen", &listen, "--records"]).arg(records_dir.join(name));
+            LabProcess::spawn(name, log_dir, command)
         };
-        let mut zone = vec![stripe_record, tcp_record];
+        let record = |host: &str, ip: &str| format!("--record={host}={ip}");
+        let mut zone = vec![record(STRIPE_HOST, STRIPE_IP), record(TCP_FIRST_HOST, TCP_FIRST_IP)];
         // Publish workload names as a VPC resolver would, because the supervisor never synthesizes addresses.
-        zone.extend(WORKLOADS.iter().chain([&WEB]).map(|workload| format!("{}={}", workload.host(), workload.ip)));
-        let dns_file = file("dns");
-        let mut dns = vec!["dns", "--listen", &dns_listen, "--records", &dns_file];
-        dns.extend(zone.iter().flat_map(|record| ["--record", record.as_str()]));
+        zone.extend(WORKLOADS.iter().chain([&WEB]).map(|workload| record(&workload.host(), workload.ip)));
+        let dns: Vec<&str> = ["dns"].into_iter().chain(zone.iter().map(String::as_str)).collect();
+        let stripe = ["upstream", "--name", "stripe", "--identity", &identity.display().to_string()];
         let servers = vec![
-            start("dns", &dns)?,
-            start(
-                "stripe",
-                &[
-                    "upstream",
-                    "--name",
-                    "stripe",
-                    "--listen",
-                    &stripe_listen,
-                    "--identity",
-                    &identity,
-                    "--records",
-                    &stripe_file,
-                ],
-            )?,
-            start("tcp-first", &["tcp-first", "--listen", &tcp_listen, "--records", &file("tcp-first")])?,
+            start("dns", &dns, format!("{DNS_IP}:53"))?,
+            start("stripe", &stripe, format!("{STRIPE_IP}:443"))?,
+            start("tcp-first", &["tcp-first"], format!("{TCP_FIRST_IP}:{TCP_FIRST_PORT}"))?,
         ];
         let listening = [(53, DNS_IP), (443, STRIPE_IP), (TCP_FIRST_PORT, TCP_FIRST_IP)];
         wait_for("the external servers", Duration::from_secs(60), || {
-            let sockets = run(&mut command(net.world, ["cat", "/proc/net/tcp"])?)?;
-            let sockets = String::from_utf8_lossy(&sockets.stdout).into_owned();
+            let sockets = stdout(&mut command(net.world, ["cat", "/proc/net/tcp"])?)?;
             match listening.iter().find(|(port, _)| !sockets.contains(&format!(":{port:04X} 00000000:0000 0A"))) {
                 Some((port, address)) => bail!("{address}:{port} is not listening"),
                 None => Ok(()),

@@ -176,11 +176,21 @@ pub fn supervisor_config(params: &SupervisorParams<'_>) -> String {
 /// # Errors
 /// Fails with the compiler's diagnostics if the rules are invalid.
 pub fn publish_bundle(bins: &Path, dir: &Path) -> anyhow::Result<()> {
+    write_signing_key(dir)?;
+    build_bundle(bins, dir, "endpoints.yaml")
+}
+
+/// Generates the bundle signing key and the node's `keys.json`.
+pub fn write_signing_key(dir: &Path) -> anyhow::Result<()> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     write_secret(&dir.join("signing.pem"), &key.serialize_pem())?;
-    fs::write(dir.join("keys.json"), json!({"lab": ["ES256", key.public_key_pem()]}).to_string())?;
+    Ok(fs::write(dir.join("keys.json"), json!({"lab": ["ES256", key.public_key_pem()]}).to_string())?)
+}
+
+/// Compiles `rules.yaml` and the `workloads` file in `dir` into a signed `bundle.tar.gz`.
+pub fn build_bundle(bins: &Path, dir: &Path, workloads: &str) -> anyhow::Result<()> {
     let mut build = Command::new(bins.join("nova-policy"));
-    build.current_dir(dir).args(["bundle", "build", "--rules", "rules.yaml", "--workloads", "endpoints.yaml"]);
+    build.current_dir(dir).args(["bundle", "build", "--rules", "rules.yaml", "--workloads", workloads]);
     build.args(["--node", "node-1", "--key", "signing.pem", "--key-id", "lab", "-o", "bundle.tar.gz"]);
     run(&mut build).map(drop)
 }

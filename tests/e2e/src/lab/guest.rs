@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use socket2::{Domain, SockAddr, Socket, Type};
 
@@ -19,6 +20,8 @@ use super::wait_for;
 use crate::programs::agent::{self, AgentRequest, AgentResponse};
 use crate::programs::talk::{ScriptOutcome, Step};
 
+/// Address of the egress proxy inside a guest.
+pub const PROXY: &str = "tcp:127.0.0.1:3128";
 /// Default timeout for a command in a guest.
 pub const EXEC_TIMEOUT: Duration = Duration::from_secs(90);
 /// Port of the HTTP app in every guest.
@@ -140,8 +143,13 @@ impl Guest {
     /// Runs a scripted exchange with `to` from inside the guest.
     pub fn run_script(&self, to: &str, script: &[Step], timeout: Duration) -> anyhow::Result<ScriptOutcome> {
         let timeout_ms = timeout.as_millis().to_string();
-        let argv = ["nova-lab", "talk", "--to", to, "--timeout-ms", &timeout_ms];
-        let output = self.exec(&argv, &serde_json::to_vec(script)?, timeout + Duration::from_secs(10))?;
+        let args = ["talk", "--to", to, "--timeout-ms", &timeout_ms];
+        self.run_client(&args, &serde_json::to_vec(script)?, timeout + Duration::from_secs(10))
+    }
+
+    /// Runs a `nova-lab` client as the app's user and parses its output.
+    pub fn run_client<T: DeserializeOwned>(&self, args: &[&str], stdin: &[u8], timeout: Duration) -> anyhow::Result<T> {
+        let output = self.exec(&[&["nova-lab"], args].concat(), stdin, timeout)?;
         serde_json::from_str(&output.stdout).with_context(|| output.stderr)
     }
 

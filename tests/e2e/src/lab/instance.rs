@@ -5,13 +5,10 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::bail;
-
 use super::files::{self, SupervisorParams};
 use super::identities::Identities;
 use super::pki::SecretPipe;
 use super::spawn::{LabProcess, NetNs};
-use super::wait_for;
 
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Shutdown timeout. The lab's workloads have a 30 s drain timeout.
@@ -99,14 +96,7 @@ impl SupervisorInstance {
         let name = if self.slot == 0 { "supervisor" } else { "supervisor-b" };
         let argv = [program.to_owned(), "run".into(), "--config".into(), self.config_path()];
         let mut process = LabProcess::start(name, *net, log_dir, argv)?;
-        wait_for("the supervisor's admin socket", STARTUP_TIMEOUT, || {
-            process.check_alive()?;
-            // Connect instead of checking the path: a killed instance leaves a stale socket.
-            match std::os::unix::net::UnixStream::connect(self.admin_socket()) {
-                Ok(_) => Ok(()),
-                Err(_) => bail!("failed to connect"),
-            }
-        })?;
+        process.wait_for_socket(&self.admin_socket(), STARTUP_TIMEOUT)?;
         self.process = Some(process);
         Ok(())
     }

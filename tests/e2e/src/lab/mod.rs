@@ -2,8 +2,7 @@
 //! binaries.
 //!
 //! ```text
-//! outside 10.64.98.10 ---- world 10.64.98.1 | 10.64.99.1 ---- 10.64.99.2 node (supervisor, node
-//! agent)
+//! outside 10.64.98.10 ---- world 10.64.98.1 | 10.64.99.1 ---- 10.64.99.2 node (supervisor, node agent)
 //! (an ordinary client)     .53 DNS  .80 stripe  .90 tcp-first  10.64.3.0/26: workload addresses
 //! ```
 //!

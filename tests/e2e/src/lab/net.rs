@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 
-use super::spawn::{LabProcess, NetNs, command, run};
+use super::spawn::{LabProcess, NetNs, command, lab_command, run};
 use crate::programs::talk::{ScriptOutcome, Step};
 
 /// The subnet of workload addresses.
@@ -94,9 +94,8 @@ impl Network {
         script: &[Step],
         timeout: Duration,
     ) -> anyhow::Result<ScriptOutcome> {
-        let current_exe = std::env::current_exe()?.display().to_string();
         let (to, timeout) = (format!("tcp:{to}"), timeout.as_millis().to_string());
-        let mut command = command(self.outside, [&current_exe, "talk", "--to", &to, "--timeout-ms", &timeout])?;
+        let mut command = lab_command(self.outside, &["talk", "--to", &to, "--timeout-ms", &timeout])?;
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         serde_json::to_writer(child.stdin.take().context("stdin")?, script)?;
         Ok(serde_json::from_slice(&child.wait_with_output()?.stdout)?)

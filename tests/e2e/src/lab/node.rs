@@ -1,14 +1,12 @@
 //! The lab node: the node agent, its guests and the supervisors, started as an operator would start them.
 
 use std::fs;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::agent::NodeAgent;
 use super::artifacts::{Artifacts, GuestKind};
@@ -18,13 +16,13 @@ use super::guest::{Guest, GuestLink};
 use super::identities::{Identities, Issuer};
 use super::instance::{InstanceEnv, SupervisorInstance, WORKLOAD_CA};
 use super::net::Network;
-use super::pki::{Ca, SecretPipe};
-use super::spawn::{command, log_tail, run};
+use super::pki::Ca;
+use super::spawn::{log_tail, run_client, stdout};
 use super::spire::Spire;
 use super::svids::SvidFiles;
 use super::syscalls::SyscallSupervisor;
 use super::{wait_for, web};
-use crate::programs::{client, talk};
+use crate::programs::client;
 
 /// The supervisor's UID when the lab runs as real root.
 const SUPERVISOR_UID: u32 = 64_000;
@@ -121,7 +119,7 @@ impl LabNode {
         fs::write(dir.join("partner-ca.pem"), partner_ca.certificate())?;
         fs::write(dir.join("stripe-ca.pem"), stripe_ca.certificate())?;
         fs::write(dir.join("placements.yaml"), files::placements_yaml(kind, identities.trust_domain()))?;
-        write_signing_key(&dir)?;
+        files::write_signing_key(&dir)?;
         step("policy: compiling rules and signing the bundle", || build_bundle(artifacts, &dir, files::RULES))?;
         let user = run_as(kind).map(|group| (SYSCALL_UID, group));
         let mut syscalls = SyscallSupervisor::prepare(&artifacts.bins, net.node, run_dir, &log_dir, user)?;
@@ -135,11 +133,10 @@ impl LabNode {
             supervisors.push(instance);
         }
         step("syscall supervisor: starting", || syscalls.start(false))?;
-        let run = run_dir.to_owned();
         let mut node = Self {
             kind,
             artifacts: artifacts.clone(),
-            run_dir: run,
+            run_dir: run_dir.to_owned(),
             external,
             identities,
             partner_ca,
@@ -178,10 +175,7 @@ impl LabNode {
         eprintln!("\n{}", self.log_tails());
         for Workload { pod, .. } in workloads {
             let files = fs::read_dir(self.run_dir.join("novalet/pods").join(pod)).into_iter().flatten().flatten();
-            for log in files
-                .map(|file| file.path())
-                .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
-            {
+            for log in files.map(|file| file.path()).filter(|path| path.extension() == Some("log".as_ref())) {
                 eprintln!("{}:\n{}", log.display(), log_tail(&log));
             }
         }
@@ -245,15 +239,13 @@ impl LabNode {
     pub fn supervisor_cli(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let socket = self.run_dir.join("node/admin.sock").display().to_string();
         let mut command = Command::new(self.artifacts.binary("nova-supervisor"));
-        command.args(arguments).args(["--socket", &socket]);
-        Ok(String::from_utf8_lossy(&run(&mut command)?.stdout).into_owned())
+        stdout(command.args(arguments).args(["--socket", &socket]))
     }
 
     /// Runs a node agent admin command and returns its stdout.
     pub fn agent_cli(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let mut command = Command::new(self.artifacts.binary("nova-agent"));
-        command.args(arguments).arg("--run-dir").arg(self.run_dir.join("novalet"));
-        Ok(String::from_utf8_lossy(&run(&mut command)?.stdout).into_owned())
+        stdout(command.args(arguments).arg("--run-dir").arg(self.run_dir.join("novalet")))
     }
 
     /// Sends a GET request over TLS from outside the node. The client certificate and key in `identity` are passed
@@ -264,28 +256,10 @@ impl LabNode {
         identity: Option<&str>,
         path: &str,
     ) -> anyhow::Result<client::ClientOutcome> {
-        let current_exe = std::env::current_exe()?.display().to_string();
         let (address, sni) = (format!("{}:443", to.ip), to.host());
         let roots = self.run_dir.join("node").join(WORKLOAD_CA).display().to_string();
-        let mut argv: Vec<&str> =
-            vec![&current_exe, "client", "--connect", &address, "--sni", &sni, "--roots", &roots, "--get", path];
-        let handover = identity.map(SecretPipe::new).transpose()?;
-        let fd = handover.as_ref().map(|pipe| pipe.fd().to_string());
-        if let Some(fd) = &fd {
-            argv.extend(["--identity-fd", fd]);
-        }
-        let output = run(&mut command(self.net.outside, argv)?)?;
-        Ok(serde_json::from_slice(&output.stdout)?)
-    }
-
-    /// Runs a scripted exchange from outside the node.
-    pub fn run_script_from_outside(
-        &self,
-        to: SocketAddr,
-        script: &[talk::Step],
-        timeout: Duration,
-    ) -> anyhow::Result<talk::ScriptOutcome> {
-        self.net.run_script_from_outside(to, script, timeout)
+        let args = ["client", "--connect", &address, "--sni", &sni, "--roots", &roots, "--get", path];
+        run_client(self.net.outside, &args, identity)
     }
 
     /// Returns the PID of the supervisor in slot 0, or 0 if it is not running.
@@ -340,21 +314,9 @@ fn read_guest_config(image: &Path) -> anyhow::Result<Value> {
     Ok(values.next().context("no JSON in the image")??)
 }
 
-/// Generates the bundle signing key and the node's `keys.json`.
-fn write_signing_key(dir: &Path) -> anyhow::Result<()> {
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
-    files::write_secret(&dir.join("signing.pem"), &key.serialize_pem())?;
-    fs::write(dir.join("keys.json"), json!({"lab": ["ES256", key.public_key_pem()]}).to_string())?;
-    Ok(())
-}
-
 fn build_bundle(artifacts: &Artifacts, dir: &Path, rules: &str) -> anyhow::Result<()> {
     fs::write(dir.join("rules.yaml"), rules)?;
-    let mut command = Command::new(artifacts.binary("nova-policy"));
-    command.current_dir(dir).args(["bundle", "build", "--rules", "rules.yaml", "--workloads", "placements.yaml"]);
-    command.args(["--node", "node-1", "--key", "signing.pem", "--key-id", "lab", "-o", "bundle.tar.gz"]);
-    run(&mut command)?;
-    Ok(())
+    files::build_bundle(&artifacts.bins, dir, "placements.yaml")
 }
 
 fn start_node_agent(
@@ -390,19 +352,15 @@ fn start_node_agent(
         argv.extend(["--supervisor-uid".into(), uid.clone(), "--supervisor-gid".into(), uid]);
         argv.extend(["--vmm-users".into(), VMM_UID_RANGE.into()]);
         let tool = |path: &Option<PathBuf>| path.clone().context("no microVM tools; run this through `cargo xtask`");
-        argv.extend([
-            "--qemu".into(),
-            path_string(tool(&artifacts.qemu)?),
-            "--modules".into(),
-            path_string(tool(&artifacts.modules)?),
-        ]);
+        argv.extend(["--qemu".into(), path_string(tool(&artifacts.qemu)?)]);
+        argv.extend(["--modules".into(), path_string(tool(&artifacts.modules)?)]);
         // VMMs run as unprivileged users, who cannot read the tool cache in root's home directory.
         for (name, path) in [("kernel", &artifacts.kernel), ("vhost-device-vsock", &artifacts.vhost_device_vsock)] {
             std::fs::copy(tool(path)?, run_dir.join(name))?;
             argv.extend([format!("--{name}"), path_string(run_dir.join(name))]);
         }
         // Images often ship directories under `/run` for their programs' sockets.
-        let extra_file = format!("{}=/run/of-image/file", run_dir.join("node/placements.yaml").display());
+        let extra_file = format!("{}=/run/from-image/file", run_dir.join("node/placements.yaml").display());
         let files = web::image_files()?.into_iter().chain([extra_file]);
         argv.extend(files.flat_map(|file| ["--extra-file".to_owned(), file]));
     }

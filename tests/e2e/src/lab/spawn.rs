@@ -3,6 +3,7 @@
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::fs::File;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
@@ -14,7 +15,9 @@ use anyhow::{Context, bail};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getppid};
+use serde::de::DeserializeOwned;
 
+use super::pki::SecretPipe;
 use super::wait_for;
 
 /// Arguments of `nova-lab enter`, the wrapper that starts every lab process.
@@ -83,6 +86,20 @@ pub fn command<I: IntoIterator<Item = A>, A: AsRef<OsStr>>(net: NetNs, argv: I) 
     enter_command(&["--net", &net.0.to_string()], argv)
 }
 
+/// Returns a command that runs `nova-lab` with `args` in `net`.
+pub fn lab_command(net: NetNs, args: &[&str]) -> anyhow::Result<Command> {
+    let mut command = command(net, [std::env::current_exe()?])?;
+    command.args(args);
+    Ok(command)
+}
+
+/// Runs a `nova-lab` client in `net` and parses its output. The PEM certificate and key in `identity` go through a pipe.
+pub fn run_client<T: DeserializeOwned>(net: NetNs, args: &[&str], identity: Option<&str>) -> anyhow::Result<T> {
+    let pipe = identity.map(SecretPipe::new).transpose()?;
+    let identity_arg = pipe.as_ref().map(|pipe| format!("--identity-fd={}", pipe.fd()));
+    Ok(serde_json::from_slice(&run(lab_command(net, args)?.args(identity_arg))?.stdout)?)
+}
+
 fn enter_command<I: IntoIterator<Item = A>, A: AsRef<OsStr>>(enter_args: &[&str], argv: I) -> anyhow::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("enter").args(["--parent", &std::process::id().to_string()]).args(enter_args).arg("--").args(argv);
@@ -110,7 +127,8 @@ impl LabProcess {
         Self::spawn(name, log_dir, enter_command(&[], argv)?)
     }
 
-    fn spawn(name: &str, log_dir: &Path, mut command: Command) -> anyhow::Result<Self> {
+    /// Starts a command returned by [`lab_command`].
+    pub fn spawn(name: &str, log_dir: &Path, mut command: Command) -> anyhow::Result<Self> {
         let log = log_dir.join(format!("{name}.log"));
         // Append, so that a restart preserves the output of the killed process.
         let file = File::options().create(true).append(true).open(&log).with_context(|| log.display().to_string())?;
@@ -153,6 +171,15 @@ impl LabProcess {
         }
     }
 
+    /// Waits until the Unix socket at `path` accepts connections. A killed process leaves a stale socket behind, so its
+    /// existence proves nothing.
+    pub fn wait_for_socket(&mut self, path: &Path, timeout: Duration) -> anyhow::Result<()> {
+        wait_for(&format!("{} listens on {}", self.name, path.display()), timeout, || {
+            self.check_alive()?;
+            Ok(UnixStream::connect(path).map(drop)?)
+        })
+    }
+
     fn exited_error(&self, status: ExitStatus) -> ProcessExitedError {
         ProcessExitedError { name: self.name.clone(), status, log_tail: self.log_tail() }
     }
@@ -184,7 +211,7 @@ impl Drop for LabProcess {
 }
 
 /// Returns the last lines of a log file, or nothing if it cannot be read.
-pub(super) fn log_tail(log: &Path) -> String {
+pub(crate) fn log_tail(log: &Path) -> String {
     let bytes = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<&str> = text.lines().collect();
@@ -221,4 +248,9 @@ pub fn run(command: &mut Command) -> anyhow::Result<Output> {
         bail!("{command:?}: {}\n{out}{err}", output.status);
     }
     Ok(output)
+}
+
+/// Like [`run`], but returns stdout as text.
+pub fn stdout(command: &mut Command) -> anyhow::Result<String> {
+    Ok(String::from_utf8_lossy(&run(command)?.stdout).into_owned())
 }

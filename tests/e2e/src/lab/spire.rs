@@ -1,7 +1,6 @@
 //! Runs a real SPIRE server and agent for the lab node, with a registration entry for each workload.
 
 use std::fs;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -10,7 +9,7 @@ use anyhow::Context;
 use serde_json::Value;
 
 use super::files::{WEB, WORKLOADS};
-use super::spawn::{LabProcess, NetNs, run};
+use super::spawn::{LabProcess, NetNs, stdout};
 use super::wait_for;
 
 /// The trust domain of the SPIRE server.
@@ -54,18 +53,12 @@ impl Spire {
             group.iter().flat_map(|gid| ["setpriv", "--regid", gid.as_str(), "--clear-groups"]).collect();
         let argv = spire.command(&setpriv_args, "spire-agent", &["-joinToken", token]);
         let mut agent = LabProcess::start("spire-agent", net, log_dir, argv)?;
-        wait_for("the SPIRE agent", STARTUP_TIMEOUT, || {
-            agent.check_alive()?;
-            UnixStream::connect(spire.socket()).map(drop).context("failed to connect to the admin socket")
-        })?;
+        agent.wait_for_socket(&spire.socket(), STARTUP_TIMEOUT)?;
         spire.register("/nova/supervisor", &format!("unix:uid:{}", supervisor_uid.unwrap_or(0)), &[])?;
         for workload in WORKLOADS.into_iter().chain([WEB]) {
             // External clients verify workloads by DNS name.
-            spire.register(
-                &workload.spiffe_path(),
-                &format!("nova:pod_uid:{}", workload.pod),
-                &["-dns", &workload.host()],
-            )?;
+            let (path, host) = (workload.spiffe_path(), workload.host());
+            spire.register(&path, &format!("nova:pod_uid:{}", workload.pod), &["-dns", &host])?;
         }
         Ok(Self { _processes: vec![agent, server], ..spire })
     }
@@ -96,8 +89,7 @@ impl Spire {
     /// Runs a `spire-server` CLI command and returns its stdout.
     fn cli(&self, arguments: &[&str]) -> anyhow::Result<String> {
         let mut command = Command::new(self.bin_dir.join("spire-server"));
-        command.args(arguments).arg("-socketPath").arg(self.dir.join("server.sock"));
-        Ok(String::from_utf8_lossy(&run(&mut command)?.stdout).into_owned())
+        stdout(command.args(arguments).arg("-socketPath").arg(self.dir.join("server.sock")))
     }
 
     /// Builds the command line for a SPIRE binary with its checked-in test configuration.

@@ -18,7 +18,7 @@ use anyhow::{Context, bail};
 use nix::mount::{MsFlags, mount};
 
 use super::net::{DNS_IP, MANAGEMENT_IP, Network, SUBNET, ip};
-use super::spawn::{LabProcess, NetNs, command, run};
+use super::spawn::{LabProcess, NetNs, command, run, stdout};
 use super::wait_for;
 
 /// IP address of the VPC gateway.
@@ -160,8 +160,7 @@ impl Switch {
 
     fn ofctl(&self, args: &[&str], flow: Option<&str>) -> anyhow::Result<String> {
         let mut command = Command::new("ovs-ofctl");
-        command.arg("--timeout=60").args(args).arg(self.bridge_socket()).args(flow);
-        Ok(String::from_utf8_lossy(&run(&mut command)?.stdout).into_owned())
+        stdout(command.arg("--timeout=60").args(args).arg(self.bridge_socket()).args(flow))
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context;
 use serde_json::Value;
 
-use super::spawn::{LabProcess, NetNs, run};
+use super::spawn::{LabProcess, NetNs, run, stdout};
 use super::{files, wait_for};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -93,8 +93,7 @@ impl SyscallSupervisor {
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new("sh");
         command.args(["-ec", script]).current_dir(&self.dir).env("PATH", format!("{}:{path}", self.bins.display()));
-        let output = run(&mut command).with_context(|| script.to_owned())?;
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        stdout(&mut command).with_context(|| script.to_owned())
     }
 
     /// Stops the process with [`LabProcess::stop`].

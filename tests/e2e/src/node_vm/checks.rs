@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::node::{BOOT_TIMEOUT, VmNode};
 use crate::lab::external::{STRIPE_HOST, TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::lab::files::{A, X};
-use crate::lab::guest::Guest;
+use crate::lab::guest::{Guest, PROXY};
 use crate::lab::wait_for;
 use crate::programs::talk::{ScriptOutcome, Step};
 use crate::programs::tcp_first::GREETING;
@@ -23,8 +23,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(240);
 /// Time allowed for a record to appear, since the audit log is written in batches.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Address of the egress proxy inside a guest.
-const PROXY: &str = "tcp:127.0.0.1:3128";
 /// A path on service-a that x may request.
 const ORDER_PATH: &str = "/v1/orders/42";
 

@@ -1,8 +1,7 @@
 //! Runs a node inside a VM, the only place where a test may act as an `AF_VSOCK` host.
 //!
 //! ```text
-//! node VM: node agent --vsock kernel --> nova-supervisor (identifies guests by CID only) <-->
-//! world, outside
+//! node VM: node agent --vsock kernel --> nova-supervisor (identifies guests by CID only) <--> world, outside
 //!                       \--> QEMU: x, QEMU: service-a
 //! ```
 //!
@@ -16,7 +15,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Context, bail};
-use serde::{Deserialize, Serialize};
+use serde_json::json;
 
 use node::VmNode;
 
@@ -41,22 +40,9 @@ pub struct Args {
     run: PathBuf,
 }
 
-/// The result of one check.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct CheckResult {
-    /// The check's name.
-    pub check: String,
-    /// Whether the check passed.
-    pub ok: bool,
-    /// A human-readable observation or error.
-    pub detail: String,
-    /// Duration in seconds.
-    pub seconds: f64,
-}
-
 /// Returns the names of all checks, in execution order.
-pub fn check_names() -> Vec<String> {
-    checks::CHECKS.iter().map(|(name, _)| (*name).to_owned()).collect()
+pub fn check_names() -> impl Iterator<Item = &'static str> {
+    checks::CHECKS.iter().map(|(name, _)| *name)
 }
 
 /// Runs the checks in order and stops at the first failure, since later checks depend on earlier ones.
@@ -74,8 +60,8 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         let outcome = run_check(&mut node);
         let ok = outcome.is_ok();
         let detail = outcome.unwrap_or_else(|error| format!("{error:#}"));
-        let check = CheckResult { check: name.to_owned(), ok, detail, seconds: start.elapsed().as_secs_f64() };
-        println!("{}", serde_json::to_string(&check)?);
+        // The reader looks for `check` as the first key.
+        println!("{}", json!({"check": name, "detail": detail, "ok": ok, "seconds": start.elapsed().as_secs_f64()}));
         if !ok {
             println!("{}", node.log_tails());
             break;

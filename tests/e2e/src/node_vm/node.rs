@@ -17,7 +17,7 @@ use crate::lab::external::ExternalServers;
 use crate::lab::files::{self, Workload, read_json_lines};
 use crate::lab::guest::{Guest, GuestLink};
 use crate::lab::net::Network;
-use crate::lab::spawn::LabProcess;
+use crate::lab::spawn::{LabProcess, log_tail};
 use crate::lab::wait_for;
 
 /// Boot timeout, sized for nested emulation on a busy machine.
@@ -165,11 +165,7 @@ impl VmNode {
 
     /// Returns the last log lines of the agent, the supervisor and the guests.
     pub(super) fn log_tails(&self) -> String {
-        let tail = |path: PathBuf| {
-            let text = fs::read_to_string(&path).unwrap_or_default();
-            let lines: Vec<&str> = text.lines().collect();
-            format!("{}:\n{}", path.display(), lines[lines.len().saturating_sub(20)..].join("\n"))
-        };
+        let tail = |path: PathBuf| format!("{}:\n{}", path.display(), log_tail(&path));
         let logs = ["logs/nova-agent.log", "agent/supervisors/shared-0.log"].map(|log| self.run_dir.join(log));
         let pods = fs::read_dir(self.run_dir.join("agent/pods")).into_iter().flatten().flatten();
         let pods = pods.flat_map(|pod| ["qemu.log", "serial.log"].map(|log| pod.path().join(log)));

@@ -9,7 +9,7 @@ use super::ports::check_source_is_blocked;
 use super::{OvsFixture, SHORT_TIMEOUT};
 use crate::lab::files::{B, RULE_X_TO_B, RULES, X};
 use crate::lab::net::ip;
-use crate::lab::spawn::{NetNs, command, run};
+use crate::lab::spawn::{NetNs, command, stdout};
 use crate::lab::wait_for;
 use crate::programs::talk::Step;
 use crate::programs::tcp_first::GREETING;
@@ -151,5 +151,5 @@ fn wait_for_cleanup(fixture: &OvsFixture) -> anyhow::Result<()> {
 }
 
 fn command_output(net: NetNs, argv: &[&str]) -> anyhow::Result<String> {
-    Ok(String::from_utf8_lossy(&run(&mut command(net, argv)?)?.stdout).into_owned())
+    stdout(&mut command(net, argv)?)
 }

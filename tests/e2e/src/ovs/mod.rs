@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::lab::artifacts::{Artifacts, GuestKind};
 use crate::lab::external::{TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::lab::files::{self, Workload};
+use crate::lab::guest::PROXY;
 use crate::lab::identities::Issuer;
 use crate::lab::isolate::{self, Role};
 use crate::lab::node::{LabNode, NodeOptions, step};
@@ -32,9 +33,6 @@ use crate::programs::tcp_first::GREETING;
 const SHORT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Duration of a connection attempt that is expected to be blocked.
 const BLOCKED_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Proxy address inside the guest.
-const PROXY: &str = "tcp:127.0.0.1:3128";
 
 /// Result of one check, printed as a line of JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -127,7 +125,7 @@ impl OvsFixture {
         timeout: Duration,
     ) -> anyhow::Result<talk::ScriptOutcome> {
         let address: SocketAddr = format!("{}:5432", to.ip).parse()?;
-        self.node.run_script_from_outside(address, script, timeout)
+        self.node.net.run_script_from_outside(address, script, timeout)
     }
 
     /// Makes the app connect to an external host by name, which exercises the supervisor's resolver, and expects the

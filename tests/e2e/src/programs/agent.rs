@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
@@ -65,23 +65,19 @@ pub enum AgentRequest {
 
 /// The agent's response.
 #[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct AgentResponse {
     /// Exit code, or `None` if the command was killed by a signal.
     pub exit: Option<i32>,
     /// Standard output, base64.
-    #[serde(default)]
     pub stdout_b64: String,
     /// Standard error, base64.
-    #[serde(default)]
     pub stderr_b64: String,
     /// Whether the command timed out.
-    #[serde(default)]
     pub timed_out: bool,
     /// Requests recorded by the app.
-    #[serde(default)]
     pub records: Vec<Value>,
     /// Error message if the request failed.
-    #[serde(default)]
     pub error: Option<String>,
 }
 
@@ -162,11 +158,9 @@ async fn exec(
         .kill_on_drop(true)
         .spawn()
         .with_context(|| format!("running {}", program.display()))?;
-    let (mut stdin_pipe, mut stdout_pipe, mut stderr_pipe) = (
-        child.stdin.take().context("stdin")?,
-        child.stdout.take().context("stdout")?,
-        child.stderr.take().context("stderr")?,
-    );
+    let mut stdin_pipe = child.stdin.take().context("stdin")?;
+    let mut stdout_pipe = child.stdout.take().context("stdout")?;
+    let mut stderr_pipe = child.stderr.take().context("stderr")?;
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     let result = tokio::time::timeout(timeout, async {
         let feed = async {
@@ -180,17 +174,10 @@ async fn exec(
         child.wait().await
     })
     .await;
-    let (exit, timed_out) = match result {
-        Ok(status) => (status?.code(), false),
-        Err(_) => (None, true),
-    };
-    Ok(AgentResponse {
-        exit,
-        timed_out,
-        stdout_b64: STANDARD.encode(stdout),
-        stderr_b64: STANDARD.encode(stderr),
-        ..AgentResponse::default()
-    })
+    let timed_out = result.is_err();
+    let exit = result.ok().transpose()?.and_then(|status| status.code());
+    let (stdout_b64, stderr_b64) = (STANDARD.encode(stdout), STANDARD.encode(stderr));
+    Ok(AgentResponse { exit, timed_out, stdout_b64, stderr_b64, ..AgentResponse::default() })
 }
 
 /// Writes one length-prefixed JSON message.
@@ -207,9 +194,7 @@ pub async fn write_message<S: AsyncWrite + Unpin, M: Serialize>(stream: &mut S, 
 /// Reads one length-prefixed JSON message.
 pub async fn read_message<S: AsyncRead + Unpin, M: for<'a> Deserialize<'a>>(stream: &mut S) -> anyhow::Result<M> {
     let length = stream.read_u32().await?;
-    if length > MAX_MESSAGE_LEN {
-        bail!("message too large: {length} bytes");
-    }
+    ensure!(length <= MAX_MESSAGE_LEN, "message too large: {length} bytes");
     let mut bytes = vec![0; length as usize];
     stream.read_exact(&mut bytes).await?;
     Ok(serde_json::from_slice(&bytes)?)

@@ -38,17 +38,13 @@ pub struct Args {
 pub fn run(args: Args) -> anyhow::Result<()> {
     let first = STANDARD.decode(&args.first_b64)?;
     let repeat = STANDARD.decode(&args.repeat_b64)?;
+    let hold = Duration::from_millis(args.hold_ms);
     block_on(async move {
         let (mut running, mut established, mut refused, mut started) = (JoinSet::new(), 0, 0, 0);
         while started < args.connections || !running.is_empty() {
             while started < args.connections && running.len() < args.concurrency {
                 started += 1;
-                running.spawn(attack(
-                    args.to.clone(),
-                    first.clone(),
-                    repeat.clone(),
-                    Duration::from_millis(args.hold_ms),
-                ));
+                running.spawn(attack(args.to.clone(), first.clone(), repeat.clone(), hold));
             }
             match running.join_next().await {
                 Some(Ok(true)) => established += 1,
@@ -64,18 +60,14 @@ async fn attack(address: SocketAddress, first: Vec<u8>, repeat: Vec<u8>, hold: D
     let Ok(Ok(mut stream)) = tokio::time::timeout(Duration::from_secs(10), address.connect()).await else {
         return false;
     };
-    let _ = tokio::time::timeout(hold.max(Duration::from_millis(200)), async {
-        if stream.write_all(&first).await.is_err() {
-            return;
-        }
+    let send = async {
+        stream.write_all(&first).await?;
         while !repeat.is_empty() {
-            if stream.write_all(&repeat).await.is_err() {
-                return;
-            }
+            stream.write_all(&repeat).await?;
         }
         // Hold the connection until the peer closes it or the timeout expires.
-        let _ = stream.read_u8().await;
-    })
-    .await;
+        stream.read_u8().await
+    };
+    let _ = tokio::time::timeout(hold.max(Duration::from_millis(200)), send).await;
     true
 }

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 
+use super::link::Duplex;
 use super::records::Records;
 
 const MAX_LINE_LEN: u64 = 64 * 1024;
@@ -23,11 +24,7 @@ pub struct Request {
 
 /// Serves requests until the connection closes. `metadata` (such as the app name and the peer) is merged into each
 /// record.
-pub async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
-    stream: S,
-    metadata: Value,
-    records: Records,
-) -> anyhow::Result<()> {
+pub async fn serve(stream: impl Duplex, metadata: Value, records: Records) -> anyhow::Result<()> {
     let mut stream = BufReader::new(stream);
     while let Some(request) = read_request(&mut stream).await? {
         records.push(record(&request, &metadata));
@@ -110,9 +107,7 @@ pub async fn read_request<S: AsyncRead + Unpin>(stream: &mut BufReader<S>) -> an
         }
         let (name, value) = line.split_once(':').with_context(|| format!("header line {line:?}"))?;
         headers.push((name.to_owned(), value.trim().to_owned()));
-        if headers.len() > MAX_HEADERS {
-            bail!("too many headers");
-        }
+        ensure!(headers.len() <= MAX_HEADERS, "too many headers");
     }
     let mut request = Request { line, headers, body: Vec::new() };
     request.body = read_body(stream, &request).await?;

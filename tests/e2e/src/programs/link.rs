@@ -75,11 +75,8 @@ impl SocketAddress {
 
 /// A listener on any of the transports.
 pub enum Listener {
-    /// TCP.
     Tcp(TcpListener),
-    /// Unix socket.
     Unix(UnixListener),
-    /// AF_VSOCK.
     Vsock(VsockListener),
 }
 
@@ -100,20 +97,14 @@ mod tests {
 
     #[test]
     fn parses_bare_address_as_tcp() {
+        let parse = str::parse::<SocketAddress>;
         for text in ["127.0.0.1:28080", "tcp:127.0.0.1:28080"] {
-            assert!(
-                matches!(text.parse::<SocketAddress>(), Ok(SocketAddress::Tcp(address)) if address == "127.0.0.1:28080"),
-                "{text}"
-            );
+            assert!(matches!(parse(text), Ok(SocketAddress::Tcp(address)) if address == "127.0.0.1:28080"), "{text}");
         }
-        assert!(
-            matches!("[::1]:80".parse::<SocketAddress>(), Ok(SocketAddress::Tcp(address)) if address == "[::1]:80")
-        );
-        assert!(
-            matches!("unix:/run/app".parse::<SocketAddress>(), Ok(SocketAddress::Unix(path)) if path.as_os_str() == "/run/app")
-        );
+        assert!(matches!(parse("[::1]:80"), Ok(SocketAddress::Tcp(address)) if address == "[::1]:80"));
+        assert!(matches!(parse("unix:/run/app"), Ok(SocketAddress::Unix(path)) if path.as_os_str() == "/run/app"));
         for invalid in ["127.0.0.1", "localhost:80", "udp:127.0.0.1:80"] {
-            assert!(invalid.parse::<SocketAddress>().is_err(), "{invalid}");
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 }

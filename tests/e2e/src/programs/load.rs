@@ -1,6 +1,7 @@
 //! A load generator that never retries and counts failed requests. Each client has one request in flight, and
 //! reconnects when the server signals that it is closing the connection.
 
+use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -127,16 +128,9 @@ impl LoadOutcome {
 
     fn record_error(&mut self, error: &anyhow::Error) {
         let is_reset = error.chain().any(|cause| {
-            let io_kind = cause.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
-            let hyper_error = cause.downcast_ref::<hyper::Error>();
-            matches!(
-                io_kind,
-                Some(
-                    std::io::ErrorKind::ConnectionReset
-                        | std::io::ErrorKind::BrokenPipe
-                        | std::io::ErrorKind::UnexpectedEof
-                )
-            ) || hyper_error.is_some_and(hyper::Error::is_incomplete_message)
+            let io_kind = cause.downcast_ref::<io::Error>().map(io::Error::kind);
+            matches!(io_kind, Some(ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::UnexpectedEof))
+                || cause.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_incomplete_message)
         });
         if is_reset {
             self.resets += 1;
@@ -236,10 +230,10 @@ impl LoadGenerator {
         let status = response.status();
         let body = response.into_body().collect().await.context("failed to read response body")?.to_bytes();
         ensure!(status == 200, "status {status}: {}", String::from_utf8_lossy(&body));
+        let length = body.len();
         ensure!(
-            self.args.length.is_none_or(|length| length == body.len()),
-            "unexpected response length: {} bytes",
-            body.len()
+            self.args.length.is_none_or(|expected| expected == length),
+            "unexpected response length: {length} bytes"
         );
         *idle_connection = (self.args.mode != ConnectionMode::New).then_some(connection);
         Ok(())

@@ -15,7 +15,6 @@ pub mod client;
 pub mod dns;
 pub mod upstream;
 
-use std::future::Future;
 use std::time::SystemTime;
 
 /// Returns the Unix time in milliseconds, the clock shared by all lab processes.
@@ -25,6 +24,6 @@ pub fn now_ms() -> u64 {
 }
 
 /// Runs `program` on a new single-threaded Tokio runtime.
-pub fn block_on<F: Future<Output = anyhow::Result<()>>>(program: F) -> anyhow::Result<()> {
+pub fn block_on<T>(program: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(program)
 }

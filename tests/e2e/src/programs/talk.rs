@@ -1,6 +1,5 @@
 //! A scripted client that controls the exact bytes and write boundaries it sends, and reports the bytes it received.
 
-use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -69,8 +68,7 @@ pub struct ScriptOutcome {
 /// # Errors
 /// Fails if the script cannot be read or parsed.
 pub fn run(args: Args) -> anyhow::Result<()> {
-    let mut text = String::new();
-    std::io::stdin().read_to_string(&mut text)?;
+    let text = std::io::read_to_string(std::io::stdin())?;
     let script: Vec<Step> = serde_json::from_str(&text).context("invalid script on standard input")?;
     block_on(async move {
         let outcome = run_script(&args.to, &script, Duration::from_millis(args.timeout_ms)).await;

@@ -7,14 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use anyhow::Context;
-
 use crate::lab::files::{A, X};
-use crate::lab::guest::Guest;
+use crate::lab::guest::{Guest, PROXY};
 use crate::lab::instance::WORKLOAD_CA;
 use crate::lab::node::LabNode;
-use crate::lab::pki::SecretPipe;
-use crate::lab::spawn::{NetNs, command, run};
+use crate::lab::spawn::{NetNs, run_client};
 use crate::programs::load::LoadOutcome;
 
 /// Length of one load round in seconds. Rounds repeat until the upgrade finishes.
@@ -47,7 +44,7 @@ enum ClientLocation {
 impl BackgroundLoad {
     /// Starts the clients. All instances must already be running, because a starting instance rewrites the roots file.
     pub(super) fn start(node: &LabNode) -> anyhow::Result<Self> {
-        let roots = node.run_dir.join("roots-of-callers.pem");
+        let roots = node.run_dir.join("client-roots.pem");
         fs::copy(node.run_dir.join("node").join(WORKLOAD_CA), &roots)?;
         let identity = node.partner_ca.leaf(Some("spiffe://partner/callers"), None)?;
         let outside = ClientLocation::Outside { net: node.net.outside, roots, identity };
@@ -103,21 +100,15 @@ impl ClientLocation {
         }
         match self {
             Self::Outside { net, roots, identity } => {
-                let current_exe = std::env::current_exe()?.display().to_string();
-                let handover = SecretPipe::new(identity)?;
                 let (to, url) = (format!("tcp:{}:443", A.ip), format!("https://{}{path}", A.host()));
-                let (roots, identity_fd) = (roots.display().to_string(), handover.fd().to_string());
-                argv.insert(0, &current_exe);
-                argv.extend(["--to", &to, "--url", &url, "--roots", &roots, "--identity-fd", &identity_fd]);
-                let output = run(&mut command(*net, argv)?)?;
-                Ok(serde_json::from_slice(&output.stdout)?)
+                let roots = roots.display().to_string();
+                argv.extend(["--to", &to, "--url", &url, "--roots", &roots]);
+                run_client(*net, &argv, Some(identity))
             }
             Self::Guest(guest) => {
                 let url = format!("http://{}{path}", A.host());
-                argv.insert(0, "nova-lab");
-                argv.extend(["--to", "tcp:127.0.0.1:3128", "--proxy", "--url", &url]);
-                let output = guest.exec(&argv, b"", ROUND_TIMEOUT)?;
-                serde_json::from_str(&output.stdout).with_context(|| output.stderr)
+                argv.extend(["--to", PROXY, "--proxy", "--url", &url]);
+                guest.run_client(&argv, b"", ROUND_TIMEOUT)
             }
         }
     }

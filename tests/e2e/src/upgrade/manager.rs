@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Installs a copy of `program` for each instance and returns the paths.
 pub(super) fn install(run_dir: &Path, program: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    fs::create_dir(run_dir.join("orders"))?;
+    fs::create_dir(run_dir.join("requests"))?;
     // Expose the instance directories under the names that the script uses.
     fs::create_dir(run_dir.join("instances"))?;
     symlink("../node", run_dir.join("instances/a"))?;
@@ -44,7 +44,7 @@ fn install_path(run_dir: &Path, name: &str) -> PathBuf {
 pub(super) fn upgrade(node: &mut LabNode, script: &Path, program: &Path) -> anyhow::Result<()> {
     let run = node.run_dir.display();
     let request_command = |action: &str| {
-        format!("touch {run}/orders/{action}-% && while [ -e {run}/orders/{action}-% ]; do sleep 0.05; done")
+        format!("touch {run}/requests/{action}-% && while [ -e {run}/requests/{action}-% ]; do sleep 0.05; done")
     };
     let arguments = [
         ("--config", format!("{run}/instances/%/supervisor.toml")),
@@ -100,5 +100,5 @@ fn handle_requests(node: &mut LabNode) -> anyhow::Result<()> {
 }
 
 fn request_file(node: &LabNode, action: &str, name: &str) -> PathBuf {
-    node.run_dir.join("orders").join(format!("{action}-{name}"))
+    node.run_dir.join("requests").join(format!("{action}-{name}"))
 }

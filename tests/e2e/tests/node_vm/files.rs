@@ -2,13 +2,11 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::lab::external::STRIPE_HOST;
-use nova_e2e::lab::files::{A, Workload, X};
+use nova_e2e::lab::files::{A, Workload, X, build_bundle, write_signing_key};
 use nova_e2e::lab::pki::Ca;
-use nova_e2e::lab::spawn::run;
 use nova_e2e::node_vm;
 
 /// Files that the node reads.
@@ -88,14 +86,8 @@ pub(crate) fn write_all(stage: &Artifacts, dir: &Path) -> anyhow::Result<()> {
     let stripe = Ca::new("stripe", None)?;
     fs::write(dir.join("stripe-ca.pem"), stripe.certificate())?;
     fs::write(dir.join(node_vm::STRIPE_IDENTITY), stripe.leaf(None, Some(STRIPE_HOST))?)?;
-    let nova_policy = |args: &str| {
-        let mut command = Command::new(stage.binary("nova-policy"));
-        run(command.current_dir(dir).args(args.split(' '))).map(drop)
-    };
-    nova_policy("keygen --key-id k1 --output key.pem --public keys.json")?;
-    nova_policy(
-        "bundle build --rules rules.yaml --workloads placements.yaml --node node-1 --key key.pem --key-id k1 --output bundle.tar.gz",
-    )
+    write_signing_key(dir)?;
+    build_bundle(&stage.bins, dir, "placements.yaml")
 }
 
 /// Infrequent, lenient health checks. Under nested emulation a response takes seconds, and each check slows down the

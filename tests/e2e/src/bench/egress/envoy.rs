@@ -30,16 +30,8 @@ pub(super) fn start(
     let dir = testbed.dir().to_owned();
     let file = dir.join("envoy.json");
     fs::write(&file, serde_json::to_vec_pretty(&config(&dir, hosts, dns, tcp_addr))?)?;
-    let argv = [
-        path_string(envoy),
-        "--concurrency".into(),
-        WORKERS.to_string(),
-        "--disable-hot-restart".into(),
-        "--log-level".into(),
-        "error".into(),
-        "-c".into(),
-        path_string(&file),
-    ];
+    let (envoy, workers, file) = (path_string(envoy), WORKERS.to_string(), path_string(&file));
+    let argv = [&envoy, "--concurrency", &workers, "--disable-hot-restart", "--log-level", "error", "-c", &file];
     let pid = testbed.start("envoy", &argv)?;
     testbed.proxies.push(Proxy { pids: vec![pid], relay_pids: Vec::new() });
     for socket in [PLAIN_SOCKET, TLS_SOCKET, CREDENTIAL_SOCKET, INTERCEPT_SOCKET] {

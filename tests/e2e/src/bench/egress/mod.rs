@@ -7,7 +7,6 @@
 //! ```
 
 mod envoy;
-mod trust;
 
 use std::fs;
 use std::net::SocketAddr;
@@ -15,19 +14,21 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::ensure;
+use nova_proto::hello::HelloKind;
 use rustls_pki_types::ServerName;
 use serde_json::json;
+use tokio::io::AsyncReadExt;
 use tokio_rustls::TlsConnector;
 
 use super::case::{Case, Denial, Pattern, Row};
 use super::client::Client;
-use super::load::block_on;
-use super::target::{Target, Transport, Tunnel};
+use super::target::{Target, Transport, Tunnel, connector};
 use super::testbed::{IdleCase, Proxy, TOKEN, Testbed, free_address, path_string};
 use super::upstream::{BEARER_TOKEN, Upstream};
 use crate::lab::files::write_secret;
 use crate::lab::pki::Ca;
 use crate::lab::spawn::run;
+use crate::programs::block_on;
 
 const ENVOY: usize = 0;
 const NOVA: usize = 1;
@@ -87,17 +88,18 @@ pub(super) fn start(bins: &Path, envoy: &Path) -> anyhow::Result<Testbed> {
     fs::write(dir.join("web-ca.pem"), web.certificate())?;
     write_secret(&dir.join("web.pem"), &identity)?;
     write_secret(&dir.join("credentials/key"), BEARER_TOKEN)?;
-    let mut upstream = Upstream::bind()?;
-    let hosts = Hosts { plain_port: upstream.addr()?.port(), tls_port: upstream.listen_tls(&identity)?.port() };
+    let mut upstream = Upstream::new()?;
+    let hosts =
+        Hosts { plain_port: upstream.listen_tcp(None)?.port(), tls_port: upstream.listen_tls(&identity)?.port() };
     upstream.serve()?;
     let dns = start_dns(&mut testbed, bins)?;
     let envoy_tcp = free_address("127.0.0.1")?;
     testbed.versions.push(version(envoy)?);
     envoy::start(&mut testbed, envoy, &hosts, dns, envoy_tcp)?;
     let relay = start_nova(&mut testbed, bins, &ca, &hosts, dns)?;
-    let web_ca_connector = trust::connector(web.certificate())?;
-    let pod_ca_connector = trust::connector(&trust::fetch_pod_ca(&guest_transport(&dir, "pod-x"))?)?;
-    let relayed_pod_ca_connector = trust::connector(&trust::fetch_pod_ca(&guest_transport(&dir, "pod-y"))?)?;
+    let web_ca_connector = connector(web.certificate(), None)?;
+    let pod_ca_connector = connector(&fetch_pod_ca(&guest_transport(&dir, "pod-x"))?, None)?;
+    let relayed_pod_ca_connector = connector(&fetch_pod_ca(&guest_transport(&dir, "pod-y"))?, None)?;
     let routes = Routes { dir, envoy_tcp, relay, hosts, web_ca_connector, pod_ca_connector, relayed_pod_ca_connector };
     testbed.cases = routes.cases()?;
     testbed.idle = routes.idle_cases();
@@ -106,10 +108,10 @@ pub(super) fn start(bins: &Path, envoy: &Path) -> anyhow::Result<Testbed> {
 
 fn start_dns(testbed: &mut Testbed, bins: &Path) -> anyhow::Result<SocketAddr> {
     let addr = free_address("127.0.0.1")?;
-    let mut argv = vec![path_string(&bins.join("nova-lab")), "dns".into(), "--listen".into(), addr.to_string()];
-    for name in ["plain", "raw", "tls", "key", "look"] {
-        argv.extend(["--record".into(), format!("{name}.bench.test=127.0.0.1")]);
-    }
+    let (program, listen) = (path_string(&bins.join("nova-lab")), addr.to_string());
+    let records = ["plain", "raw", "tls", "key", "look"].map(|name| format!("{name}.bench.test=127.0.0.1"));
+    let mut argv = vec![program.as_str(), "dns", "--listen", &listen];
+    argv.extend(records.iter().flat_map(|record| ["--record", record.as_str()]));
     testbed.start("dns", &argv)?;
     // The DNS server also listens on TCP.
     testbed.wait_for_port("dns", addr)?;
@@ -148,6 +150,16 @@ fn start_nova(
 
 fn guest_transport(dir: &Path, pod: &str) -> Transport {
     Transport::Guest { socket: dir.join("guests").join(pod).join("v.sock_15001"), token: TOKEN }
+}
+
+/// Fetches the pod CA from the supervisor over the guest link.
+fn fetch_pod_ca(transport: &Transport) -> anyhow::Result<String> {
+    block_on(async {
+        let mut stream = transport.open(HelloKind::Trust).await?;
+        let mut pem = vec![0; usize::try_from(stream.read_u32().await?)?];
+        stream.read_exact(&mut pem).await?;
+        Ok(String::from_utf8(pem)?)
+    })
 }
 
 fn version(envoy: &Path) -> anyhow::Result<String> {
@@ -214,33 +226,18 @@ impl Routes {
                 absolute_form_row("nova, framed, through nova-relay", NOVA, self.relay(), host, path),
             ]
         };
-        let mut plain_rows = proxied(&self.hosts.plain_host(), "/v1/orders/42", self.envoy(envoy::PLAIN_SOCKET));
-        plain_rows.insert(
-            1,
-            absolute_form_row(
-                "Envoy, TCP",
-                ENVOY,
-                Transport::Tcp(self.envoy_tcp),
-                &self.hosts.plain_host(),
-                "/v1/orders/42",
-            ),
-        );
+        let (host, tcp) = (self.hosts.plain_host(), Transport::Tcp(self.envoy_tcp));
+        let mut plain_rows = proxied(&host, "/v1/orders/42", self.envoy(envoy::PLAIN_SOCKET));
+        plain_rows.insert(1, absolute_form_row("Envoy, TCP", ENVOY, tcp, &host, "/v1/orders/42"));
         let tls_rows = proxied(&self.hosts.tls_host(), "/v1/orders/42", self.envoy(envoy::TLS_SOCKET));
         let credential_rows = proxied(&self.hosts.credential_host(), LOCKED_PATH, self.envoy(envoy::CREDENTIAL_SOCKET));
         let tunnel_rows = |path: &str, method: &str| self.tunnel_rows(&format!("{method} {path} HTTP/1.1"));
         let mut new_tunnels = tunnel_rows("/v1/orders/42", "GET");
         let socks = Tunnel::Socks("raw.bench.test".into(), plain);
         let denied = Tunnel::Socks("other.bench.test".into(), plain);
-        new_tunnels.insert(
-            2,
-            self.tunnel_row(
-                "nova, SOCKS5, guest link",
-                NOVA,
-                self.nova(),
-                (socks, denied),
-                "GET /v1/orders/42 HTTP/1.1",
-            ),
-        );
+        let request_line = "GET /v1/orders/42 HTTP/1.1";
+        let socks_row = self.tunnel_row("nova, SOCKS5, guest link", NOVA, self.nova(), (socks, denied), request_line);
+        new_tunnels.insert(2, socks_row);
         for row in new_tunnels.iter_mut().filter(|row| row.proxy == NOVA) {
             row.audit_kind = Some("close");
         }
@@ -320,14 +317,11 @@ impl Routes {
             tls: None,
             request: request_head("GET /v1/orders/42 HTTP/1.1", &self.hosts.raw_host()).into(),
         };
+        let envoy = || self.envoy(envoy::PLAIN_SOCKET);
         vec![
-            IdleCase {
-                name: "Envoy, connection to the proxy",
-                proxy: ENVOY,
-                target: persistent(self.envoy(envoy::PLAIN_SOCKET)),
-            },
+            IdleCase { name: "Envoy, connection to the proxy", proxy: ENVOY, target: persistent(envoy()) },
             IdleCase { name: "nova, connection to the proxy", proxy: NOVA, target: persistent(self.nova()) },
-            IdleCase { name: "Envoy, CONNECT tunnel", proxy: ENVOY, target: tunnel(self.envoy(envoy::PLAIN_SOCKET)) },
+            IdleCase { name: "Envoy, CONNECT tunnel", proxy: ENVOY, target: tunnel(envoy()) },
             IdleCase { name: "nova, CONNECT tunnel", proxy: NOVA, target: tunnel(self.nova()) },
         ]
     }
@@ -338,15 +332,12 @@ fn absolute_form_row(name: &'static str, proxy: usize, transport: Transport, hos
     let relayed = proxy == NOVA && matches!(transport, Transport::Tcp(_));
     let target = absolute_target(transport, host, "GET", path);
     let (_, port) = host.split_once(':').unwrap_or_default();
-    let denials = vec![
-        (absolute_target(target.transport.clone(), host, "POST", path), Denial::ForbiddenOrClosed),
-        (absolute_target(target.transport.clone(), host, "GET", "/v2/orders/42"), Denial::ForbiddenOrClosed),
-        (
-            absolute_target(target.transport.clone(), &format!("other.bench.test:{port}"), "GET", path),
-            Denial::ForbiddenOrClosed,
-        ),
-    ];
-    Row { name, proxy, relayed, target, denied: denials, audit_kind: (proxy == NOVA).then_some("request") }
+    let deny = |host: &str, method, path| {
+        (absolute_target(target.transport.clone(), host, method, path), Denial::ForbiddenOrClosed)
+    };
+    let other_host = format!("other.bench.test:{port}");
+    let denied = vec![deny(host, "POST", path), deny(host, "GET", "/v2/orders/42"), deny(&other_host, "GET", path)];
+    Row { name, proxy, relayed, target, denied, audit_kind: (proxy == NOVA).then_some("request") }
 }
 
 fn absolute_target(transport: Transport, host: &str, method: &str, path: &str) -> Target {

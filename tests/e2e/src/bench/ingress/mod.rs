@@ -7,8 +7,6 @@
 //!                                              +-- nova-supervisor --- muxer, nova-relay ---+
 //! ```
 
-mod clients;
-
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -18,16 +16,23 @@ use rustls_pki_types::ServerName;
 use serde_json::json;
 use tokio_rustls::TlsConnector;
 
-use self::clients::{CALLEE, CALLEE_BEHIND_RELAY, CALLEE_ON_NODE, ClientIdentities};
 use super::case::{Case, Denial, Pattern, Row};
-use super::target::{Target, Transport};
+use super::target::{Target, Transport, connector};
 use super::testbed::{IdleCase, Proxy, TOKEN, Testbed, WORKERS, first_line, free_address, path_string};
 use super::upstream::Upstream;
 use crate::lab::files::write_secret;
+use crate::lab::pki::Ca;
 use crate::lab::spawn::run;
 
 const HAPROXY: usize = 0;
 const NOVA: usize = 1;
+
+/// DNS name of the default callee.
+const CALLEE: &str = "service-a.t.nova";
+/// DNS name of the callee behind the relay.
+const CALLEE_BEHIND_RELAY: &str = "service-b.t.nova";
+/// DNS name of the callee that runs on the node.
+const CALLEE_ON_NODE: &str = "service-c.t.nova";
 
 /// The parameters of one case.
 struct CaseSpec {
@@ -66,6 +71,32 @@ const CASES: [CaseSpec; 3] = [
     },
 ];
 
+/// The CA and client identities for one run.
+struct ClientIdentities {
+    /// The CA that both proxies trust.
+    ca: Ca,
+    /// A client that the policy allows.
+    allowed: TlsConnector,
+    /// A client with a valid certificate but no matching rule.
+    denied: TlsConnector,
+    /// A client that claims the allowed identity with a certificate from another CA.
+    untrusted: TlsConnector,
+}
+
+impl ClientIdentities {
+    fn new() -> anyhow::Result<Self> {
+        let ca = Ca::new("bench CA", Some("spiffe://dev.invalid"))?;
+        let untrusted_ca = Ca::new("untrusted CA", Some("spiffe://dev.invalid"))?;
+        let (x, y) = ("spiffe://dev.invalid/t/t/w/x", "spiffe://dev.invalid/t/t/w/y");
+        Ok(Self {
+            allowed: connector(ca.certificate(), Some(&ca.leaf_named("client-x", Some(x), None)?))?,
+            denied: connector(ca.certificate(), Some(&ca.leaf_named("client-y", Some(y), None)?))?,
+            untrusted: connector(ca.certificate(), Some(&untrusted_ca.leaf_named("client-x", Some(x), None)?))?,
+            ca,
+        })
+    }
+}
+
 /// One route through a proxy to the app.
 struct Route {
     name: &'static str,
@@ -84,10 +115,10 @@ pub(super) fn start(bins: &Path) -> anyhow::Result<Testbed> {
         fs::create_dir_all(path.join(dir))?;
     }
     let unix = path.join("sockets/pod-c/app.sock");
-    let mut upstream = Upstream::bind()?;
-    upstream.listen_unix(&unix)?;
-    upstream.listen_hybrid(&path.join("guests/pod-a/v.sock"))?;
-    let app = upstream.addr()?;
+    let mut upstream = Upstream::new()?;
+    upstream.listen_unix(&unix, false)?;
+    upstream.listen_unix(&path.join("guests/pod-a/v.sock"), true)?;
+    let app = upstream.listen_tcp(None)?;
     upstream.serve()?;
     let (unix_frontend, tcp_frontend) = start_haproxy(&mut testbed, &clients, &unix, app)?;
     let relay = json!({"proxy_port": free_address("127.0.0.1")?.port(), "ingress": [{"tcp": app.port()}]});
@@ -95,7 +126,7 @@ pub(super) fn start(bins: &Path) -> anyhow::Result<Testbed> {
     let (direct, relayed) = (free_address("127.0.1.21")?, free_address("127.0.1.31")?);
     let on_node = free_address("127.0.1.41")?;
     let endpoints = endpoints(direct, relayed, app.port()) + &endpoint_on_node(on_node);
-    let nova = testbed.start_nova(bins, &clients.ca, (&endpoints, RULES), SOCKETS_CONFIG)?;
+    let nova = testbed.start_nova(bins, &clients.ca, (&endpoints, &rules()), SOCKETS_CONFIG)?;
     testbed.proxies.push(Proxy { pids: vec![nova], relay_pids });
     let routes = [
         Route { name: "HAProxy, Unix socket", proxy: HAPROXY, relayed: false, addr: unix_frontend, callee: CALLEE },
@@ -114,16 +145,10 @@ pub(super) fn start(bins: &Path) -> anyhow::Result<Testbed> {
         testbed.wait_for_port(route.name, route.addr)?;
     }
     testbed.cases = CASES.iter().map(|spec| build_case(spec, &routes, &clients)).collect::<anyhow::Result<_>>()?;
-    testbed.idle = [&routes[0], &routes[3]]
-        .into_iter()
-        .map(|route| {
-            Ok(IdleCase {
-                name: route.name,
-                proxy: route.proxy,
-                target: build_target(&CASES[0], route, &clients.allowed)?,
-            })
-        })
-        .collect::<anyhow::Result<_>>()?;
+    for route in [&routes[0], &routes[3]] {
+        let target = build_target(&CASES[0], route, &clients.allowed)?;
+        testbed.idle.push(IdleCase { name: route.name, proxy: route.proxy, target });
+    }
     Ok(testbed)
 }
 
@@ -178,28 +203,22 @@ fn start_haproxy(
     let file = dir.join("haproxy.cfg");
     fs::write(&file, config)?;
     testbed.versions.push(first_line(&run(Command::new("haproxy").arg("-v"))?.stdout));
-    let pid = testbed.start("haproxy", &["haproxy".into(), "-db".into(), "-f".into(), path_string(&file)])?;
+    let pid = testbed.start("haproxy", &["haproxy", "-db", "-f", &path_string(&file)])?;
     testbed.proxies.push(Proxy { pids: vec![pid], relay_pids: Vec::new() });
     Ok((unix_frontend, tcp_frontend))
 }
 
-const RULES: &str = "rules:
-  - id: x-to-a
-    tenant: t
-    from: { workload: x }
-    to: { workload: service-a, port: https }
-    http: { methods: [GET], paths: [\"/v1/orders/**\", /large] }
-  - id: x-to-b
-    tenant: t
-    from: { workload: x }
-    to: { workload: service-b, port: https }
-    http: { methods: [GET], paths: [\"/v1/orders/**\", /large] }
-  - id: x-to-c
-    tenant: t
-    from: { workload: x }
-    to: { workload: service-c, port: https }
-    http: { methods: [GET], paths: [\"/v1/orders/**\", /large] }
-";
+/// Returns rules that let x call each callee.
+fn rules() -> String {
+    let rule = |letter| {
+        format!(
+            "  - id: x-to-{letter}\n    tenant: t\n    from: {{ workload: x }}\n    \
+             to: {{ workload: service-{letter}, port: https }}\n    \
+             http: {{ methods: [GET], paths: [\"/v1/orders/**\", /large] }}\n"
+        )
+    };
+    format!("rules:\n{}", ["a", "b", "c"].map(rule).concat())
+}
 
 /// The benchmark runs without the CSI driver, so the socket directory is on an ordinary file system.
 const SOCKETS_CONFIG: &str = "
