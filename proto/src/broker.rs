@@ -43,8 +43,7 @@ pub enum BrokerOperation {
 }
 
 /// The reason a broker request yielded no descriptor. A closed set, used as a metric label and audit detail.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum BrokerError {
     /// The socket does not exist or has no listener, like a TCP port that is not open yet.
     Absent,
@@ -57,15 +56,12 @@ pub enum BrokerError {
     /// The app is not accepting connections and its listen backlog is full.
     Overloaded,
     /// The directory was not created by the CSI driver.
-    #[strum(serialize = "unmanaged_directory")]
     UnmanagedDir,
     /// The request was malformed, or the client's UID is not authorized.
     Forbidden,
     /// The broker failed or did not respond.
-    #[strum(serialize = "broker_failed")]
     Failed,
     /// The app has filled the directory, so no socket can be created in it.
-    #[strum(serialize = "directory_full")]
     DirFull,
 }
 
@@ -81,7 +77,11 @@ impl BrokerRequest {
             BrokerOperation::Dial => 1,
             BrokerOperation::Listen => 2,
         };
-        [&[VERSION, operation], self.pod.as_str().as_bytes(), &[0], self.file.as_str().as_bytes()].concat()
+        let mut bytes = vec![VERSION, operation];
+        bytes.extend_from_slice(self.pod.as_str().as_bytes());
+        bytes.push(0);
+        bytes.extend_from_slice(self.file.as_str().as_bytes());
+        bytes
     }
 
     /// Decodes a request.
@@ -95,8 +95,11 @@ impl BrokerRequest {
             2 => BrokerOperation::Listen,
             _ => return Err(MalformedMessageError),
         };
-        let end = rest.iter().position(|byte| *byte == 0);
-        let end = end.filter(|_| message.len() <= MAX_REQUEST_LEN).ok_or(MalformedMessageError)?;
+        let end = rest
+            .iter()
+            .position(|byte| *byte == 0)
+            .filter(|_| message.len() <= MAX_REQUEST_LEN)
+            .ok_or(MalformedMessageError)?;
         let text = |bytes| std::str::from_utf8(bytes).map_err(|_| MalformedMessageError);
         let pod = PodUid::new(text(&rest[..end])?).map_err(|_| MalformedMessageError)?;
         let file = SocketFile::new(text(&rest[end + 1..])?).map_err(|_| MalformedMessageError)?;
@@ -120,7 +123,17 @@ impl BrokerError {
 
     /// Returns the code used in metrics and audit records.
     pub fn as_str(self) -> &'static str {
-        self.into()
+        match self {
+            Self::Absent => "absent",
+            Self::Symlink => "symlink",
+            Self::NotASocket => "not_a_socket",
+            Self::Denied => "denied",
+            Self::Overloaded => "overloaded",
+            Self::UnmanagedDir => "unmanaged_directory",
+            Self::Forbidden => "forbidden",
+            Self::Failed => "broker_failed",
+            Self::DirFull => "directory_full",
+        }
     }
 
     /// Returns the code followed by an explanation and a suggested fix.
@@ -155,8 +168,9 @@ impl BrokerError {
 
 /// Encodes a response as a single message.
 pub fn encode_response(response: Result<(), BrokerError>) -> [u8; RESPONSE_LEN] {
-    let index = |error| BrokerError::ALL.iter().position(|candidate| *candidate == error).unwrap_or(0);
-    let outcome = response.err().map_or(0, |error| 1 + index(error));
+    let outcome = response
+        .err()
+        .map_or(0, |error| 1 + BrokerError::ALL.iter().position(|candidate| *candidate == error).unwrap_or(0));
     [VERSION, u8::try_from(outcome).unwrap_or(u8::MAX)]
 }
 

@@ -23,7 +23,7 @@ pub const HEADER_LEN: usize = 24;
 pub const MAX_TARGET_LEN: usize = 255;
 
 /// The purpose of a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::FromRepr)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum HelloKind {
     /// Guest to host: the app's HTTP proxy or SOCKS5 connection; the target is empty.
@@ -51,6 +51,22 @@ pub enum HelloKind {
 }
 
 impl HelloKind {
+    fn from_byte(byte: u8) -> Option<Self> {
+        Some(match byte {
+            1 => Self::Proxy,
+            2 => Self::Dependency,
+            3 => Self::Icmp,
+            4 => Self::Unix,
+            5 => Self::Presence,
+            6 => Self::Trust,
+            7 => Self::Syscalls,
+            16 => Self::Tcp,
+            17 => Self::Socket,
+            18 => Self::Stop,
+            _ => return None,
+        })
+    }
+
     /// Returns `true` if a guest may send this kind.
     pub fn is_from_guest(self) -> bool {
         (self as u8) < 16
@@ -117,7 +133,7 @@ pub fn parse_header(bytes: &[u8; HEADER_LEN]) -> Result<HelloHeader, HelloError>
     if bytes[4] != VERSION {
         return Err(HelloError::Version);
     }
-    let kind = HelloKind::from_repr(bytes[5]).ok_or(HelloError::Kind)?;
+    let kind = HelloKind::from_byte(bytes[5]).ok_or(HelloError::Kind)?;
     if bytes[6] & !FLAG_FRAMED != 0 {
         return Err(HelloError::Flags);
     }
@@ -174,7 +190,7 @@ impl Hello {
 }
 
 /// The relay's one-byte response to a host-to-guest hello.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::FromRepr)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum HelloStatus {
     /// The app accepted the connection; its data follows.
@@ -192,7 +208,14 @@ pub enum HelloStatus {
 impl HelloStatus {
     /// Parses a status byte, returning `None` for unknown values.
     pub fn from_byte(byte: u8) -> Option<Self> {
-        Self::from_repr(byte)
+        Some(match byte {
+            0 => Self::Ok,
+            1 => Self::Refused,
+            2 => Self::Absent,
+            3 => Self::Denied,
+            4 => Self::Timeout,
+            _ => return None,
+        })
     }
 }
 

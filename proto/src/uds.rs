@@ -58,14 +58,11 @@ pub struct Volume {
 }
 
 /// The reason a pod's socket request was rejected. A closed set, used as a metric label.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr, thiserror::Error)]
-#[strum(serialize_all = "snake_case")]
-#[error("{}", self.as_str())]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum UdsRejectReason {
     /// Socket delivery is disabled on this node.
     Disabled,
     /// The pod has more than one CSI driver volume.
-    #[strum(serialize = "multiple_csi_volumes")]
     MultipleVolumes,
     /// The pod's UID is unknown.
     NoUid,
@@ -99,9 +96,27 @@ impl UdsRejectReason {
 
     /// Returns the reason code.
     pub fn as_str(self) -> &'static str {
-        self.into()
+        match self {
+            Self::Disabled => "disabled",
+            Self::MultipleVolumes => "multiple_csi_volumes",
+            Self::NoUid => "no_uid",
+            Self::BadRequest => "bad_request",
+            Self::VolumeNotDeclared => "volume_not_declared",
+            Self::NotCsi => "not_csi",
+            Self::BadFile => "bad_file",
+            Self::PathTooLong => "path_too_long",
+            Self::RuntimeMismatch => "runtime_mismatch",
+        }
     }
 }
+
+impl fmt::Display for UdsRejectReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl std::error::Error for UdsRejectReason {}
 
 impl SocketFile {
     /// Validates `name` as a single path segment.
