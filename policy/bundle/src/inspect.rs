@@ -6,15 +6,19 @@ use aws_lc_rs::digest;
 use jsonwebtoken::decode_header;
 use serde::Serialize;
 
+use super::canonical::Json;
 use super::layout::{MANIFEST, SIGNATURES, check_names, is_structured, take_token};
-use super::verify::{Claims, parse_json, read_contents};
-use super::{BundleError, CheckModules, Manifest, VerifiedBundle, archive};
+use super::verify::{Claims, Contents, parse_json, read_contents};
+use super::{BundleError, Manifest, VerifiedBundle, archive};
 
 /// Loads a bundle without checking its signature. For manual inspection only; never use the result for enforcement.
 ///
 /// # Errors
 /// Fails if the archive or its contents are malformed.
-pub fn dangerous_unverified_with(bundle: &[u8], check_modules: CheckModules) -> Result<VerifiedBundle, BundleError> {
+pub fn dangerous_unverified_with(
+    bundle: &[u8],
+    check_modules: super::CheckModules,
+) -> Result<VerifiedBundle, BundleError> {
     let mut files = archive::unpack(bundle)?;
     check_names(&files)?;
     files.remove(SIGNATURES);
@@ -22,7 +26,10 @@ pub fn dangerous_unverified_with(bundle: &[u8], check_modules: CheckModules) -> 
     for (name, content) in files.iter().filter(|(name, _)| is_structured(name)) {
         structured.insert(name.clone(), parse_json(name, content)?);
     }
-    read_contents(bundle, files, structured, check_modules)
+    let Contents { manifest, data, modules, files } = read_contents(files, structured, check_modules)?;
+    let expires = manifest.expires();
+    let sha256 = hex::encode(digest::digest(&digest::SHA256, bundle));
+    Ok(VerifiedBundle { manifest, data: Json::Object(data), modules, files, key_id: String::new(), expires, sha256 })
 }
 
 /// Unverified bundle metadata, for display only.

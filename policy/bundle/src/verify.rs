@@ -38,13 +38,13 @@ pub struct VerifyOptions<'a> {
 /// A bundle that has passed verification.
 #[derive(Debug, Clone)]
 pub struct VerifiedBundle {
-    manifest: Manifest,
-    data: Json,
-    modules: Vec<(String, String)>,
-    files: BTreeMap<String, Vec<u8>>,
-    key_id: String,
-    expires: Option<u64>,
-    sha256: String,
+    pub(super) manifest: Manifest,
+    pub(super) data: Json,
+    pub(super) modules: Vec<(String, String)>,
+    pub(super) files: BTreeMap<String, Vec<u8>>,
+    pub(super) key_id: String,
+    pub(super) expires: Option<u64>,
+    pub(super) sha256: String,
 }
 
 impl VerifiedBundle {
@@ -90,6 +90,9 @@ impl VerifiedBundle {
 }
 
 /// Verifies a bundle's signature, file digests, contents, validity period and serial.
+///
+/// # Errors
+/// Returns the first failed check. No part of a rejected bundle may be used.
 pub fn verify_with(
     bundle: &[u8],
     options: &VerifyOptions<'_>,
@@ -100,8 +103,8 @@ pub fn verify_with(
     let token = take_token(&mut files)?;
     let (key_id, claims) = check_token(&token, options)?;
     let structured = check_files(&files, &claims.files)?;
-    let contents = read_contents(bundle, files, structured, check_modules)?;
-    let expires = [claims.exp()?, contents.expires].into_iter().flatten().min();
+    let contents = read_contents(files, structured, check_modules)?;
+    let expires = [claims.exp()?, contents.manifest.expires()].into_iter().flatten().min();
     check_times(expires, claims.nbf()?, options)?;
     if let Some(active) = options.newer_than {
         let actual = contents.manifest.serial();
@@ -109,7 +112,9 @@ pub fn verify_with(
             return Err(BundleError::OlderSerial { actual, active });
         }
     }
-    Ok(VerifiedBundle { key_id, expires, ..contents })
+    let sha256 = hex::encode(digest::digest(&digest::SHA256, bundle));
+    let Contents { manifest, data, modules, files } = contents;
+    Ok(VerifiedBundle { manifest, data: Json::Object(data), modules, files, key_id, expires, sha256 })
 }
 
 #[derive(Deserialize)]
@@ -211,13 +216,18 @@ fn check_files(
     }
 }
 
-/// Parses the files of `bundle`. The result has no key ID, and its expiry is that of the manifest alone.
+pub(super) struct Contents {
+    pub(super) manifest: Manifest,
+    pub(super) data: BTreeMap<String, Json>,
+    pub(super) modules: Vec<(String, String)>,
+    pub(super) files: BTreeMap<String, Vec<u8>>,
+}
+
 pub(super) fn read_contents(
-    bundle: &[u8],
     files: BTreeMap<String, Vec<u8>>,
     mut structured: BTreeMap<String, Json>,
     check_modules: CheckModules,
-) -> Result<VerifiedBundle, BundleError> {
+) -> Result<Contents, BundleError> {
     let manifest = structured.remove(MANIFEST).ok_or_else(|| BundleError::Manifest("missing".to_owned()))?;
     let manifest = Manifest::parse(&manifest.to_canonical())?;
     let mut data = BTreeMap::new();
@@ -239,9 +249,7 @@ pub(super) fn read_contents(
         }
     }
     check_modules(&sources, &manifest)?;
-    let (expires, sha256) = (manifest.expires(), hex::encode(digest::digest(&digest::SHA256, bundle)));
-    let data = Json::Object(data);
-    Ok(VerifiedBundle { manifest, data, modules: sources, files: other_files, key_id: String::new(), expires, sha256 })
+    Ok(Contents { manifest, data, modules: sources, files: other_files })
 }
 
 fn check_times(expires: Option<u64>, not_before: Option<u64>, options: &VerifyOptions<'_>) -> Result<(), BundleError> {

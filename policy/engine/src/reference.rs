@@ -135,8 +135,13 @@ pub(crate) fn enforce_condition_denials(decision: Decision, data: &NodeData, inp
 }
 
 fn allow_by(rule: &RuleEntry) -> Decision {
-    let (rule_id, credential) = (rule.id.as_str().into(), rule.credential.as_str().into());
-    Decision { allow: true, would_deny: false, rule_id, credential, reason: DecisionReason::Rule }
+    Decision {
+        allow: true,
+        would_deny: false,
+        rule_id: rule.id.as_str().into(),
+        credential: rule.credential.as_str().into(),
+        reason: DecisionReason::Rule,
+    }
 }
 
 /// Decides a request that no rule matched.
@@ -149,7 +154,13 @@ fn decide_mismatch(candidates: &[&RuleEntry], input: &Input) -> Decision {
     };
     let audit = input.upgrade().is_none() && candidates.iter().all(is_audit_only);
     match candidates.first().filter(|_| audit) {
-        Some(rule) => Decision { would_deny: true, reason: DecisionReason::WouldDeny, ..allow_by(rule) },
+        Some(rule) => Decision {
+            allow: true,
+            would_deny: true,
+            rule_id: rule.id.as_str().into(),
+            credential: "".into(),
+            reason: DecisionReason::WouldDeny,
+        },
         None => Decision::deny(DecisionReason::L7Mismatch),
     }
 }
