@@ -546,4 +546,5 @@ async fn watches_jwt_keys_and_fetches_own_token() {
     assert!(error.contains(A) && !error.contains("of.a"), "{error}");
     fixture.agent.set_jwt_svid("spiffe://nova.test/nova/supervisor", "a.b.c");
     assert_eq!(fixture.source.fetch_own_token("vault").await.unwrap().as_str(), "a.b.c");
+    assert_eq!(fixture.agent.requests().last(), Some(&format!("pid:{}", std::process::id())));
 }

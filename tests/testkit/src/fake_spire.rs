@@ -147,7 +147,7 @@ impl FakeSpireAgent {
         self.requests().len()
     }
 
-    /// Returns the selectors of each X.509 subscription and JWT-SVID request, in order.
+    /// Returns the selectors, or `pid:<PID>`, of each X.509 subscription and JWT-SVID request, in order.
     pub fn requests(&self) -> Vec<String> {
         self.state.requests.lock().unwrap().clone()
     }
@@ -313,10 +313,9 @@ impl DelegatedIdentity for IdentityService {
         request: Request<FetchJwtsviDsRequest>,
     ) -> Result<Response<FetchJwtsviDsResponse>, Status> {
         let FetchJwtsviDsRequest { selectors, pid, .. } = request.into_inner();
-        if !selectors.is_empty() {
-            self.0.requests.lock().unwrap().push(format_selectors(&selectors));
-        }
-        let svid = self.0.token.lock().unwrap().clone().filter(|_| pid > 0 || !selectors.is_empty());
+        let subject = if pid > 0 { format!("pid:{pid}") } else { format_selectors(&selectors) };
+        self.0.requests.lock().unwrap().push(subject);
+        let svid = self.0.token.lock().unwrap().clone();
         let svid = svid.ok_or_else(|| Status::permission_denied("no identity issued"))?;
         Ok(Response::new(FetchJwtsviDsResponse { svids: vec![svid] }))
     }
