@@ -169,7 +169,7 @@ impl Dialer {
     }
 
     /// Connects to the destination of an egress permit from the caller's own address. Notes in `record` the address
-    /// that was dialed or blocked, and any canonical DNS name. It also receives the detail of a failure.
+    /// that was dialed or blocked, any canonical DNS name, and the detail of a failure.
     pub(crate) async fn connect_upstream(
         &self,
         permit: &Permit,
