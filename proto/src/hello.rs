@@ -42,12 +42,20 @@ pub enum HelloKind {
     Trust = 6,
     /// Guest to host, on a dedicated port: [`crate::syscalls`] messages; the target is empty.
     Syscalls = 7,
+    /// Guest to host: one UDP flow; the target is `host:port`. The supervisor replies with a [`HelloStatus`] byte. If it
+    /// is `Ok`, datagrams follow in both directions, each prefixed with its length as a big-endian `u16`.
+    Udp = 8,
+    /// Guest to host: one DNS query for SRV or TXT records, and its response, both prefixed with their length as in
+    /// RFC 1035, section 4.2.2; the target is empty.
+    Dns = 9,
     /// Host to guest: a TCP port of the app; the target is the port in decimal.
     Tcp = 16,
     /// Host to guest: a Unix socket of the app; the target is one path segment.
     Socket = 17,
     /// Host to guest, on a dedicated port: stops the app and then the guest; the target is empty.
     Stop = 18,
+    /// Host to guest, on a dedicated port: a [`crate::container`] console session; the target is empty.
+    Console = 19,
 }
 
 impl HelloKind {
@@ -60,9 +68,12 @@ impl HelloKind {
             5 => Self::Presence,
             6 => Self::Trust,
             7 => Self::Syscalls,
+            8 => Self::Udp,
+            9 => Self::Dns,
             16 => Self::Tcp,
             17 => Self::Socket,
             18 => Self::Stop,
+            19 => Self::Console,
             _ => return None,
         })
     }
@@ -73,7 +84,7 @@ impl HelloKind {
     }
 
     fn requires_target(self) -> bool {
-        matches!(self, Self::Dependency | Self::Unix | Self::Tcp | Self::Socket)
+        matches!(self, Self::Dependency | Self::Unix | Self::Udp | Self::Tcp | Self::Socket)
     }
 }
 

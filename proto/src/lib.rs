@@ -11,6 +11,7 @@
 #![warn(missing_docs)]
 
 pub mod broker;
+pub mod container;
 pub mod frame;
 #[cfg(feature = "io")]
 pub mod framed;

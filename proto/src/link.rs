@@ -7,6 +7,8 @@
 pub const HOST_PORT: u32 = 15001;
 /// Host port of the syscall supervisor.
 pub const SYSCALL_PORT: u32 = 15010;
+/// Guest port of the container's [console](crate::container).
+pub const CONSOLE_PORT: u32 = 15077;
 /// Guest port on which the node agent requests shutdown of the app.
 pub const STOP_PORT: u32 = 15078;
 /// Guest port on which the node agent pushes the guest's configuration.

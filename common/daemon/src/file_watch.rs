@@ -3,14 +3,18 @@
 //! A partially written file can still parse (half a list is a valid list), so a change is reported only after two
 //! consecutive polls agree. Polling uses stat(2), because an inotify watch on the file would miss renames and the
 //! symlink swaps that Kubernetes performs.
+//!
+//! A writer that has finished can skip both delays by sending `SIGHUP`, which calls [`check_now`].
 
 use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use thiserror::Error;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::files::{self, FileError, remedy};
@@ -20,6 +24,8 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before unusable files are reread. By then a certificate may have become valid, or descriptors may be
 /// available.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+static CHECK_REQUESTS: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::Sender::new(()));
 
 /// An error reading a watched file.
 #[derive(Debug, Error)]
@@ -119,6 +125,27 @@ pub enum ReloadReason {
     Retry,
 }
 
+/// Makes every watcher in this process check its files immediately, and treat them as completely written.
+pub fn check_now() {
+    CHECK_REQUESTS.send_replace(());
+}
+
+/// A subscription to [`check_now`]. It also sees a call that was made while it was not waiting.
+pub struct PollTimer(watch::Receiver<()>);
+
+impl PollTimer {
+    /// Waits for [`POLL_INTERVAL`], or returns `true` as soon as a check is requested. Cancel-safe.
+    pub async fn wait(&mut self) -> bool {
+        tokio::time::timeout(POLL_INTERVAL, self.0.changed()).await.is_ok()
+    }
+}
+
+impl Default for PollTimer {
+    fn default() -> Self {
+        Self(CHECK_REQUESTS.subscribe())
+    }
+}
+
 /// A debouncing watcher that decides when a set of files must be read.
 #[derive(Default)]
 pub struct FileWatcher {
@@ -128,6 +155,7 @@ pub struct FileWatcher {
     previous: Option<FileVersions>,
     /// When to report the files again even if they are unchanged.
     retry_at: Option<Instant>,
+    timer: PollTimer,
 }
 
 impl FileWatcher {
@@ -136,11 +164,17 @@ impl FileWatcher {
     /// Returns immediately on the first call, and afterwards when the files have changed or a retry from
     /// [`Self::schedule_retry`] is due.
     pub async fn next(&mut self, snapshot: impl Fn() -> FileVersions) -> ReloadReason {
+        let mut is_requested = false;
         loop {
-            if let Some(reason) = self.observe(snapshot()) {
+            let current = snapshot();
+            if is_requested {
+                self.previous = Some(current.clone());
+                self.retry_at = self.retry_at.map(|_| Instant::now());
+            }
+            if let Some(reason) = self.observe(current) {
                 return reason;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            is_requested = self.timer.wait().await;
         }
     }
 
@@ -178,6 +212,19 @@ mod tests {
         assert_eq!(watcher.observe(version(10)), Some(ReloadReason::Changed), "the first poll reports immediately");
         let reported = [20, 30, 40, 40, 40, 10, 10].map(|size| watcher.observe(version(size)).is_some());
         assert_eq!(reported, [false, false, false, true, false, false, true]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_skips_poll_interval_and_settling() {
+        let requests = watch::Sender::new(());
+        let mut watcher = FileWatcher { timer: PollTimer(requests.subscribe()), ..FileWatcher::default() };
+        let (start, size) = (Instant::now(), std::cell::Cell::new(1));
+        let growing = || version(size.replace(size.get() + 1));
+        watcher.next(growing).await;
+        assert!(tokio::time::timeout(POLL_INTERVAL * 5, watcher.next(growing)).await.is_err(), "never stable");
+        requests.send_replace(());
+        assert_eq!(watcher.next(growing).await, ReloadReason::Changed);
+        assert_eq!(start.elapsed(), POLL_INTERVAL * 5);
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! Shutdown signals.
+//! Shutdown and reload signals.
 
 use std::io;
 
@@ -13,9 +13,9 @@ pub struct ShutdownSignal {
 }
 
 impl ShutdownSignal {
-    /// Installs the signal handlers. `SIGHUP` is ignored, because files are reloaded automatically.
+    /// Installs the signal handlers. Also calls [`check_files_on_hangup`].
     pub fn install() -> io::Result<Self> {
-        tokio::spawn(ignore_hangups(signal(SignalKind::hangup())?));
+        check_files_on_hangup()?;
         // The default action of `SIGQUIT` is a core dump, which would contain keys.
         let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::quit()];
         let [interrupt, terminate, quit] = kinds.map(signal);
@@ -36,11 +36,14 @@ impl ShutdownSignal {
     }
 }
 
-/// Ignores `SIGHUP`, so that neither a closed terminal nor a reload request stops the process.
-async fn ignore_hangups(mut hangup: Signal) {
-    while hangup.recv().await.is_some() {
-        tracing::info!(
-            "ignoring SIGHUP: files are reloaded and logs reopened automatically; use SIGTERM to stop this process"
-        );
-    }
+/// Makes `SIGHUP` trigger an immediate check of all watched files, instead of stopping the process.
+pub fn check_files_on_hangup() -> io::Result<()> {
+    let mut hangup = signal(SignalKind::hangup())?;
+    tokio::spawn(async move {
+        while hangup.recv().await.is_some() {
+            tracing::info!("received SIGHUP: checking watched files");
+            crate::file_watch::check_now();
+        }
+    });
+    Ok(())
 }

@@ -43,13 +43,10 @@ const BOOLEAN_VALUES: [&str; 8] = ["true", "false", "yes", "no", "on", "off", "0
 ///
 /// `credentials` lists the credentials that the pod may use.
 pub(super) fn check_variable(name: &str, value: &str, credentials: &BTreeSet<String>) -> Option<InvalidFieldError> {
-    let display_name: String = name.chars().take(64).collect();
-    if let Some(credential) = placeholder_credential(value) {
-        let is_listed = credentials.contains(credential);
-        let message =
-            || format!("variable {display_name} refers to credential {credential:?}, which the pod may not use");
-        return (!is_listed).then(|| InvalidFieldError::new("env", message(), "add its name under credentials"));
+    if placeholder_credential(value).is_some() {
+        return check_placeholder(name, value, credentials);
     }
+    let display_name: String = name.chars().take(64).collect();
     let kind = classify_by_value(value).or_else(|| classify_by_name(name, value, credentials))?;
     let message = format!("variable {display_name} holds {kind}");
     let remedy = format!(
@@ -57,6 +54,14 @@ pub(super) fn check_variable(name: &str, value: &str, credentials: &BTreeSet<Str
          {PLACEHOLDER}<name>; if it is not a secret, rename the variable"
     );
     Some(InvalidFieldError::new("env", message, remedy))
+}
+
+/// Returns a diagnostic if a variable holds a placeholder of a credential that is not in `credentials`.
+pub(super) fn check_placeholder(name: &str, value: &str, credentials: &BTreeSet<String>) -> Option<InvalidFieldError> {
+    let credential = placeholder_credential(value).filter(|credential| !credentials.contains(*credential))?;
+    let name: String = name.chars().take(64).collect();
+    let message = format!("variable {name} refers to credential {credential:?}, which the pod may not use");
+    Some(InvalidFieldError::new("env", message, "add its name under credentials"))
 }
 
 /// Returns the credential named by the first placeholder in `value`.

@@ -17,6 +17,8 @@ pub enum HealthCheck {
     Http(String),
     /// Succeeds if `grpc.health.v1.Health` reports `SERVING` for the whole server.
     Grpc,
+    /// The port is never probed.
+    Disabled,
 }
 
 settings! {
@@ -35,9 +37,13 @@ impl HealthCheck {
     /// Builds a check from the settings in a file or control message.
     ///
     /// # Errors
-    /// Fails if both kinds of check are requested, or if the path is invalid.
-    pub fn new(http_path: Option<&str>, grpc: bool) -> Result<Self, InvalidFieldError> {
+    /// Fails if the settings contradict each other, or if the path is invalid.
+    pub fn new(http_path: Option<&str>, grpc: bool, disabled: bool) -> Result<Self, InvalidFieldError> {
         match http_path {
+            None if disabled && !grpc => Ok(Self::Disabled),
+            _ if disabled => {
+                Err(InvalidFieldError::new("health", "health is disabled but has http_path or grpc", "keep one"))
+            }
             Some(_) if grpc => Err(InvalidFieldError::new("health", "health has both http_path and grpc", "keep one")),
             Some(path) if is_plain_path(path) => Ok(Self::Http(path.to_owned())),
             Some(_) => Err(InvalidFieldError::new(

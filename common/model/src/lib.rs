@@ -19,6 +19,7 @@ mod env;
 mod error;
 mod health;
 pub mod host;
+mod launch;
 mod limits;
 mod port;
 pub mod protocol;
@@ -28,8 +29,6 @@ mod settings;
 pub mod spec;
 mod workload;
 pub mod yaml;
-
-use std::collections::BTreeMap;
 
 use nova_daemon::report::Report;
 use nova_proto::ids::BootToken;
@@ -43,8 +42,11 @@ pub use self::endpoint::{
 pub use self::env::PLACEHOLDER;
 pub use self::error::ValueError;
 pub use self::health::{HealthCheck, HealthPlan};
+pub use self::launch::{ImageLaunch, Launch, Mount, MountSource, RestartPolicy, parse_signal, parse_volume_name};
 pub use self::limits::Limits;
-pub use self::port::{MAX_PORTS, Port, PortTarget, PortTls, parse_certificate_name, parse_socket_file};
+pub use self::port::{
+    MAX_PORTS, Port, PortTarget, PortTls, parse_certificate_name, parse_listen_addr, parse_socket_file,
+};
 pub use self::proxies::{MAX_TRUSTED_PROXIES, ProxyPeer, TrustedProxy, TrustedProxyError};
 pub use self::read::read_labels;
 pub use self::workload::{Workload, parse_trust_domain, parse_workload_id, spiffe_id, tenant_of};
@@ -90,19 +92,6 @@ pub struct Placement {
     pub position: Position,
     /// The spec that this entry was validated from.
     pub spec: PodSpec,
-}
-
-/// Parameters with which the node agent starts a placement.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Launch {
-    /// Command and arguments.
-    pub command: Vec<String>,
-    /// Memory size of the microVM, in MiB.
-    pub memory_mib: u32,
-    /// Additional environment variables for the app.
-    pub env: BTreeMap<String, String>,
-    /// Whether the app is an externally managed container on the node's kernel rather than a microVM.
-    pub is_container: bool,
 }
 
 /// The inputs that determine which socket a pod's app serves on. `nova_proto::uds` resolves them to a path.

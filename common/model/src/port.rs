@@ -1,5 +1,7 @@
 //! The ports that a workload exposes.
 
+use std::net::SocketAddr;
+
 use nova_daemon::report::InvalidFieldError;
 use nova_proto::ids::PortName;
 
@@ -16,6 +18,8 @@ pub struct Port {
     pub name: PortName,
     /// Port number on the workload's address.
     pub port: u16,
+    /// The host address that the supervisor listens on instead of the workload's address.
+    pub listen: Option<SocketAddr>,
     /// Where the app listens.
     pub target: PortTarget,
     /// How the supervisor terminates connections.
@@ -78,15 +82,24 @@ impl Port {
         misplaced.map(diagnostic).chain(self.health.check_protocol(self.protocol)).collect()
     }
 
-    /// Returns diagnostics for a name or number that one of `others` already uses.
+    /// Returns diagnostics for a name, number or host address that one of `others` already uses.
     pub fn check_conflicts(&self, others: &[Self]) -> Vec<InvalidFieldError> {
         let name = others.iter().any(|other| other.name == self.name);
         let port = others.iter().any(|other| other.port == self.port);
         let name = name.then(|| ("name", format!("duplicate port name {:?}", self.name.as_str()), "rename one"));
         let port = port.then(|| ("port", format!("duplicate port {}", self.port), "change one of the numbers"));
-        let conflicts = name.into_iter().chain(port);
+        let listen = self.listen.filter(|_| others.iter().any(|other| other.listen == self.listen));
+        let listen = listen.map(|addr| ("listen", format!("duplicate listen address {addr}"), "change one of them"));
+        let conflicts = name.into_iter().chain(port).chain(listen);
         conflicts.map(|(key, message, remedy)| InvalidFieldError::new(key, message, remedy)).collect()
     }
+}
+
+/// Parses the host address of a port.
+pub fn parse_listen_addr(text: &str) -> Result<SocketAddr, ValueError> {
+    let is_usable =
+        |addr: &SocketAddr| addr.port() != 0 && !addr.ip().is_multicast() && addr.ip().to_canonical() == addr.ip();
+    text.parse().ok().filter(is_usable).ok_or(ValueError::Syntax("a unicast IP address and a port other than 0"))
 }
 
 /// Validates the name of a certificate in the supervisor's configuration: 1 to 63 of `a-z`, `0-9`, `-` and `.`.
@@ -103,4 +116,19 @@ pub fn parse_socket_file(text: &str) -> Result<String, ValueError> {
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.'));
     let syntax = "1 to 64 of letters, digits, '-', '_' and '.', but neither '.' nor '..'";
     is_valid.then(|| text.to_owned()).ok_or(ValueError::Syntax(syntax))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listen_needs_plain_unicast_address_and_port() {
+        for valid in ["127.0.0.1:80", "0.0.0.0:8080", "[::]:8080"] {
+            assert_eq!(parse_listen_addr(valid).unwrap().to_string(), valid);
+        }
+        for invalid in ["8080", "localhost:80", "127.0.0.1:0", "224.0.0.1:80", "[::ffff:127.0.0.1]:80"] {
+            parse_listen_addr(invalid).unwrap_err();
+        }
+    }
 }

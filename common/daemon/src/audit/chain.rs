@@ -10,7 +10,7 @@
 //! ```
 
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -19,6 +19,7 @@ use std::time::Duration;
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
+use super::rotation::decompress;
 use super::search::MAX_LINE_LEN;
 use crate::files;
 
@@ -158,7 +159,7 @@ pub struct VerifyReport {
     pub has_known: bool,
 }
 
-/// Verifies the hash chain across `files` (oldest first) and checks whether any line has the hash `known`.
+/// Verifies the hash chain across `files` (oldest first, plain or gzip) and looks for a line with the hash `known`.
 ///
 /// # Errors
 /// Returns the path and I/O error of the first unreadable file.
@@ -179,8 +180,11 @@ pub fn verify(files: &[PathBuf], known: Option<&str>) -> Result<VerifyReport, (P
 }
 
 /// Opens a file at its current length. A write that is in progress must not look like a torn line.
-fn snapshot(path: &Path) -> io::Result<io::Take<File>> {
+fn snapshot(path: &Path) -> io::Result<Box<dyn Read>> {
     let file = files::open(path)?;
+    if let Some(contents) = decompress(&file)? {
+        return Ok(Box::new(contents));
+    }
     let mut length = file.metadata()?.len();
     for _ in 0..WRITER_RETRIES {
         let mut last = [b'\n'];
@@ -191,7 +195,7 @@ fn snapshot(path: &Path) -> io::Result<io::Take<File>> {
         std::thread::sleep(WRITER_DELAY);
         length = file.metadata()?.len();
     }
-    Ok(file.take(length))
+    Ok(Box::new(file.take(length)))
 }
 
 #[derive(Default)]
@@ -250,7 +254,8 @@ impl<'a> Verifier<'a> {
 
     fn report_gaps(&mut self) {
         for (_, location) in self.gaps.drain(..) {
-            let causes = "it was edited or compressed,\n  or it is torn and the writer has not restarted yet";
+            let causes =
+                "it was edited or is in an unknown format,\n  or it is torn and the writer has not restarted yet";
             push_limited(&mut self.report.faults, || format!("{location} is not covered by the chain: {causes}"));
         }
     }
@@ -361,6 +366,22 @@ mod tests {
         assert!(faults.concat().contains("starts a new chain"), "in the wrong order: {faults:?}");
         let line: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
         assert_eq!((&line["a"], line["previous"].as_str().map(str::len)), (&4.into(), Some(64)));
+    }
+
+    #[test]
+    fn verifies_compressed_rotation() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, compressed) = (dir.path().join("audit.jsonl"), dir.path().join("audit.jsonl.2.gz"));
+        write(&path, b"{\"a\":1}\n{\"a\":2}\n");
+        let text = fs::read_to_string(&path).unwrap();
+        let (first, second) = text.split_at(text.find('\n').unwrap() + 1);
+        fs::write(&path, second).unwrap();
+        for (contents, faults) in [(first.to_owned(), 0), (first.replace(":1", ":9"), 1)] {
+            let mut gzip = flate2::read::GzEncoder::new(contents.as_bytes(), flate2::Compression::fast());
+            io::copy(&mut gzip, &mut fs::File::create(&compressed).unwrap()).unwrap();
+            let report = verify_paths(&[&compressed, &path]);
+            assert_eq!((report.lines, report.faults.len()), (2, faults), "{report:?}");
+        }
     }
 
     #[test]

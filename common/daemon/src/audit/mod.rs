@@ -9,6 +9,7 @@ mod chain;
 mod health;
 mod log;
 mod output;
+mod rotation;
 mod search;
 mod writer;
 
@@ -16,5 +17,6 @@ pub use chain::{VerifyReport, latest_rotation, verify};
 pub use health::LogHealth;
 pub use log::{AuditLog, FLUSH_INTERVAL, RecordBuffer};
 pub use output::check_file_type;
+pub use rotation::{decompress, rotations};
 pub use search::{LogTail, find};
 pub use writer::LogDescription;

@@ -9,6 +9,7 @@ use memchr::memmem::Finder;
 use memchr::{memchr, memrchr};
 use serde_json::Value;
 
+use super::rotation::{decompress, rotations};
 use crate::admin::{AdminError, ErrorCode, REQUEST_TIMEOUT};
 use crate::files;
 
@@ -23,39 +24,54 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(REQUEST_TIMEOUT.as_secs() /
 enum SearchOutcome {
     Found(Value),
     NotFound,
-    /// The search timed out with this many bytes remaining.
-    TimedOut(u64),
+    TimedOut,
 }
 
-/// Returns the newest record whose field `name` is the string `value`.
+/// Returns the newest record whose field `name` is the string `value`, from the log or its [`rotations`].
 ///
 /// # Errors
-/// Fails if there is no such record, the log is unreadable, or the search times out.
+/// Fails if there is no such record, a file is unreadable, or the search times out.
 pub fn find(path: &Path, name: &str, value: &str) -> Result<Value, AdminError> {
-    let display_path = path.display();
-    let file = files::open(path).map_err(io::Error::from);
-    match file.and_then(|file| find_newest(file, (name, value), BLOCK_SIZE, Instant::now() + SEARCH_TIMEOUT)) {
-        Ok(SearchOutcome::Found(line)) => Ok(line),
-        Ok(SearchOutcome::NotFound) => Err(AdminError::new(
-            ErrorCode::NotFound,
-            format!("{display_path} has no record with {name} {value:?}"),
-            "check the id and query the node that made the decision; a record may lag its decision by up to \
-             a second, and rotated logs are not searched",
-        )),
-        Ok(SearchOutcome::TimedOut(remaining)) => Err(AdminError::new(
-            ErrorCode::Failed,
-            format!(
-                "{display_path} is too large: the oldest {} MiB were not searched in time",
-                remaining.div_ceil(1 << 20)
+    let deadline = Instant::now() + SEARCH_TIMEOUT;
+    for file in [path.to_owned()].into_iter().chain(rotations(path)) {
+        let (message, remedy) = match find_in_file(&file, (name, value), deadline) {
+            Ok(SearchOutcome::Found(record)) => return Ok(record),
+            Ok(SearchOutcome::NotFound) => continue,
+            // The file has just been rotated.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            Ok(SearchOutcome::TimedOut) => (
+                format!("the search timed out in {}", file.display()),
+                "search that file and older ones with zgrep, or keep fewer rotated logs beside the current one",
             ),
-            "search for the record with grep, and rotate the log more often",
-        )),
-        Err(error) => Err(AdminError::new(
-            ErrorCode::Failed,
-            format!("failed to read audit log {display_path}: {error}"),
-            "check [audit] file and its permissions",
-        )),
+            Err(error) => (
+                format!("failed to read audit log {}: {error}", file.display()),
+                "check [audit] file, and that the daemon's user can read it and its rotated files",
+            ),
+        };
+        return Err(AdminError::new(ErrorCode::Failed, message, remedy));
     }
+    Err(AdminError::new(
+        ErrorCode::NotFound,
+        format!("{} has no record with {name} {value:?}, nor have its rotated files", path.display()),
+        "check the id and query the node that made the decision; a record may lag its decision by up to a second, \
+         and logs in other directories are not searched",
+    ))
+}
+
+fn find_in_file(path: &Path, (name, value): (&str, &str), deadline: Instant) -> io::Result<SearchOutcome> {
+    let file = files::open(path)?;
+    let Some(contents) = decompress(&file)? else { return find_newest(file, (name, value), BLOCK_SIZE, deadline) };
+    // A gzip stream can only be read forwards.
+    let (finder, mut reader) = (Finder::new(value), BufReader::new(contents));
+    let (mut line, mut outcome) = (Vec::new(), SearchOutcome::NotFound);
+    while next_line(&mut reader, &mut line)? {
+        if Instant::now() >= deadline {
+            return Ok(SearchOutcome::TimedOut);
+        }
+        let record = finder.find(&line).and_then(|_| serde_json::from_slice::<Value>(&line).ok());
+        outcome = record.filter(|record| record[name] == value).map_or(outcome, SearchOutcome::Found);
+    }
+    Ok(outcome)
 }
 
 /// Searches backwards from the end of `file`, one block at a time, until `deadline`.
@@ -72,7 +88,7 @@ fn find_newest(
     let mut end = file.metadata()?.len();
     while end > 0 {
         if Instant::now() >= deadline {
-            return Ok(SearchOutcome::TimedOut(end));
+            return Ok(SearchOutcome::TimedOut);
         }
         let start = end.saturating_sub(block_size);
         file.seek(SeekFrom::Start(start))?;
@@ -180,10 +196,25 @@ mod tests {
     }
 
     #[test]
+    fn searches_rotated_and_compressed_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit.jsonl");
+        std::fs::write(&path, "{\"id\":\"3\"}\n").unwrap();
+        std::fs::write(dir.path().join("audit.jsonl.1"), "{\"id\":\"2\",\"n\":2}\n").unwrap();
+        let file = File::create(dir.path().join("audit.jsonl.2.gz")).unwrap();
+        let mut gzip = flate2::write::GzEncoder::new(file, flate2::Compression::fast());
+        gzip.write_all(b"{\"id\":\"1\",\"n\":0}\n{\"id\":\"1\",\"n\":1}\n{\"id\":\"2\",\"n\":1}\n").unwrap();
+        gzip.finish().unwrap();
+        assert_eq!(find(&path, "id", "1").unwrap()["n"], 1);
+        assert_eq!(find(&path, "id", "2").unwrap()["n"], 2);
+        assert_eq!(find(&path, "id", "4").unwrap_err().code, ErrorCode::NotFound);
+    }
+
+    #[test]
     fn stops_at_deadline() {
         let file = log(&[r#"{"id":"1-1"}"#]);
         let found = find_newest(file.reopen().unwrap(), ("id", "1-1"), BLOCK_SIZE, Instant::now());
-        assert_eq!(found.unwrap(), SearchOutcome::TimedOut(13));
+        assert_eq!(found.unwrap(), SearchOutcome::TimedOut);
     }
 
     #[test]

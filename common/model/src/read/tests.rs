@@ -128,6 +128,29 @@ fn selects_policy_with_smallest_name() {
     assert!(report.starts_with("e.yaml:3:43: uds_socket: bad_request (remedy: "), "{report}");
 }
 
+fn placement_with(extra: &str) -> crate::Placement {
+    parse_placement(&format!("endpoints: [{{workload_id: w, tenant: t, pod_uid: p, workload_ip: 10.0.0.1, {extra}}}]"))
+}
+
+#[test]
+fn accepts_ordinary_docker_usage() {
+    let script = "echo x\\n".repeat(5000);
+    let env = r#"{POSTGRES_PASSWORD: hunter2, URL: "postgres://a:b@db", a.b: "", PEM: "x\ny"}"#;
+    let mounts = "[{volume: v, target: /a/b}, {target: /a}]";
+    let guest = format!("guest: {{image: a, command: [sh, -c, \"{script}\", ''], env: {env}, mounts: {mounts}}}");
+    let launch = placement_with(&guest).launch.unwrap();
+    assert_eq!((launch.memory_mib, launch.command.len(), launch.env["PEM"].as_str()), (512, 4, "x\ny"));
+    assert_eq!(launch.image.unwrap().mounts[0].target.to_str(), Some("/a"));
+}
+
+#[test]
+fn allocates_one_guest_ip_per_host() {
+    let list = "[{host: a, port: 1}, {host: b, port: 1, guest_ip: 127.0.1.1}, {host: a, port: 2}, {host: c, port: 1}]";
+    let dependencies = placement_with(&format!("dependencies: {list}")).endpoint.dependencies;
+    let ips: Vec<String> = dependencies.iter().map(|dependency| dependency.guest_ip.unwrap().to_string()).collect();
+    assert_eq!(ips, ["127.0.1.2", "127.0.1.1", "127.0.1.2", "127.0.1.3"]);
+}
+
 /// Returns the diagnostics for a valid pod followed by a pod with the `extra` keys.
 fn diagnostics(extra: &str) -> Vec<String> {
     let pod = |n: u8| format!("workload_id: w{n}, tenant: t, pod_uid: p{n}, workload_ip: 10.0.0.{n}");
@@ -138,7 +161,19 @@ fn diagnostics(extra: &str) -> Vec<String> {
 #[test]
 fn reports_each_error_once() {
     for (extra, expected) in [
-        ("guest: {image: nginx}", "guest.image is not supported"),
+        ("guest: {tty: true}", "tty requires guest.image"),
+        ("guest: {restart: sometimes}", "on-failure[:RETRIES]"),
+        ("guest: {image: a, runtime_class: container}", "image has no effect"),
+        ("guest: {image: a, sandbox: container, memory_mib: 128}", "memory_mib cannot be enforced"),
+        ("guest: {image: a, env: {K: nova_credential_x}}", "which the pod may not use"),
+        ("guest: {image: a, env: {'A=B': c}}", "name or value is not valid"),
+        ("guest: {image: a, workdir: app}", "an absolute path"),
+        ("guest: {image: a, stop_signal: HALT}", "name or number of a signal"),
+        ("guest: {image: a, healthcheck: {test: [curl]}}", "not a health check"),
+        ("guest: {image: a, mounts: [{volume: ../x, target: /a}]}", "a letter or digit"),
+        ("guest: {image: a, mounts: [{host_path: x, target: /a}]}", "an absolute path"),
+        ("guest: {image: a, mounts: [{target: /a/..}]}", "cannot be / or contain .."),
+        ("guest: {image: a, mounts: [{target: /a}, {target: /a/}]}", "two mounts have the target"),
         ("guest: nginx", "guest is a value, not a map"),
         ("guest: {memory_mib: lots}", "memory_mib \"lots\" is not in range"),
         ("guest: {memory_mib: 1}", "from 64 to 1048576"),
@@ -154,7 +189,6 @@ fn reports_each_error_once() {
         ("labels: {a: 'b c'}", "label \"a\" is not valid"),
         ("limits: {max_pods: 1}", "unknown key \"max_pods\""),
         ("limits: {close_at_max_lifetime: true}", "requires max_lifetime_ms"),
-        ("dependencies: [{host: db, port: 1}]", "key \"guest_ip\" is missing"),
         ("additional_ips: ['fd00::1']", "fd00::1 is already used by w1 (line 2)"),
         ("state: ", "has no value"),
     ] {

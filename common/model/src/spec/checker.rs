@@ -1,9 +1,12 @@
 //! Collects validation errors, each with the path of its field.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::RangeInclusive;
 
 use nova_daemon::report::InvalidFieldError;
+
+use crate::yaml::MAX_KEYS;
 
 /// Maximum length of a string value, in bytes.
 pub(super) const MAX_TEXT_LEN: usize = 4096;
@@ -80,6 +83,25 @@ impl Checker {
             valid.extend(item);
         }
         valid
+    }
+
+    /// Checks a map whose values have at most `max_len` bytes.
+    pub(super) fn entries(
+        &mut self,
+        key: &'static str,
+        map: &BTreeMap<String, String>,
+        max_len: usize,
+        check: impl Fn(&str, &str) -> Option<InvalidFieldError>,
+    ) {
+        self.count(key, map.len(), MAX_KEYS);
+        self.within(Segment::Key(key), |c| {
+            for (name, value) in map {
+                c.within(Segment::Entry(name.clone()), |c| {
+                    let error = c.text(key, value, max_len).and_then(|value| check(name, value));
+                    c.report("", error);
+                });
+            }
+        });
     }
 
     pub(super) fn count(&mut self, key: &'static str, count: usize, max: usize) -> bool {

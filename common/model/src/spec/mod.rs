@@ -2,6 +2,7 @@
 //! all of them get the same checks.
 
 mod checker;
+mod guest;
 mod pod;
 mod port;
 mod socket;

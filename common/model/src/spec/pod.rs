@@ -1,6 +1,7 @@
 //! Validates one pod.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use nova_daemon::report::InvalidFieldError;
@@ -8,18 +9,19 @@ use nova_proto::ids::{BootToken, ImageDigest, PodUid, TenantId};
 use nova_proto::uds::SocketFile;
 
 use super::checker::{Checker, MAX_TEXT_LEN, Segment};
+use super::guest::launch;
 use super::port::{self, SOCKET_FILE_REMEDY};
 use super::socket;
-use super::types::{BackendSpec, DependencySpec, GuestSpec, PodSpec};
+use super::types::{BackendSpec, DependencySpec, PodSpec};
 use crate::endpoint::{self, DEFAULT_DRAIN_TIMEOUT, DRAIN_TIMEOUT_RANGE_MS, MAX_CREDENTIALS, MAX_DEPENDENCIES};
-use crate::env::check_variable;
 use crate::host::Host;
 use crate::workload::{parse_trust_domain, parse_workload_id, spiffe_id};
-use crate::yaml::{MAX_KEYS, Position};
-use crate::{Backend, Dependency, Endpoint, Launch, Limits, Placement, State, ValueError, Workload, parse_socket_file};
+use crate::yaml::Position;
+use crate::{
+    Backend, Dependency, Endpoint, Limits, Placement, State, ValueError, Workload, parse_dependency_ip,
+    parse_socket_file,
+};
 
-const MAX_ARGUMENTS: usize = 256;
-const DEFAULT_MEMORY_MIB: u32 = 256;
 const MAX_U32: u64 = u32::MAX as u64;
 const ADDRESS_REMEDY: &str = "use an address of the delegated subnet, or a loopback address in a lab";
 const STATES: [(&str, State); 3] =
@@ -39,9 +41,7 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
     let state = spec.state.as_ref().and_then(|text| c.choice("state", text, &STATES));
     let drain_timeout = spec.drain_timeout_ms.and_then(|ms| c.number("drain_timeout_ms", ms, DRAIN_TIMEOUT_RANGE_MS));
     let has_guest = backend.as_ref().is_none_or(Backend::has_guest);
-    let dependencies = c.list("dependencies", &spec.dependencies, MAX_DEPENDENCIES, |c, spec, earlier| {
-        dependency(c, spec, has_guest).inspect(|dependency| c.report("", dependency.check_conflict(earlier)))
-    });
+    let dependencies = dependencies(c, &spec.dependencies, has_guest);
     let credentials = BTreeSet::from_iter(c.list("credentials", &spec.credentials, MAX_CREDENTIALS, |c, name, _| {
         c.parse("credentials", name, "use the name that rules reference", endpoint::parse_credential_name)
     }));
@@ -82,7 +82,7 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
 fn workload(c: &mut Checker, spec: &PodSpec, trust_domain: &str) -> Option<Workload> {
     let id = c.parse("workload_id", &spec.workload_id, "use a name like service-a", parse_workload_id);
     let tenant = c.parse("tenant", &spec.tenant, "use a name like team-a", TenantId::new);
-    entries(c, "labels", &spec.labels, check_label);
+    c.entries("labels", &spec.labels, MAX_TEXT_LEN, check_label);
     c.parse("trust_domain", trust_domain, "use a name like prod.example", parse_trust_domain)?;
     let (id, tenant) = (id?, tenant?);
     let spiffe_id = spiffe_id(trust_domain, &tenant, &id).ok()?;
@@ -108,23 +108,6 @@ pub(crate) fn check_label(name: &str, value: &str) -> Option<InvalidFieldError> 
     (!is_valid(name) || !is_valid(value)).then(|| InvalidFieldError::new("labels", message(), remedy))
 }
 
-fn entries(
-    c: &mut Checker,
-    key: &'static str,
-    map: &BTreeMap<String, String>,
-    check: impl Fn(&str, &str) -> Option<InvalidFieldError>,
-) {
-    c.count(key, map.len(), MAX_KEYS);
-    c.within(Segment::Key(key), |c| {
-        for (name, value) in map {
-            c.within(Segment::Entry(name.clone()), |c| {
-                let error = c.text(key, value, MAX_TEXT_LEN).and_then(|value| check(name, value));
-                c.report("", error);
-            });
-        }
-    });
-}
-
 fn backend(c: &mut Checker, spec: &BackendSpec) -> Option<Backend> {
     match (spec.vsock_cid, &spec.hybrid, &spec.uds) {
         (Some(cid), None, None) => Backend::vsock(c.number("vsock_cid", cid, 0..=MAX_U32)?)
@@ -147,39 +130,29 @@ fn backend(c: &mut Checker, spec: &BackendSpec) -> Option<Backend> {
     }
 }
 
-fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<String>) -> Launch {
-    // A spec for another runtime must not start here, and ours must not start elsewhere, where the guest would get a
-    // network without any policy.
-    let classes = [("nova-runtime", false), ("container", true)];
-    let class = spec.runtime_class.as_ref().and_then(|text| c.choice("runtime_class", text, &classes));
-    if spec.identity_front {
-        let remedy = "remove it: the supervisor terminates TLS for the workload and enforces the policy";
-        c.fail("identity_front", "identity_front is incompatible with nova-runtime", remedy);
-    }
-    if spec.image.is_some() {
-        let remedy = "remove it, and add the app to the node's guest image with `nova-agent run --extra-file`";
-        c.fail("image", "guest.image is not supported: the node agent cannot select an image per pod", remedy);
-    }
-    let command = c.list("command", &spec.command, MAX_ARGUMENTS, |c, text, _| {
-        Some(c.text("command", text, MAX_TEXT_LEN)?.into())
-    });
-    entries(c, "env", &spec.env, |name, value| check_variable(name, value, credentials));
-    let memory_mib = spec.memory_mib.and_then(|mib| c.number("memory_mib", mib, 64..=1_048_576));
-    let memory_mib = memory_mib.unwrap_or(DEFAULT_MEMORY_MIB);
-    Launch { command, memory_mib, env: spec.env.clone(), is_container: class.unwrap_or(false) }
-}
-
-fn dependency(c: &mut Checker, spec: &DependencySpec, has_guest: bool) -> Option<Dependency> {
-    let host = c.parse("host", &spec.host, "use a DNS name or an IP address", Host::parse);
-    let port = c.port("port", spec.port);
-    // An app on the node reaches each dependency through a socket, and needs no address.
-    let guest_ip = match spec.guest_ip.as_deref().or(has_guest.then_some("")) {
-        Some(text) => {
-            Some(c.parse("guest_ip", text, "use an address like 127.0.1.1", endpoint::parse_dependency_ip)?)
-        }
-        None => None,
-    };
-    Some(Dependency { host: host?, port: port?, guest_ip })
+/// Checks the dependencies. In a guest, each one without a `guest_ip` gets its host's address or a free one.
+fn dependencies(c: &mut Checker, specs: &[DependencySpec], has_guest: bool) -> Vec<Dependency> {
+    let given: Vec<IpAddr> = specs.iter().filter_map(|spec| spec.guest_ip.as_ref()?.parse().ok()).collect();
+    c.list("dependencies", specs, MAX_DEPENDENCIES, |c, spec, earlier: &[Dependency]| {
+        let host = c.parse("host", &spec.host, "use a DNS name or an IP address", Host::parse);
+        let port = c.port("port", spec.port);
+        let guest_ip = match &spec.guest_ip {
+            Some(text) => Some(c.parse("guest_ip", text, "use an address like 127.0.1.1", parse_dependency_ip)?),
+            // An app on the node reaches each dependency through a socket, and needs no address.
+            None if !has_guest => None,
+            None => {
+                let of_host = specs.iter().filter(|other| other.host == spec.host);
+                let of_host = of_host.filter_map(|other| other.guest_ip.as_ref()?.parse().ok());
+                let allocated = earlier.iter().filter(|other| Some(&other.host) == host.as_ref());
+                let free = (1..=254).map(|number| IpAddr::from([127, 0, 1, number]));
+                let free = free.filter(|ip| !given.contains(ip) && earlier.iter().all(|d| d.guest_ip != Some(*ip)));
+                of_host.chain(allocated.filter_map(|other| other.guest_ip)).chain(free).next()
+            }
+        };
+        let dependency = Dependency { host: host?, port: port?, guest_ip };
+        c.report("", dependency.check_conflict(earlier));
+        Some(dependency)
+    })
 }
 
 fn limits(c: &mut Checker, spec: &BTreeMap<String, serde_json::Value>) -> Limits {

@@ -5,7 +5,7 @@ use nova_proto::uds::SocketFile;
 
 use super::checker::{Checker, Segment};
 use super::types::{HealthSpec, PortSpec};
-use crate::port::{MAX_PORTS, parse_certificate_name, parse_socket_file};
+use crate::port::{MAX_PORTS, parse_certificate_name, parse_listen_addr, parse_socket_file};
 use crate::proxies::{MAX_HEADERS, MAX_TRUSTED_PROXIES};
 use crate::{HealthCheck, HealthPlan, Mode, Port, PortTarget, PortTls, Protocol, TrustedProxy};
 
@@ -29,6 +29,9 @@ pub(super) fn ports(c: &mut Checker, specs: &[PortSpec]) -> (Vec<Port>, HealthPl
 fn port(c: &mut Checker, spec: &PortSpec, health: HealthCheck) -> Option<Port> {
     let name = c.parse("name", &spec.name, "use a name like https", PortName::new);
     let port = c.port("port", spec.port);
+    let listen = spec.listen.as_ref().and_then(|addr| {
+        c.parse("listen", addr, "use an address like 127.0.0.1:8080 or [::1]:8080", parse_listen_addr)
+    });
     let target = match (spec.target_port, &spec.target_unix) {
         (None, None) => port.map(PortTarget::Tcp),
         (Some(port), None) => c.port("target_port", port).map(PortTarget::Tcp),
@@ -53,6 +56,7 @@ fn port(c: &mut Checker, spec: &PortSpec, health: HealthCheck) -> Option<Port> {
     Some(Port {
         name: name?,
         port: port?,
+        listen,
         target: target?,
         mode: mode?,
         protocol: protocol?,
@@ -64,8 +68,8 @@ fn port(c: &mut Checker, spec: &PortSpec, health: HealthCheck) -> Option<Port> {
 }
 
 fn health(c: &mut Checker, spec: &HealthSpec) -> (HealthCheck, HealthPlan) {
-    let HealthSpec { ref http_path, grpc, interval_ms, timeout_ms, unhealthy_after } = *spec;
-    let check = HealthCheck::new(http_path.as_deref(), grpc).map_err(|error| c.report("http_path", [error]));
+    let HealthSpec { disabled, ref http_path, grpc, interval_ms, timeout_ms, unhealthy_after } = *spec;
+    let check = HealthCheck::new(http_path.as_deref(), grpc, disabled).map_err(|error| c.report("http_path", [error]));
     let mut plan = HealthPlan::default();
     for (key, value) in [("interval_ms", interval_ms), ("timeout_ms", timeout_ms), ("unhealthy_after", unhealthy_after)]
     {

@@ -7,6 +7,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::launch::HealthcheckSpec;
+
 /// A pod as requested by a file, a controller or a program.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -45,13 +47,43 @@ impl fmt::Debug for PodSpec {
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct GuestSpec {
-    /// Always rejected, because no guest runtime can select an image yet.
+    /// Name or digest of an OCI image in the node's image store.
     pub image: Option<String>,
     pub command: Vec<String>,
     pub memory_mib: Option<u64>,
     pub env: BTreeMap<String, String>,
     pub runtime_class: Option<String>,
     pub identity_front: bool,
+    /// `no`, `on-failure[:RETRIES]`, `always` or `unless-stopped`.
+    pub restart: Option<String>,
+    // The remaining keys require `image`.
+    pub entrypoint: Option<Vec<String>>,
+    pub workdir: Option<String>,
+    pub user: Option<String>,
+    pub millicpus: Option<u64>,
+    pub tty: bool,
+    pub stdin: bool,
+    /// Whether the first boot waits for a client to attach, so that the client misses no output.
+    pub attach: bool,
+    pub read_only: bool,
+    pub mounts: Vec<MountSpec>,
+    pub stop_signal: Option<String>,
+    pub stop_timeout_s: Option<u64>,
+    pub healthcheck: Option<HealthcheckSpec>,
+    /// `microvm` or `container`.
+    pub sandbox: Option<String>,
+    /// Whether syscalls are recorded instead of checked against a profile.
+    pub record_syscalls: bool,
+}
+
+/// A mount in a container. With neither `host_path` nor `volume`, it is a tmpfs.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct MountSpec {
+    pub host_path: Option<String>,
+    pub volume: Option<String>,
+    pub target: String,
+    pub read_only: bool,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -61,6 +93,8 @@ pub struct PortSpec {
     pub port: u64,
     pub target_port: Option<u64>,
     pub target_unix: Option<String>,
+    /// Host address to listen on instead of the workload address, as `IP:PORT`.
+    pub listen: Option<String>,
     pub mode: String,
     pub protocol: Option<String>,
     pub tls12: bool,
@@ -81,6 +115,8 @@ pub struct TrustedProxySpec {
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HealthSpec {
+    /// Whether the app is not probed, and counts as healthy while its guest is connected.
+    pub disabled: bool,
     pub http_path: Option<String>,
     pub grpc: bool,
     pub interval_ms: Option<u64>,

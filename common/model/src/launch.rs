@@ -1,0 +1,170 @@
+//! The parameters with which the node agent starts a pod's guest.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+use nix::sys::signal::Signal;
+use serde::{Deserialize, Serialize};
+
+use crate::ValueError;
+
+/// `SIGRTMIN` and `SIGRTMAX`, as glibc and Docker number them.
+const REALTIME_SIGNALS: (u8, u8) = (34, 64);
+
+/// Parameters with which the node agent starts a placement.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Launch {
+    /// Command and arguments. With an image, they replace its `CMD`.
+    pub command: Vec<String>,
+    /// Memory size of the microVM, in MiB.
+    pub memory_mib: u32,
+    /// Additional environment variables for the app.
+    pub env: BTreeMap<String, String>,
+    /// Whether the app is an externally managed container on the node's kernel rather than a microVM.
+    pub is_container: bool,
+    /// When the pod is started again after its app has ended.
+    pub restart: RestartPolicy,
+    /// The OCI image to run, if the app is not one of the node's programs.
+    pub image: Option<ImageLaunch>,
+}
+
+/// An OCI image, and the settings that override its configuration.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ImageLaunch {
+    /// Name or ID of the image in the node's store.
+    pub name: String,
+    /// Replaces `ENTRYPOINT` and discards `CMD`.
+    pub entrypoint: Option<Vec<String>>,
+    /// Replaces `WORKDIR`.
+    pub workdir: Option<String>,
+    /// Replaces `USER`.
+    pub user: Option<String>,
+    /// CPU limit, in thousandths of a CPU.
+    pub millicpus: Option<u32>,
+    /// Whether the standard streams are a pseudo-terminal.
+    pub tty: bool,
+    /// Whether standard input stays open.
+    pub stdin: bool,
+    /// Whether the first boot waits for a client to attach.
+    pub attach: bool,
+    /// Whether the root file system is read-only.
+    pub read_only: bool,
+    /// Additional mounts, parents first.
+    pub mounts: Vec<Mount>,
+    /// Replaces `STOPSIGNAL`.
+    pub stop_signal: Option<u8>,
+    /// Time between the stop signal and `SIGKILL`, in seconds.
+    pub stop_timeout_s: u32,
+    /// Overrides of `HEALTHCHECK`.
+    pub healthcheck: HealthcheckSpec,
+    /// Whether the image runs in namespaces on the node's kernel instead of a microVM.
+    pub shares_kernel: bool,
+    /// Whether syscalls are recorded instead of checked against a profile.
+    pub record_syscalls: bool,
+}
+
+/// Overrides of an image's `HEALTHCHECK`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[allow(missing_docs, reason = "the fields are the documented keys of an endpoints file")]
+pub struct HealthcheckSpec {
+    /// `[NONE]`, `[CMD, ARG...]` or `[CMD-SHELL, COMMAND]`, as in an image. If empty, the image's test applies.
+    pub test: Vec<String>,
+    pub interval_ms: Option<u64>,
+    pub timeout_ms: Option<u64>,
+    pub start_period_ms: Option<u64>,
+    pub retries: Option<u64>,
+}
+
+/// A mount in a container.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Mount {
+    /// What is mounted.
+    pub source: MountSource,
+    /// Absolute path in the container.
+    pub target: PathBuf,
+    /// Whether the container cannot write to it.
+    pub read_only: bool,
+}
+
+/// The contents of a [`Mount`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MountSource {
+    /// A directory or file on the node, by absolute path.
+    Host(PathBuf),
+    /// A named volume.
+    Volume(String),
+    /// An empty tmpfs.
+    Tmpfs,
+}
+
+/// Docker's restart policies.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum RestartPolicy {
+    /// Never restart.
+    #[default]
+    No,
+    /// Restart unless the exit code is 0, at most this many times.
+    OnFailure(Option<u32>),
+    /// Always restart. A drained pod also starts when the agent does.
+    Always,
+    /// Always restart, unless the pod was drained.
+    UnlessStopped,
+}
+
+impl FromStr for RestartPolicy {
+    type Err = ValueError;
+
+    fn from_str(text: &str) -> Result<Self, ValueError> {
+        match text {
+            "no" => Ok(Self::No),
+            "always" => Ok(Self::Always),
+            "unless-stopped" => Ok(Self::UnlessStopped),
+            "on-failure" => Ok(Self::OnFailure(None)),
+            _ => match text.strip_prefix("on-failure:").and_then(|retries| retries.parse().ok()) {
+                Some(retries) => Ok(Self::OnFailure(Some(retries).filter(|retries| *retries > 0))),
+                None => Err(ValueError::Syntax("no, on-failure[:RETRIES], always or unless-stopped")),
+            },
+        }
+    }
+}
+
+/// Parses a signal as Docker does: `15`, `TERM`, `SIGTERM` or `SIGRTMIN+3`.
+pub fn parse_signal(text: &str) -> Result<u8, ValueError> {
+    let (upper, (min, max)) = (text.to_ascii_uppercase(), REALTIME_SIGNALS);
+    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
+    let number = match (name, name.split_once(['+', '-'])) {
+        ("RTMIN", _) => Some(min),
+        ("RTMAX", _) => Some(max),
+        (_, Some(("RTMIN", offset))) if name.contains('+') => offset.parse().ok().and_then(|n| min.checked_add(n)),
+        (_, Some(("RTMAX", offset))) if name.contains('-') => offset.parse().ok().and_then(|n| max.checked_sub(n)),
+        _ => Signal::from_str(&format!("SIG{name}")).map(|signal| signal as u8).ok().or_else(|| text.parse().ok()),
+    };
+    number.filter(|number| (1..=max).contains(number)).ok_or(ValueError::Syntax("the name or number of a signal"))
+}
+
+/// Validates a volume name by Docker's rules. The suffix `.ext4` is reserved for the volumes' disks.
+pub fn parse_volume_name(text: &str) -> Result<String, ValueError> {
+    let is_valid = text.len() <= 200
+        && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'))
+        && !text.ends_with(".ext4");
+    let expected = "a letter or digit followed by letters, digits, '-', '.' and '_', not ending in .ext4";
+    is_valid.then(|| text.to_owned()).ok_or(ValueError::Syntax(expected))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_signals() {
+        for (text, number) in [("15", 15), ("quit", 3), ("SIGWINCH", 28), ("SIGRTMIN+3", 37), ("RTMAX-1", 63)] {
+            assert_eq!(parse_signal(text), Ok(number), "{text}");
+        }
+        for text in ["", "0", "65", "SIG15", "SIGRTMIN+31", "RTMIN-1", "TERMINATE"] {
+            assert!(parse_signal(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! Validates a pod's `guest` section.
+
+use std::collections::BTreeSet;
+use std::path::{Component, Path, PathBuf};
+
+use nova_daemon::report::InvalidFieldError;
+
+use super::checker::{Checker, MAX_TEXT_LEN, Segment};
+use super::types::{GuestSpec, HealthcheckSpec, MountSpec};
+use crate::env::{check_placeholder, check_variable};
+use crate::{ImageLaunch, Launch, Mount, MountSource, ValueError, parse_signal, parse_volume_name};
+
+const MAX_ARGUMENTS: usize = 4096;
+/// Linux's `MAX_ARG_STRLEN`, the limit on one argument or variable.
+const MAX_ARGUMENT_LEN: usize = 128 * 1024;
+const MAX_MOUNTS: usize = 64;
+const DEFAULT_MEMORY_MIB: u32 = 256;
+const DEFAULT_IMAGE_MEMORY_MIB: u32 = 512;
+const DEFAULT_STOP_TIMEOUT_S: u32 = 10;
+const DAY_S: u64 = 86_400;
+
+pub(super) fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<String>) -> Launch {
+    // A spec for another runtime must not start here, and ours must not start elsewhere, where the guest would get a
+    // network without any policy.
+    let classes = [("nova-runtime", false), ("container", true)];
+    let class = spec.runtime_class.as_ref().and_then(|text| c.choice("runtime_class", text, &classes));
+    let is_container = class.unwrap_or(false);
+    if spec.identity_front {
+        let remedy = "remove it: the supervisor terminates TLS for the workload and enforces the policy";
+        c.fail("identity_front", "identity_front is incompatible with nova-runtime", remedy);
+    }
+    let image = spec.image.as_ref().map(|name| image(c, spec, name));
+    if image.is_none() {
+        reject_image_keys(c, spec);
+    }
+    for (key, is_set) in [("image", image.is_some()), ("restart", spec.restart.is_some())] {
+        if is_set && is_container {
+            let message = format!("{key} has no effect with runtime_class: container, which another runtime starts");
+            c.fail(key, message, "remove it, or set runtime_class: nova-runtime");
+        }
+    }
+    // Stock images take their own passwords from the environment, as in `POSTGRES_PASSWORD`.
+    let check = if image.is_some() { check_placeholder } else { check_variable };
+    c.entries("env", &spec.env, MAX_ARGUMENT_LEN, |name, value| {
+        check_syntax(name, value).or_else(|| check(name, value, credentials))
+    });
+    let memory_mib = spec.memory_mib.and_then(|mib| c.number("memory_mib", mib, 64..=1_048_576));
+    let restart = spec.restart.as_ref().and_then(|text| c.parse("restart", text, "use one of them", str::parse));
+    Launch {
+        command: arguments(c, "command", &spec.command),
+        memory_mib: memory_mib.unwrap_or(if image.is_some() { DEFAULT_IMAGE_MEMORY_MIB } else { DEFAULT_MEMORY_MIB }),
+        env: spec.env.clone(),
+        is_container,
+        restart: restart.unwrap_or_default(),
+        image,
+    }
+}
+
+fn reject_image_keys(c: &mut Checker, spec: &GuestSpec) {
+    let keys = [
+        ("entrypoint", spec.entrypoint.is_some()),
+        ("workdir", spec.workdir.is_some()),
+        ("user", spec.user.is_some()),
+        ("millicpus", spec.millicpus.is_some()),
+        ("tty", spec.tty),
+        ("stdin", spec.stdin),
+        ("attach", spec.attach),
+        ("read_only", spec.read_only),
+        ("mounts", !spec.mounts.is_empty()),
+        ("stop_signal", spec.stop_signal.is_some()),
+        ("stop_timeout_s", spec.stop_timeout_s.is_some()),
+        ("healthcheck", spec.healthcheck.is_some()),
+        ("sandbox", spec.sandbox.is_some()),
+        ("record_syscalls", spec.record_syscalls),
+    ];
+    for (key, _) in keys.into_iter().filter(|(_, is_set)| *is_set) {
+        c.fail(key, format!("{key} requires guest.image"), "set image, or remove it");
+    }
+}
+
+fn image(c: &mut Checker, spec: &GuestSpec, name: &str) -> ImageLaunch {
+    let sandboxes = [("microvm", false), ("container", true)];
+    let shares_kernel = spec.sandbox.as_ref().and_then(|text| c.choice("sandbox", text, &sandboxes)).unwrap_or(false);
+    for (key, limit) in [("memory_mib", spec.memory_mib), ("millicpus", spec.millicpus)] {
+        if shares_kernel && limit.is_some() {
+            c.fail(key, format!("{key} cannot be enforced in the container sandbox"), "remove it, or use a microVM");
+        }
+    }
+    let mut mounts = c.list("mounts", &spec.mounts, MAX_MOUNTS, mount);
+    mounts.sort_by_key(|mount| mount.target.components().count());
+    let workdir = spec.workdir.as_ref().filter(|text| c.parse("workdir", text, "use /app", absolute_path).is_some());
+    let stop_timeout_s = spec.stop_timeout_s.and_then(|seconds| c.number("stop_timeout_s", seconds, 0..=DAY_S));
+    let healthcheck = spec.healthcheck.clone().unwrap_or_default();
+    c.within(Segment::Key("healthcheck"), |c| check_healthcheck(c, &healthcheck));
+    ImageLaunch {
+        name: c.parse("image", name, "use the name or ID of an image", word).unwrap_or_default(),
+        entrypoint: spec.entrypoint.as_ref().map(|args| arguments(c, "entrypoint", args)),
+        workdir: workdir.cloned(),
+        user: spec.user.as_ref().and_then(|text| c.parse("user", text, "use USER or USER:GROUP", word)),
+        millicpus: spec.millicpus.and_then(|millicpus| c.number("millicpus", millicpus, 10..=255_000)),
+        tty: spec.tty,
+        stdin: spec.stdin,
+        attach: spec.attach,
+        read_only: spec.read_only,
+        mounts,
+        stop_signal: spec.stop_signal.as_ref().and_then(|text| c.parse("stop_signal", text, "use TERM", parse_signal)),
+        stop_timeout_s: stop_timeout_s.unwrap_or(DEFAULT_STOP_TIMEOUT_S),
+        healthcheck,
+        shares_kernel,
+        record_syscalls: spec.record_syscalls,
+    }
+}
+
+fn mount(c: &mut Checker, spec: &MountSpec, earlier: &[Mount]) -> Option<Mount> {
+    let source = match (&spec.host_path, &spec.volume) {
+        (Some(path), None) => c.parse("host_path", path, "use /srv/data", absolute_path).map(MountSource::Host),
+        (None, Some(name)) => {
+            c.parse("volume", name, "use a name like data", parse_volume_name).map(MountSource::Volume)
+        }
+        (None, None) => Some(MountSource::Tmpfs),
+        (Some(_), Some(_)) => {
+            c.fail("", "a mount cannot have both host_path and volume", "remove one of them");
+            None
+        }
+    };
+    let target = c.parse("target", &spec.target, "use a path like /data", absolute_path)?;
+    if target.parent().is_none() || target.components().any(|part| part == Component::ParentDir) {
+        c.fail("target", "a mount's target cannot be / or contain ..", "use a path like /data");
+    } else if earlier.iter().any(|mount| mount.target == target) {
+        c.fail("target", format!("two mounts have the target {target:?}"), "remove one of them");
+    }
+    Some(Mount { source: source?, target, read_only: spec.read_only })
+}
+
+fn check_healthcheck(c: &mut Checker, spec: &HealthcheckSpec) {
+    let test = arguments(c, "test", &spec.test);
+    if !matches!(
+        (test.first().map(String::as_str), test.len()),
+        (None, _) | (Some("NONE"), 1) | (Some("CMD-SHELL"), 2) | (Some("CMD"), 2..)
+    ) {
+        c.fail("test", "test is not a health check", "write [NONE], [CMD, ARG...] or [CMD-SHELL, COMMAND]");
+    }
+    let HealthcheckSpec { interval_ms, timeout_ms, start_period_ms, retries, .. } = *spec;
+    for (key, value) in [
+        ("interval_ms", interval_ms),
+        ("timeout_ms", timeout_ms),
+        ("start_period_ms", start_period_ms),
+        ("retries", retries),
+    ] {
+        let _: Option<u32> = value.and_then(|value| c.number(key, value, 0..=u32::MAX.into()));
+    }
+}
+
+fn arguments(c: &mut Checker, key: &'static str, args: &[String]) -> Vec<String> {
+    c.list(key, args, MAX_ARGUMENTS, |c, text, _| {
+        if text.contains('\0') {
+            c.fail(key, format!("{key} contains a NUL byte"), "remove it");
+        }
+        c.text(key, text, MAX_ARGUMENT_LEN).map(str::to_owned)
+    })
+}
+
+/// Rejects a variable that `execve(2)` cannot pass.
+fn check_syntax(name: &str, value: &str) -> Option<InvalidFieldError> {
+    let is_valid = (1..=MAX_TEXT_LEN).contains(&name.len()) && !name.contains(['=', '\0']) && !value.contains('\0');
+    let remedy = "use a non-empty name without '=', and no NUL bytes";
+    (!is_valid).then(|| InvalidFieldError::new("env", "a variable's name or value is not valid", remedy))
+}
+
+/// Parses an absolute path, dropping `.` and repeated slashes.
+fn absolute_path(text: &str) -> Result<PathBuf, ValueError> {
+    let is_valid = text.starts_with('/') && !text.contains('\0');
+    is_valid.then(|| Path::new(text).components().collect()).ok_or(ValueError::Syntax("an absolute path"))
+}
+
+fn word(text: &str) -> Result<String, ValueError> {
+    let is_valid = !text.contains(char::is_control);
+    is_valid.then(|| text.to_owned()).ok_or(ValueError::Syntax("no control characters"))
+}
