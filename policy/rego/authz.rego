@@ -13,14 +13,19 @@ default decision := {"allow": false, "audit": false, "rule_id": "", "credential"
 
 # ---- Candidates: the rules for this (workload, peer) pair, regardless of the request
 
+# UDP rules have their own tables, so a rule for one protocol can never allow the other.
+tables := data.nova.egress[input.source] if object.get(input, "protocol", "") == ""
+
+tables := data.nova.egress[input.source].udp if input.protocol == "udp"
+
 candidates contains rule if {
 	input.direction == "egress"
-	some rule in data.nova.egress[input.source].exact[destination]
+	some rule in tables.exact[destination]
 }
 
 candidates contains rule if {
 	input.direction == "egress"
-	some entry in data.nova.egress[input.source].suffix
+	some entry in tables.suffix
 	entry.port == input.dest_port
 	endswith(input.dest_host, entry.suffix)
 	some rule in entry.rules
@@ -28,7 +33,7 @@ candidates contains rule if {
 
 candidates contains rule if {
 	input.direction == "egress"
-	some entry in data.nova.egress[input.source].cidr
+	some entry in tables.cidr
 	entry.port == input.dest_port
 	destination_is_address
 	net.cidr_contains(entry.cidr, input.dest_host)
@@ -43,6 +48,28 @@ candidates contains rule if {
 	net.cidr_contains(entry.cidr, input.dest_host)
 	some rule in entry.rules
 	rule.icmp.types[input.icmp]
+}
+
+# A DNS lookup has no port. Every rule that names the host allows it.
+lookup_tables contains data.nova.egress[input.source] if input.protocol == "dns"
+
+lookup_tables contains data.nova.egress[input.source].udp if input.protocol == "dns"
+
+candidates contains rule if {
+	input.direction == "egress"
+	some table in lookup_tables
+	prefix := concat("", [input.dest_host, ":"])
+	some key, rules in table.exact
+	startswith(key, prefix)
+	some rule in rules
+}
+
+candidates contains rule if {
+	input.direction == "egress"
+	some table in lookup_tables
+	some entry in table.suffix
+	endswith(input.dest_host, entry.suffix)
+	some rule in entry.rules
 }
 
 # A local SPIFFE ID matches only if the local trust bundle verified the peer.

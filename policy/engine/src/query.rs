@@ -12,6 +12,7 @@ use thiserror::Error;
 
 use crate::data::{EgressTarget, NodeData};
 use crate::engine::Policy;
+use crate::explain::hints;
 use crate::input::{Input, Peer};
 use crate::method_guard::MethodError;
 use crate::path::{CanonicalPath, PathError};
@@ -19,6 +20,7 @@ use crate::{method_guard, reference, suggest};
 
 /// Default port for external destinations.
 const DEFAULT_PORT: u16 = 443;
+const HTTP_PORT: u16 = 80;
 /// Placeholder for the caller's address when no rule depends on it.
 const ANY_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
@@ -32,6 +34,8 @@ pub struct Query {
     /// A port number or name.
     port: Option<String>,
     operation: Operation,
+    /// Whether the app starts TLS itself, if the destination was given as a URL.
+    uses_tls: Option<bool>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,6 +49,8 @@ enum Caller {
 enum Operation {
     Connect,
     Opaque,
+    Udp,
+    Lookup,
     Request(String, CanonicalPath),
 }
 
@@ -53,7 +59,7 @@ enum Operation {
 pub enum QueryError {
     /// The syntax is invalid.
     #[error(
-        "expected a pair such as \"x -> service-a GET /v1/orders\", \"x -> api.example.com:443\" or \"x -> \
+        "expected a pair such as \"x -> service-a GET /v1/orders\", \"x -> GET https://api.example.com/v1\" or \"x -> \
          db:5432 opaque\""
     )]
     Syntax,
@@ -66,6 +72,9 @@ pub enum QueryError {
     /// The destination is neither a workload nor a valid host.
     #[error("{0:?} is neither a workload nor a host")]
     Host(String, #[source] HostError),
+    /// An `https://` URL names a workload whose rules do not intercept TLS.
+    #[error("the supervisor refuses the app's TLS to workload {0}: call http://, or set `tls: intercept`")]
+    TlsToWorkload(String),
     /// The caller is not a workload, SPIFFE ID or IP address.
     #[error("{0:?} is not a workload, SPIFFE ID or IP address")]
     Caller(String),
@@ -113,8 +122,12 @@ impl FromStr for Query {
     fn from_str(text: &str) -> Result<Self, QueryError> {
         let (from, rest) = text.split_once("->").ok_or(QueryError::Syntax)?;
         let words: Vec<&str> = rest.split_whitespace().collect();
+        if let Some(url) = words.last().filter(|word| word.contains("://") && words.len() <= 2) {
+            return Self::from_url(from, if words.len() == 2 { words[0] } else { "GET" }, url);
+        }
         let (to, operation) = match words.as_slice() {
-            [to] => (*to, Operation::Connect),
+            [to] => to.strip_suffix("/udp").map_or((*to, Operation::Connect), |to| (to, Operation::Udp)),
+            [to, word] if word.eq_ignore_ascii_case("dns") => (*to, Operation::Lookup),
             [to, word] if word.eq_ignore_ascii_case("opaque") => (*to, Operation::Opaque),
             [to, method, target] => {
                 method_guard::check(method, target.split_once('?').map(|(_, query)| query))?;
@@ -133,7 +146,7 @@ impl FromStr for Query {
             return Err(QueryError::Syntax);
         }
         let (from, source_ip) = parse_caller(from.trim())?;
-        Ok(Self { from, source_ip, to: to.to_owned(), port: port.map(str::to_owned), operation })
+        Ok(Self { from, source_ip, to: to.to_owned(), port: port.map(str::to_owned), operation, uses_tls: None })
     }
 }
 
@@ -179,24 +192,48 @@ fn parse_identity(text: &str) -> Result<Caller, QueryError> {
 }
 
 impl Query {
+    fn from_url(from: &str, method: &str, url: &str) -> Result<Self, QueryError> {
+        let (uses_tls, rest) = match url.split('#').next().and_then(|url| url.split_once("://")) {
+            Some((scheme @ ("http" | "https"), rest)) => (scheme == "https", rest),
+            _ => return Err(QueryError::Syntax),
+        };
+        let (authority, target) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+        let slash = if target.starts_with('/') { "" } else { "/" };
+        let query: Self = format!("{from}-> {authority} {method} {slash}{target}").parse()?;
+        Ok(Self { uses_tls: Some(uses_tls), ..query })
+    }
+
+    /// Returns the input that decides the call at egress. TLS that is not intercepted is an opaque stream.
+    fn deciding_input(&self, policy: &Policy, connect: Input) -> Result<Input, QueryError> {
+        if self.uses_tls != Some(true) || hints::intercepts(policy, &connect) {
+            return Ok(self.apply_operation(connect));
+        }
+        if hints::targets(policy, &connect).any(|target| matches!(target, EgressTarget::Workload { .. })) {
+            return Err(QueryError::TlsToWorkload(self.to.clone()));
+        }
+        Ok(connect.opaque())
+    }
+
     /// Returns the inputs that this policy's node would evaluate, egress first.
     ///
     /// `addresses` looks up a workload's IP addresses. If rules depend on the caller's address, there is one ingress
     /// input for each.
     ///
     /// # Errors
-    /// Fails if neither end runs on the node, or if the port or a required address cannot be determined.
+    /// Fails if neither end runs on the node, if a workload refuses the URL's TLS, or if the port or a required
+    /// address cannot be determined.
     pub fn inputs(&self, policy: &Policy, addresses: &dyn Fn(&str) -> Vec<IpAddr>) -> Result<Vec<Input>, QueryError> {
         let data = policy.data();
         let mut inputs = Vec::new();
         if let Caller::Workload(source) = &self.from {
             let source = workload_id(source, data);
             if data.workloads.contains_key(source) {
-                inputs.push(self.apply_operation(self.egress_input(source, data)?));
+                inputs.push(self.deciding_input(policy, self.egress_input(source, data)?)?);
             }
         }
         let target = workload_id(&self.to, data);
         if data.workloads.contains_key(target)
+            && !matches!(self.operation, Operation::Udp | Operation::Lookup)
             && let Some(peer) = self.peer(target, data)
         {
             let number = inputs.first().and_then(Input::dest_port);
@@ -252,7 +289,7 @@ impl Query {
 
     fn apply_operation(&self, connect: Input) -> Input {
         match &self.operation {
-            Operation::Connect => connect,
+            Operation::Connect | Operation::Udp | Operation::Lookup => connect,
             Operation::Opaque => connect.opaque(),
             Operation::Request(method, path) => {
                 // Parsing has rejected invalid overrides.
@@ -265,6 +302,9 @@ impl Query {
 
     fn egress_input(&self, source: &str, data: &NodeData) -> Result<Input, QueryError> {
         let host = Host::parse(&self.to).map_err(|error| QueryError::Host(self.to.clone(), error))?;
+        if self.operation == Operation::Lookup {
+            return Ok(Input::egress_lookup(source, &host));
+        }
         let mut ports = known_ports(&self.to, data);
         // If the source has rules for only one port, default to it.
         let granted: Vec<(String, u16)> = granted_ports(source, &self.to, data);
@@ -280,13 +320,23 @@ impl Query {
                     ports.iter().find(|(name, _)| name == text).map(|(_, number)| *number).ok_or_else(port_error)?
                 }
             },
+            None if self.uses_tls.is_some() => {
+                // The supervisor upgrades an `http://` URL without a port if only port 443 has rules.
+                let has_rules =
+                    |port| !reference::candidates(data, &Input::egress_connect(source, &host, port)).is_empty();
+                let is_plain = self.uses_tls == Some(false) && (has_rules(HTTP_PORT) || !has_rules(DEFAULT_PORT));
+                if is_plain { HTTP_PORT } else { DEFAULT_PORT }
+            }
             None => match ports.as_slice() {
                 [] => DEFAULT_PORT,
                 [(_, only)] => *only,
                 _ => return Err(port_error()),
             },
         };
-        Ok(Input::egress_connect(source, &host, port))
+        Ok(match self.operation {
+            Operation::Udp => Input::egress_udp(source, &host, port),
+            _ => Input::egress_connect(source, &host, port),
+        })
     }
 
     /// Resolves the name of the ingress port. `number` is the port used in the egress input, if any.

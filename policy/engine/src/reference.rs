@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 use crate::condition::{self, ConditionScope, RuleEntry, all_hold};
-use crate::data::{ExternalPeers, NodeData};
+use crate::data::{Egress, ExternalPeers, NodeData};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::{Direction, Input, Phase, is_local_ca};
 
@@ -60,6 +60,10 @@ fn egress_rules<'d>(data: &'d NodeData, input: &Input) -> Option<Vec<&'d RuleEnt
         let ranges = egress.icmp.iter().filter(|entry| entry.cidr.contains(&address));
         return Some(ranges.flat_map(|entry| &entry.rules).collect());
     }
+    if input.is_lookup() {
+        return Some(egress.tables().flat_map(|(table, _)| rules_naming(table, host)).collect());
+    }
+    let egress = if input.is_udp() { egress.udp.as_deref()? } else { egress };
     let port = input.dest_port()?;
     let mut rules: Vec<&RuleEntry> = egress.exact.get(&format!("{host}:{port}")).into_iter().flatten().collect();
     let suffixes = egress.suffix.iter().filter(|entry| entry.port == port && host.ends_with(&entry.suffix));
@@ -69,6 +73,13 @@ fn egress_rules<'d>(data: &'d NodeData, input: &Input) -> Option<Vec<&'d RuleEnt
         rules.extend(ranges.flat_map(|entry| &entry.rules));
     }
     Some(rules)
+}
+
+/// Returns the rules in `table` for `host` on any port.
+fn rules_naming<'d>(table: &'d Egress, host: &str) -> impl Iterator<Item = &'d RuleEntry> {
+    let prefix = format!("{host}:");
+    let exact = table.exact.iter().filter(move |(key, _)| key.starts_with(&prefix)).flat_map(|(_, rules)| rules);
+    exact.chain(table.suffix.iter().filter(move |entry| host.ends_with(&entry.suffix)).flat_map(|entry| &entry.rules))
 }
 
 /// Returns whether the decision for an ingress input can depend on the caller's address.
@@ -124,6 +135,10 @@ fn add_external_rules<'d>(peers: &'d ExternalPeers, input: &Input, rules: &mut V
 /// them opts in.
 pub(crate) fn enforce_condition_denials(decision: Decision, data: &NodeData, input: &Input) -> Decision {
     use DecisionReason as Reason;
+    // Rego that predates UDP would apply the TCP rules.
+    if input.is_udp() && data.egress.get(input.workload()).is_none_or(|egress| egress.udp.is_none()) {
+        return Decision::deny(Reason::NoGrant);
+    }
     // If an empty rule set raises no denial, the input needs no opt-in.
     if matches!(decision.reason, Reason::NoGrant | Reason::EngineError) || condition_denial(&[], input).is_none() {
         return decision;

@@ -24,6 +24,10 @@ pub enum RiskKind {
     NewWriteMethod,
     /// A new peer can reach a port whose traffic is not inspected.
     NewTcpPeer,
+    /// A new destination receives UDP datagrams, which are not inspected.
+    NewUdpPeer,
+    /// A workload may send UDP to port 53. A resolver there forwards queries, and the data in them, to any domain.
+    DirectDns,
     /// Requests may upgrade to an uninspected stream.
     UpgradeAdded,
     /// Paths may contain encoded slashes, which some servers treat as separators.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use nova_daemon::spelling::nearest;
 
-use crate::data::NodeData;
+use crate::data::{Egress, NodeData};
 
 /// Suggests a workload on this node. Returns `None` if `name` exists or nothing is similar.
 pub(crate) fn workload<'d>(name: &str, data: &'d NodeData) -> Option<&'d str> {
@@ -14,13 +14,13 @@ pub(crate) fn workload<'d>(name: &str, data: &'d NodeData) -> Option<&'d str> {
 
 /// Suggests a host that some rule targets. Returns `None` if `name` is already known or nothing is similar.
 pub(crate) fn host<'d>(name: &str, data: &'d NodeData) -> Option<&'d str> {
-    let matches_wildcard =
-        || data.egress.values().flat_map(|egress| &egress.suffix).any(|entry| name.ends_with(&entry.suffix));
+    let tables = || data.egress.values().flat_map(Egress::tables).map(|(table, _)| table);
+    let matches_wildcard = || tables().flat_map(|table| &table.suffix).any(|entry| name.ends_with(&entry.suffix));
     let is_workload = name.split('.').next().is_some_and(|first| data.workloads.contains_key(first));
     if name.parse::<IpAddr>().is_ok() || is_workload || matches_wildcard() {
         return None;
     }
-    let authorities = data.egress.values().flat_map(|egress| egress.exact.keys());
+    let authorities = tables().flat_map(|table| table.exact.keys());
     let known: Vec<&str> =
         authorities.filter_map(|authority| authority.rsplit_once(':')).map(|(host, _)| host).collect();
     nearest(name, &known).filter(|nearest| *nearest != name)

@@ -23,8 +23,8 @@ pub(super) struct DecideArgs {
     input: Option<String>,
     /// Query to evaluate instead of --input
     ///
-    /// For example "x -> service-a GET /v1/orders" or "x -> api.example.com:443". Use x@ADDRESS if rules depend on the
-    /// source address.
+    /// For example "x -> service-a GET /v1/orders" or "x -> GET https://api.example.com/v1". Use x@ADDRESS if rules
+    /// depend on the source address.
     #[arg(long)]
     pair: Option<String>,
     /// Print JSON

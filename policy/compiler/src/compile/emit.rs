@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_engine::data::{
-    DnsSuffix, EgressCidr, EgressTarget, ExternalPeers, IcmpRange, IngressCidr, IngressPort, NodeData, PortEntry,
-    PrefixEntry, RuleEntry, SCHEMA, SuffixEntry, WorkloadEntry,
+    DnsSuffix, Egress, EgressCidr, EgressTarget, ExternalPeers, IcmpRange, IngressCidr, IngressPort, NodeData,
+    PortEntry, PrefixEntry, RuleEntry, SCHEMA, SuffixEntry, WorkloadEntry,
 };
 use nova_model::{Port, Table, Workload};
 
@@ -90,6 +90,7 @@ fn add_credential(data: &mut NodeData, rules: &RuleSet, rule: &Rule) {
 fn add_egress(data: &mut NodeData, resolved: &Resolved<'_>, source: &Workload, entry: &RuleEntry) {
     let source = source.id.as_str();
     let egress = data.egress.entry(source.to_owned()).or_default();
+    let egress = if resolved.rule.to.is_udp() { &mut **egress.udp.get_or_insert_default() } else { egress };
     let mut targets = Vec::new();
     let rules = vec![entry.clone()];
     let mut add_exact = |host: &str, port: u16| {
@@ -113,9 +114,9 @@ fn add_egress(data: &mut NodeData, resolved: &Resolved<'_>, source: &Workload, e
             }
             targets.extend(external_target(resolved.rule));
         }
-        Destination::Cidr { cidr, port } => {
+        Destination::Cidr { cidr, port, udp } => {
             egress.cidr.push(EgressCidr { cidr: *cidr, port: *port, rules });
-            targets.push(EgressTarget::Cidr { cidr: *cidr, port: *port });
+            targets.push(EgressTarget::Cidr { cidr: *cidr, port: *port, udp: *udp });
         }
         // An ICMP rule has no dialable target.
         Destination::Icmp { cidr } => egress.icmp.push(IcmpRange { cidr: *cidr, rules }),
@@ -140,7 +141,7 @@ fn workload_target(rule: &Rule, target: &Workload, port: &Port) -> EgressTarget 
 }
 
 fn external_target(rule: &Rule) -> Option<EgressTarget> {
-    let Destination::External { host, port, ca, addresses, via } = &rule.to else { return None };
+    let Destination::External { host, port, udp, ca, addresses, via } = &rule.to else { return None };
     Some(EgressTarget::External {
         host: match host {
             HostPattern::Exact(host) => host.to_string(),
@@ -154,6 +155,7 @@ fn external_target(rule: &Rule) -> Option<EgressTarget> {
         sni_optional: rule.sni_optional,
         grpc: rule.grpc,
         via: via.clone(),
+        udp: *udp,
     })
 }
 
@@ -216,17 +218,22 @@ fn workload_entry(workload: &Workload) -> WorkloadEntry {
 
 /// Sorts each list by key and merges entries with equal keys. Rules under one key stay in rank order.
 fn sort(data: &mut NodeData) {
-    for egress in data.egress.values_mut() {
-        merge(&mut egress.suffix, |entry| (entry.suffix.clone(), entry.port), |entry| &mut entry.rules);
-        merge(&mut egress.cidr, |entry| (entry.cidr, entry.port), |entry| &mut entry.rules);
-        merge(&mut egress.icmp, |entry| entry.cidr, |entry| &mut entry.rules);
-    }
+    data.egress.values_mut().for_each(sort_egress);
     for port in data.ingress.values_mut().flat_map(|ports| ports.values_mut()) {
         merge(&mut port.cidr, |entry| entry.cidr, |entry| &mut entry.rules);
         for peers in port.external.values_mut() {
             merge(&mut peers.prefix, |entry| entry.prefix.clone(), |entry| &mut entry.rules);
             merge(&mut peers.dns_suffix, |entry| entry.suffix.clone(), |entry| &mut entry.rules);
         }
+    }
+}
+
+fn sort_egress(egress: &mut Egress) {
+    merge(&mut egress.suffix, |entry| (entry.suffix.clone(), entry.port), |entry| &mut entry.rules);
+    merge(&mut egress.cidr, |entry| (entry.cidr, entry.port), |entry| &mut entry.rules);
+    merge(&mut egress.icmp, |entry| entry.cidr, |entry| &mut entry.rules);
+    if let Some(udp) = &mut egress.udp {
+        sort_egress(udp);
     }
 }
 

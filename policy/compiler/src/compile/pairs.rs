@@ -44,7 +44,7 @@ type FirstRules<'a> = [Option<&'a Rule>; SHARED_SETTINGS.len()];
 pub(super) fn check(file: &str, resolved: &[Resolved<'_>], report: &mut Report) {
     let mut by_pair: BTreeMap<(&str, &str, u16), FirstRules<'_>> = BTreeMap::new();
     for current in resolved {
-        let Destination::External { host, port, .. } = &current.rule.to else { continue };
+        let Destination::External { host, port, udp: false, .. } = &current.rule.to else { continue };
         let name = match host {
             HostPattern::Exact(host) => host.as_str(),
             HostPattern::Suffix(suffix) => suffix.as_str(),

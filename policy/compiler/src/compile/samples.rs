@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use nova_engine::condition::UNMATCHED_ADDR;
-use nova_engine::data::{Egress, IngressPort, NodeData, RuleEntry, StringSet};
+use nova_engine::data::{Egress, IngressPort, NodeData, RuleEntry, StringSet, SuffixEntry};
 use nova_engine::engine::{MAX_VECTORS, TestVector};
 use nova_engine::input::{Input, Peer};
 use nova_engine::path::CanonicalPath;
@@ -64,9 +64,36 @@ fn add_egress_inputs(source: &str, egress: &Egress, inputs: &mut SampleInputs) {
         // Permission to ping does not imply permission to connect.
         inputs.all.push(Input::egress_opaque(source, &Host::from(entry.cidr.addr()), 443));
     }
+    if let Some(udp) = &egress.udp {
+        add_udp_inputs(source, egress, udp, inputs);
+    }
     if let Ok(host) = Host::parse("no-rule-names-this.invalid") {
         inputs.all.push(Input::egress_connect(source, &host, 443));
     }
+}
+
+/// Adds a UDP flow and a TCP stream for each destination of either protocol, and a DNS lookup.
+///
+/// Bundles without UDP rules have no such inputs, which releases without UDP could not parse.
+fn add_udp_inputs(source: &str, tcp: &Egress, udp: &Egress, inputs: &mut SampleInputs) {
+    for (index, (host, port)) in destinations(udp).chain(destinations(tcp)).enumerate() {
+        inputs.all.extend([Input::egress_udp(source, &host, port), Input::egress_opaque(source, &host, port)]);
+        // A lookup scans the tables, so one is enough.
+        if index == 0 {
+            inputs.all.push(Input::egress_lookup(source, &host));
+        }
+    }
+}
+
+/// Returns one host and port for each entry of `table`.
+fn destinations(table: &Egress) -> impl Iterator<Item = (Host, u16)> {
+    let exact = table.exact.keys().filter_map(|key| {
+        let (host, port) = key.rsplit_once(':')?;
+        Host::parse(host).ok().zip(port.parse().ok())
+    });
+    let sample = |entry: &SuffixEntry| Some((Host::parse(&format!("sample{}", entry.suffix)).ok()?, entry.port));
+    let ranges = table.cidr.iter().map(|entry| (Host::from(entry.cidr.addr()), entry.port));
+    exact.chain(table.suffix.iter().filter_map(sample)).chain(ranges)
 }
 
 fn add_ingress_inputs(target: &str, name: &str, port: &IngressPort, data: &NodeData, inputs: &mut SampleInputs) {

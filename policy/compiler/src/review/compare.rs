@@ -78,9 +78,11 @@ fn review_new_pair(scope: &DataPath, label: &str, pair: &Pair, names: &DisplayNa
                 if egress && is_external { RiskKind::NewExternalCredential } else { RiskKind::CredentialChanged };
             add(kind, rule.credential.clone());
         }
-        match http {
-            Some(false) => add(RiskKind::NewTcpPeer, rule.methods_text()),
-            None if rule.l4 => add(RiskKind::NewTcpPeer, rule.methods_text()),
+        match (pair.matcher.udp_port(), http) {
+            (Some("53"), _) => add(RiskKind::DirectDns, "DNS queries for any name".to_owned()),
+            (Some(_), _) => add(RiskKind::NewUdpPeer, "any datagram".to_owned()),
+            (None, Some(false)) => add(RiskKind::NewTcpPeer, rule.methods_text()),
+            (None, None) if rule.l4 => add(RiskKind::NewTcpPeer, rule.methods_text()),
             _ if rule.l4 => add(RiskKind::WildcardPath, rule.methods_text()),
             _ => {}
         }
@@ -191,7 +193,7 @@ fn list_group(key: &PairKey) -> (&str, &str) {
         ("external", "exact" | "prefix") => (part(1), "uri"),
         ("external", "dns" | "dns_suffix") => (part(1), "dns"),
         ("external", kind) => (part(1), kind),
-        ("exact" | "suffix" | "cidr", _) => ("", ""),
+        ("exact" | "suffix" | "cidr" | "udp", _) => ("", ""),
         (kind, _) => ("", kind),
     }
 }

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use nova_bundle::canonical::Json;
 
 use super::grant::{Grant, GrantTarget};
-use super::matcher::Matcher;
+use super::matcher::{Matcher, UDP_SUFFIX};
 
 /// Target fields that identify the destination. Aliases are compared as separate pairs.
-pub(super) const DESTINATION_FIELDS: [&str; 5] = ["kind", "host", "cidr", "port", "aliases"];
+pub(super) const DESTINATION_FIELDS: [&str; 6] = ["kind", "host", "cidr", "port", "udp", "aliases"];
 
 /// A key path into the data document.
 pub(super) type DataPath = Vec<String>;
@@ -35,15 +35,13 @@ pub(super) struct PairKey {
     pub(super) entry: String,
 }
 
-impl PairKey {
-    /// Returns the destination in the format used by `targets`.
-    fn destination(&self, matcher: &Matcher) -> Option<String> {
-        match matcher {
-            Matcher::Destination { .. } => Some(self.entry.clone()),
-            Matcher::Suffix { suffix, port } => Some(format!("*{suffix}:{port}")),
-            Matcher::Range { range, port: Some(port) } => Some(format!("{range}:{port}")),
-            _ => None,
-        }
+/// Returns the destination of `matcher` in the format used by `targets`.
+fn target_key(matcher: &Matcher) -> Option<String> {
+    match matcher {
+        Matcher::Destination { host, port } => Some(format!("{host}:{port}")),
+        Matcher::Suffix { suffix, port } => Some(format!("*{suffix}:{port}")),
+        Matcher::Range { range, port: Some(port) } => Some(format!("{range}:{port}")),
+        _ => None,
     }
 }
 
@@ -188,9 +186,10 @@ fn flatten_target(item: &Json, flat: &mut FlatData, path: &DataPath) {
         return;
     };
     let text = |name: &str| fields.get(name).map(Json::to_plain).unwrap_or_default();
+    let protocol = if fields.get("udp") == Some(&Json::Bool(true)) { UDP_SUFFIX } else { "" };
     let destination = match text("kind").as_str() {
-        "workload" | "external" => format!("{}:{}", text("host"), text("port")),
-        "cidr" => format!("{}:{}", text("cidr"), text("port")),
+        "workload" | "external" => format!("{}:{}{protocol}", text("host"), text("port")),
+        "cidr" => format!("{}:{}{protocol}", text("cidr"), text("port")),
         _ => item.to_canonical(),
     };
     let mut destinations = vec![destination.clone()];
@@ -231,8 +230,8 @@ impl FlatData {
     fn attach_targets(&mut self) {
         for (scope, pairs) in &mut self.scopes {
             let [_, _, source] = scope.as_slice() else { continue };
-            for (key, pair) in pairs.iter_mut() {
-                let Some(destination) = key.destination(&pair.matcher) else { continue };
+            for pair in pairs.values_mut() {
+                let Some(destination) = target_key(&pair.matcher) else { continue };
                 for rule in &mut pair.rules {
                     let known = self.rule_targets.get(&(source.clone(), rule.id.clone()));
                     rule.target = known.and_then(|targets| targets.get(&destination)).cloned().unwrap_or_default();

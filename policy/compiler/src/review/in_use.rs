@@ -10,6 +10,7 @@ use serde_json::Value;
 use thiserror::Error;
 
 use super::flat::DisplayNames;
+use super::matcher::UDP_SUFFIX;
 
 /// Maximum number of distinct inputs to replay.
 pub(super) const MAX_CALLS: usize = 200_000;
@@ -118,7 +119,12 @@ fn format_pair(input: &Input, names: &DisplayNames) -> String {
     match input.direction() {
         Direction::Egress => {
             let (host, port) = (input.dest_host().unwrap_or_default(), input.dest_port().unwrap_or_default());
-            format!("{} -> {}", input.workload(), names.destination(&format!("{host}:{port}")))
+            let destination = match (input.is_lookup(), input.is_udp()) {
+                (true, _) => format!("{host} (dns)"),
+                (_, true) => format!("{host}:{port}{UDP_SUFFIX}"),
+                _ => names.destination(&format!("{host}:{port}")),
+            };
+            format!("{} -> {destination}", input.workload())
         }
         Direction::Ingress => {
             let peer = input.peer().map(|peer| names.identity(peer));

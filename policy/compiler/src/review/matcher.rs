@@ -7,6 +7,9 @@ use ipnet::IpNet;
 use nova_bundle::canonical::Json;
 use nova_engine::risk::RiskKind;
 
+/// Appended to the number of a UDP port, so that it never equals a TCP port.
+pub(super) const UDP_SUFFIX: &str = "/udp";
+
 /// The remote side of a pair.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Matcher {
@@ -14,7 +17,7 @@ pub(super) enum Matcher {
     Destination { host: String, port: String },
     /// `*suffix:port`
     Suffix { suffix: String, port: String },
-    /// An address range, with a port if it is a TCP destination.
+    /// An address range, with a port if it is a TCP or UDP destination.
     Range { range: IpNet, port: Option<String> },
     /// A single peer.
     Peer(String),
@@ -30,8 +33,8 @@ impl Matcher {
     /// Parses a map key that names the remote side.
     pub(super) fn from_key(scope: &[String], list: &[String], entry: &str) -> Self {
         match list_kind(scope, list).as_slice() {
-            ["egress", "exact"] => match entry.rsplit_once(':') {
-                Some((host, port)) => Self::Destination { host: host.to_owned(), port: port.to_owned() },
+            ["egress", "exact"] | ["egress", "udp", "exact"] => match entry.rsplit_once(':') {
+                Some((host, port)) => Self::Destination { host: host.to_owned(), port: qualify_port(list, port) },
                 None => Self::Other,
             },
             ["ingress", "peer" | "jwt"] | ["ingress", "external", _, "exact" | "dns" | "cn"] => {
@@ -45,9 +48,14 @@ impl Matcher {
     pub(super) fn from_entry(scope: &[String], list: &[String], entry: &BTreeMap<String, Json>) -> Self {
         let fields: Vec<&str> = entry.keys().map(String::as_str).collect();
         let text = |name: &str| entry.get(name).map(Json::to_plain).unwrap_or_default();
+        let port = qualify_port(list, &text("port"));
         match (list_kind(scope, list).as_slice(), fields.as_slice()) {
-            (["egress", "suffix"], ["port", "suffix"]) => Self::Suffix { suffix: text("suffix"), port: text("port") },
-            (["egress", "cidr"], ["cidr", "port"]) => Self::range(&text("cidr"), Some(text("port"))),
+            (["egress", "suffix"] | ["egress", "udp", "suffix"], ["port", "suffix"]) => {
+                Self::Suffix { suffix: text("suffix"), port }
+            }
+            (["egress", "cidr"] | ["egress", "udp", "cidr"], ["cidr", "port"]) => {
+                Self::range(&text("cidr"), Some(port))
+            }
             (["ingress", "cidr"] | ["egress", "icmp"], ["cidr"]) => Self::range(&text("cidr"), None),
             (["ingress", "external", _, "dns_suffix"], ["suffix"]) => Self::PeerSuffix(text("suffix")),
             (["ingress", "external", _, "prefix"], ["prefix"]) => Self::PeerPrefix(text("prefix")),
@@ -57,6 +65,16 @@ impl Matcher {
 
     fn range(text: &str, port: Option<String>) -> Self {
         text.parse().map_or(Self::Other, |range| Self::Range { range, port })
+    }
+
+    /// Returns the port number if this is a UDP destination.
+    pub(super) fn udp_port(&self) -> Option<&str> {
+        match self {
+            Self::Destination { port, .. } | Self::Suffix { port, .. } | Self::Range { port: Some(port), .. } => {
+                port.strip_suffix(UDP_SUFFIX)
+            }
+            _ => None,
+        }
     }
 
     /// Returns whether this matches more than one peer or destination.
@@ -100,6 +118,10 @@ impl Matcher {
             _ => false,
         }
     }
+}
+
+fn qualify_port(list: &[String], port: &str) -> String {
+    if list.first().is_some_and(|table| table == "udp") { format!("{port}{UDP_SUFFIX}") } else { port.to_owned() }
 }
 
 /// Returns the scope's direction followed by the list's path, which together identify the kind of list.

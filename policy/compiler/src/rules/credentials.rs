@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use nova_engine::data::{BodyKind, CredentialEntry, CredentialForm, InjectionPoints};
-use nova_model::yaml::{Map, Node, Reader};
+use nova_model::yaml::{Map, Node, Reader, Value};
 
 use super::HostPattern;
 use super::names::{HostPatternError, parse_host_pattern, read_name};
@@ -16,6 +16,7 @@ pub(super) const KEYS: [&str; 9] =
 pub(super) const FORMS: [&str; 6] = ["header", "bearer", "basic", "query", "sigv4", "placeholder"];
 const MAX_CREDENTIALS: usize = 1_000;
 const MAX_HOSTS: usize = 64;
+const MAX_INJECTION_POINTS: usize = 32;
 const WORD_REMEDY: &str = "use a single word without special characters";
 /// Body formats in which a placeholder can be replaced.
 pub(super) const BODY_KINDS: [(&str, BodyKind); 3] =
@@ -92,10 +93,10 @@ fn read_injection_points(reader: &mut Reader<'_>, map: &Map<'_>, form: &Node) ->
     }
     let mut points = InjectionPoints::default();
     if let Some(node) = map.get("header") {
-        points.header = Some(reader.parse_with(node, "header", WORD_REMEDY, parse_header_name)?);
+        points.header = read_words(reader, node, "header", parse_header_name)?;
     }
     if let Some(node) = map.get("parameter") {
-        points.parameter = Some(reader.parse_with(node, "parameter", WORD_REMEDY, parse_word)?);
+        points.parameter = read_words(reader, node, "parameter", parse_word)?;
     }
     if let Some(node) = map.get("body") {
         let kinds = reader.list(node, "body", BODY_KINDS.len());
@@ -105,6 +106,23 @@ fn read_injection_points(reader: &mut Reader<'_>, map: &Map<'_>, form: &Node) ->
         points.body = kinds.iter().map(|kind| reader.choice(kind, "body", &BODY_KINDS)).collect::<Option<_>>()?;
     }
     Some(points)
+}
+
+/// Reads one word or a list of words.
+fn read_words(
+    reader: &mut Reader<'_>,
+    node: &Node,
+    key: &str,
+    parse: fn(&str) -> Result<String, &'static str>,
+) -> Option<BTreeSet<String>> {
+    if node.value.is_empty_list() {
+        reader.fail(node.position, format!("{key} is empty"), "list at least one name, or remove the key");
+    }
+    let nodes = match node.value {
+        Value::List(_) => reader.list(node, key, MAX_INJECTION_POINTS),
+        _ => std::slice::from_ref(node),
+    };
+    nodes.iter().map(|node| reader.parse_with(node, key, WORD_REMEDY, parse)).collect()
 }
 
 fn read_hosts(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<Vec<String>> {

@@ -11,6 +11,13 @@ use super::source::read_workload_id;
 pub(super) const KEYS: [&str; 9] =
     ["workload", "labels", "external", "cidr", "protocol", "port", "ca", "addresses", "via"];
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Transport {
+    Tcp,
+    Udp,
+    Icmp,
+}
+
 pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Destination> {
     let map = reader.map(node, "to", &KEYS)?;
     for key in ["ca", "addresses", "via"] {
@@ -18,9 +25,10 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Destination> 
             reader.fail(node.position, format!("{key} only applies to an external host"), "remove it");
         }
     }
-    if let Some(node) = map.get("protocol").filter(|_| map.get("cidr").is_none()) {
-        let remedy = "remove it: a workload's port declares its own protocol";
-        reader.fail(node.position, "protocol only applies to a cidr", remedy);
+    let is_workload = map.get("workload").or(map.get("labels")).is_some();
+    if let Some(node) = map.get("protocol").filter(|_| is_workload) {
+        let remedy = "remove it: workloads are reached over TCP, and each port declares its own protocol";
+        reader.fail(node.position, "protocol only applies to an external host or a cidr", remedy);
     }
     match (map.get("workload"), map.get("labels"), map.get("external"), map.get("cidr")) {
         (Some(node), None, None, None) => {
@@ -43,10 +51,28 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Destination> 
     }
 }
 
+/// Reports each of `keys` that `map` contains. Returns `None` if there is one.
+pub(super) fn reject_for_udp(reader: &mut Reader<'_>, map: &Map<'_>, keys: &[&str]) -> Option<()> {
+    let mut result = Some(());
+    for (key, node) in keys.iter().filter_map(|key| Some((key, map.get(key)?))) {
+        let remedy = "remove it: datagrams are sent directly and unchanged";
+        reader.fail(node.position, format!("{key} does not apply to protocol udp"), remedy);
+        result = None;
+    }
+    result
+}
+
 fn read_external(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<Destination> {
     let remedy = "use a DNS name, or *. followed by a name with at least two labels; use `cidr` for addresses";
     let host = reader.parse_with(node, "external", remedy, parse_host_pattern);
     let port = read_port_number(reader, map);
+    let udp = match map.get("protocol") {
+        Some(node) => reader.choice(node, "protocol", &[("tcp", false), ("udp", true)])?,
+        None => false,
+    };
+    if udp {
+        reject_for_udp(reader, map, &["ca", "via"])?;
+    }
     let ca = match map.get("ca") {
         Some(node) => Some(read_ca_name(reader, node)?),
         None => None,
@@ -57,18 +83,19 @@ fn read_external(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<
     };
     let addresses = map.get("addresses").map_or(&[][..], |list| reader.list(list, "addresses", 64));
     let addresses = addresses.iter().filter_map(|node| reader.network(node)).collect();
-    Some(Destination::External { host: host?, port: port?, ca, addresses, via })
+    Some(Destination::External { host: host?, port: port?, udp, ca, addresses, via })
 }
 
 fn read_cidr(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<Destination> {
     let cidr = reader.network(node);
-    let icmp = match map.get("protocol") {
-        Some(node) => reader.choice(node, "protocol", &[("tcp", false), ("icmp", true)])?,
-        None => false,
+    let choices = [("tcp", Transport::Tcp), ("udp", Transport::Udp), ("icmp", Transport::Icmp)];
+    let transport = match map.get("protocol") {
+        Some(node) => reader.choice(node, "protocol", &choices)?,
+        None => Transport::Tcp,
     };
-    if !icmp {
+    if transport != Transport::Icmp {
         let port = read_port_number(reader, map);
-        return Some(Destination::Cidr { cidr: cidr?, port: port? });
+        return Some(Destination::Cidr { cidr: cidr?, port: port?, udp: transport == Transport::Udp });
     }
     if let Some(node) = map.get("port") {
         reader.fail(node.position, "icmp has no ports", "remove the port");

@@ -125,8 +125,10 @@ pub enum Destination {
     External {
         /// Exact name or suffix.
         host: HostPattern,
-        /// TCP port.
+        /// Destination port.
         port: u16,
+        /// Whether the port is a UDP port.
+        udp: bool,
         /// External CA that must have issued the server's certificate.
         ca: Option<String>,
         /// Private ranges that the name may resolve to.
@@ -143,9 +145,18 @@ pub enum Destination {
     Cidr {
         /// Addresses that may be reached.
         cidr: IpNet,
-        /// TCP port.
+        /// Destination port.
         port: u16,
+        /// Whether the port is a UDP port.
+        udp: bool,
     },
+}
+
+impl Destination {
+    /// Returns whether the destination is a UDP port.
+    pub fn is_udp(&self) -> bool {
+        matches!(self, Self::External { udp: true, .. } | Self::Cidr { udp: true, .. })
+    }
 }
 
 /// An exact host name or a wildcard.

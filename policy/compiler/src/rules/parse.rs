@@ -9,7 +9,8 @@ use nova_model::yaml::{Node, Reader, Value};
 use nova_proto::ids::{RuleId, TenantId, is_sha256};
 
 use super::{
-    ExternalCa, MAX_RULES, PemLoader, Rule, RuleSet, check, credentials, destination, names, requests, source,
+    Destination, ExternalCa, MAX_RULES, PemLoader, Rule, RuleSet, check, credentials, destination, names, requests,
+    source,
 };
 
 const MAX_CAS: usize = 64;
@@ -77,6 +78,9 @@ fn read_rule(reader: &mut Reader<'_>, node: &Node) -> Option<Rule> {
     let to = reader
         .require(&map, "to", "{ workload: service-a, port: https }")
         .and_then(|node| destination::read(reader, node));
+    if to.as_ref().is_some_and(Destination::is_udp) {
+        destination::reject_for_udp(reader, &map, &["http", "grpc", "upgrade", "credential", "tls", "sni"])?;
+    }
     let grpc = requests::read(reader, &map, &mut entry)?;
     Block::Rule.read(reader, &map, &mut entry)?;
     if let Some(node) = map.get("credential") {

@@ -17,7 +17,10 @@ const PREAMBLE: &str = "external_cas: [{name: p, pem_file: p}]
 credentials: [{name: k, form: bearer, hosts: [a.example.com], owner: o}]
 rules:
 ";
-const VALID_RULES: [&str; 17] = [
+const VALID_RULES: [&str; 20] = [
+    "from: {workload: x}, to: {external: '*.example.com', port: 8125, protocol: udp, addresses: [10.0.0.0/8]}",
+    "from: {workload: x}, to: {external: a.example.com, port: 443, protocol: tcp}",
+    "from: {workload: x}, to: {cidr: 10.0.0.0/8, port: 123, protocol: udp}",
     "from: {workload: x}, to: {workload: service-a, port: https}, http: {methods: [GET], paths: [/a]}, audit: true",
     "from: {labels: {app: a}}, to: {labels: {app: a}, port: https}",
     "from: {workload: x, cidr: 10.0.0.0/8}, to: {workload: service-a, port: https}",
@@ -37,7 +40,11 @@ const VALID_RULES: [&str; 17] = [
     "from: {workload: x}, to: {workload: service-a, port: https}, http: {encoded_percent: true, empty_segments: true}",
 ];
 /// Malformed rules that both the schema and the parser must reject.
-const MALFORMED_RULES: [&str; 31] = [
+const MALFORMED_RULES: [&str; 35] = [
+    "from: {workload: x}, to: {workload: service-a, port: https, protocol: udp}",
+    "from: {workload: x}, to: {external: a.example.com, port: 443, protocol: udp, via: corp}",
+    "from: {workload: x}, to: {external: a.example.com, protocol: icmp}",
+    "from: {workload: x}, to: {cidr: 10.0.0.0/8, protocol: udp}",
     "from: {workload: x}",
     "from: {}, to: {workload: service-a, port: https}",
     "from: {workload: x, labels: {a: b}}, to: {workload: service-a, port: https}",

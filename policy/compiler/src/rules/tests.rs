@@ -149,6 +149,68 @@ fn requires_both_token_and_cidr() {
 }
 
 #[test]
+fn separates_udp_and_tcp_grants() {
+    let policy = load(&[
+        "from: {workload: x}, to: {external: u.example.com, port: 7, protocol: udp}",
+        "from: {workload: x}, to: {external: '*.u.example.com', port: 7, protocol: udp}",
+        "from: {workload: x}, to: {cidr: 10.64.0.0/16, port: 7, protocol: udp}",
+        "from: {workload: x}, to: {external: t.example.com, port: 7, via: corp}",
+        "from: {workload: x}, to: {external: '*.t.example.com', port: 7}",
+        "from: {workload: x}, to: {cidr: 10.65.0.0/16, port: 7}",
+        "from: {workload: x}, to: {external: u.example.com, port: 8, via: corp}",
+        "from: {workload: x}, to: {external: u.example.com, port: 8, protocol: udp}",
+    ]);
+    let allows = |input: Input| decide(&policy, &input.with_features(["via".into()])).allow;
+    for (names, is_udp) in [
+        (["u.example.com", "a.u.example.com", "10.64.0.1"], true),
+        (["t.example.com", "a.t.example.com", "10.65.0.1"], false),
+    ] {
+        for name in names.map(host) {
+            assert_eq!(allows(Input::egress_udp("x", &name, 7)), is_udp, "{name}");
+            assert_eq!(allows(Input::egress_connect("x", &name, 7)), !is_udp, "{name}");
+            assert!(!allows(Input::egress_udp("x", &name, 9)) && !allows(Input::egress_udp("a", &name, 7)), "{name}");
+            assert_eq!(allows(Input::egress_lookup("x", &name)), name.address().is_none(), "{name}");
+        }
+    }
+    for name in ["example.com", "u.example.co", "xu.example.com", "u.example.com.evil.org"] {
+        assert!(!allows(Input::egress_lookup("x", &host(name))), "{name}");
+    }
+    assert_eq!(policy.egress_targets("x", &host("u.example.com"), 8).count(), 1, "only the TCP rule");
+    for (query, allow) in
+        [("x -> u.example.com:7/udp", true), ("x -> a:443/udp", false), ("x -> u.example.com dns", true)]
+    {
+        let inputs = query.parse::<nova_engine::query::Query>().unwrap().inputs(&policy, &|_| Vec::new()).unwrap();
+        assert_eq!(inputs.into_iter().map(allows).collect::<Vec<_>>(), [allow], "{query}");
+    }
+}
+
+#[test]
+fn rejects_tcp_options_for_udp() {
+    for option in
+        ["http: {methods: [GET]}", "grpc: {services: [a.B]}", "tls: originate", "sni: optional", "credential: k"]
+    {
+        let rule = "from: {workload: x}, to: {external: api.example.com, port: 443, protocol: udp}";
+        let report = data(&format!("{PREAMBLE}- {{id: r, tenant: t, {rule}, {option}}}"), WORKLOADS, "n1").unwrap_err();
+        assert!(
+            matches!(&report.problems[..], [only] if only.message.contains("does not apply to protocol udp")),
+            "{report}"
+        );
+    }
+}
+
+#[test]
+fn denies_udp_under_rego_that_predates_it() {
+    let old = nova_engine::REGO.replace(r#"if object.get(input, "protocol", "") == """#, "");
+    assert_ne!(old, nova_engine::REGO);
+    let policy = load(&["from: {workload: x}, to: {external: t.example.com, port: 7}"]);
+    let document = serde_json::json!({"nova": policy.data()}).to_string();
+    let engine = nova_engine::engine::RegoEngine::new(&[("authz.rego".to_owned(), old)], &document).unwrap();
+    let (policy, input) = (policy.with_engine(engine), Input::egress_udp("x", &host("t.example.com"), 7));
+    let raw = Evaluator::new().evaluate_raw(&policy, &serde_json::json!(input)).unwrap();
+    assert_eq!((raw["allow"] == true, Evaluator::new().decide(&policy, &input).allow), (true, false));
+}
+
+#[test]
 fn separates_icmp_and_tcp_grants() {
     let policy = load(&[
         "from: {workload: x}, to: {cidr: 10.64.0.0/16, protocol: icmp}, icmp: {types: [echo], rate_per_s: 5}",

@@ -2,5 +2,6 @@
 
 mod bundle;
 mod engine;
+mod forecast;
 mod properties;
 mod query;

@@ -97,8 +97,12 @@ fn rule() -> impl Strategy<Value = String> {
         "cidr: 'fd00:1::/32', port: 443",
         "external: via.example.com, port: 443, via: corp",
         "cidr: 10.1.0.0/16, protocol: icmp",
+        "external: api.example.com, port: 443, protocol: udp",
+        "external: '*.example.com', port: 9000, protocol: udp",
+        "cidr: 10.1.0.0/16, port: 443, protocol: udp",
     ]);
     let egress = (workload_side(), external, http()).prop_map(|(from, to, http)| {
+        let http = if to.contains("udp") { String::new() } else { http };
         let conditions = if to.contains("icmp") { ", icmp: {types: [echo], rate_per_s: 1}".to_owned() } else { http };
         (from, to.to_owned(), conditions)
     });
@@ -145,6 +149,10 @@ fn pairs() -> Vec<Input> {
             for port in [443, 9000, 8080] {
                 inputs.push(Input::egress_connect(source, &host(name), port));
             }
+            if source == "w0" {
+                inputs.extend([443, 9000].map(|port| Input::egress_udp(source, &host(name), port)));
+                inputs.push(Input::egress_lookup(source, &host(name)));
+            }
         }
         for kind in ["echo", "redirect"] {
             inputs.extend([[10, 1, 2, 3], [10, 9, 9, 9]].map(|to| Input::egress_icmp(source, to.into(), kind)));
@@ -180,10 +188,11 @@ fn named_peer(ca: &str, dns: &str, cn: &str) -> Peer {
     Peer::Named { ca: ca.into(), id: None, dns: vec![host(dns)], cn: Some(cn.into()) }
 }
 
-/// Returns inputs for all three phases. ICMP has no request phase.
+/// Returns inputs for all three phases. Only TCP has a request phase.
 fn phase_inputs(pair: &Input, method: &str, path: &str) -> Vec<Input> {
     let path = CanonicalPath::parse(path.as_bytes()).expect(path);
-    let request = Some(pair.request(method, &path)).filter(|_| pair.icmp().is_none());
+    let request =
+        Some(pair.request(method, &path)).filter(|_| pair.icmp().is_none() && !pair.is_udp() && !pair.is_lookup());
     [pair.connect(), pair.opaque()].into_iter().chain(request).collect()
 }
 

@@ -83,7 +83,7 @@ pub(crate) fn input(random: &mut Random) -> Input {
     match random.below(4) {
         0 => input["phase"] = "connect".into(),
         1 => input["phase"] = "opaque".into(),
-        _ if input.get("icmp").is_some() => input["phase"] = "opaque".into(),
+        _ if input.get("icmp").or(input.get("protocol")).is_some() => input["phase"] = "opaque".into(),
         _ => add_request_fields(random, &mut input),
     }
     if random.one_in(3) {
@@ -102,6 +102,11 @@ fn egress(random: &mut Random) -> Value {
     if random.one_in(8) {
         input["dest_host"] = Value::from(*random.pick(&["10.1.2.3", "10.9.9.9", "11.1.2.3", "fd00:1::1", "fd00:2::1"]));
         input["icmp"] = Value::from(*random.pick(&["echo", "echo", "redirect"]));
+        input.as_object_mut().unwrap().remove("dest_port");
+    } else if random.one_in(6) {
+        input["protocol"] = "udp".into();
+    } else if random.one_in(8) {
+        input["protocol"] = "dns".into();
         input.as_object_mut().unwrap().remove("dest_port");
     }
     input

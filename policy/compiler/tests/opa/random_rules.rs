@@ -22,7 +22,10 @@ const WORKLOAD_SELECTORS: [&str; 5] =
     ["workload: w0", "workload: w1", "workload: w2", "labels: {parity: even}", "labels: {parity: odd}"];
 /// Optional source CIDR conditions for a caller.
 const SOURCE_CIDRS: [&str; 3] = ["", ", cidr: 10.1.0.0/16", ", cidr: 'fd00::/16'"];
-const EXTERNAL_DESTINATIONS: [&str; 18] = [
+const EXTERNAL_DESTINATIONS: [&str; 21] = [
+    "external: api.example.com, port: 443, protocol: udp",
+    "external: '*.api.example.com', port: 9000, protocol: udp",
+    "cidr: 10.1.0.0/16, port: 443, protocol: udp",
     "external: api.example.com, port: 443",
     "external: '*.example.com', port: 443",
     "external: '*.api.example.com', port: 443",
@@ -128,6 +131,9 @@ pub(crate) fn rules(random: &mut Random) -> String {
 fn protocol_conditions(random: &mut Random, to: &str, port: &str) -> String {
     if to.contains("icmp") {
         return ", icmp: {types: [echo], rate_per_s: 5}".to_owned();
+    }
+    if to.contains("udp") {
+        return String::new();
     }
     if to == RPC || (matches!(port, "rpc" | "api") && random.one_in(2)) {
         return format!(", grpc: {{{}}}", random.pick(&GRPC));

@@ -49,12 +49,12 @@ pub enum CredentialForm {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InjectionPoints {
-    /// Lowercase name of the header to substitute in.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub header: Option<String>,
-    /// Name of the query parameter to substitute in.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub parameter: Option<String>,
+    /// Lowercase names of the headers to substitute in.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty", with = "one_or_many")]
+    pub header: BTreeSet<String>,
+    /// Names of the query parameters to substitute in.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty", with = "one_or_many")]
+    pub parameter: BTreeSet<String>,
     /// Body types to substitute in.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub body: BTreeSet<BodyKind>,
@@ -94,5 +94,33 @@ impl CredentialForm {
     /// Returns whether a credential may be injected into the header `name`, which must be lowercase.
     pub fn is_allowed_header(name: &str) -> bool {
         !FORBIDDEN_HEADERS.contains(&name) && !name.starts_with("x-nova-")
+    }
+}
+
+/// Encodes a single name as a string, which is the only form that earlier releases read.
+mod one_or_many {
+    use std::collections::BTreeSet;
+
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    pub(super) fn serialize<S: Serializer>(names: &BTreeSet<String>, serializer: S) -> Result<S::Ok, S::Error> {
+        if names.len() == 1 {
+            serializer.serialize_str(names.first().map_or("", String::as_str))
+        } else {
+            names.serialize(serializer)
+        }
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeSet<String>, D::Error> {
+        #[derive(Deserialize)]
+        #[serde(untagged)]
+        enum Names {
+            One(String),
+            Many(BTreeSet<String>),
+        }
+        Names::deserialize(deserializer).map(|names| match names {
+            Names::One(name) => [name].into(),
+            Names::Many(names) => names,
+        })
     }
 }

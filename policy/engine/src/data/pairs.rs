@@ -23,10 +23,18 @@ pub struct Egress {
     /// Rules for ICMP destinations.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub icmp: Vec<IcmpRange>,
+    /// Rules for UDP, in `exact`, `suffix` and `cidr` tables of their own. Releases without UDP reject this field.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub udp: Option<Box<Egress>>,
 }
 
 impl Egress {
-    /// Returns all rules in unspecified order.
+    /// Returns the TCP and the UDP tables, each with whether it is for UDP.
+    pub fn tables(&self) -> impl Iterator<Item = (&Self, bool)> {
+        std::iter::once((self, false)).chain(self.udp.as_deref().map(|udp| (udp, true)))
+    }
+
+    /// Returns all TCP and ICMP rules in unspecified order.
     pub(super) fn rules(&self) -> impl Iterator<Item = &RuleEntry> {
         let suffix = self.suffix.iter().map(|entry| &entry.rules);
         let cidr = self.cidr.iter().map(|entry| &entry.rules);
@@ -51,7 +59,7 @@ pub struct IcmpRange {
 pub struct SuffixEntry {
     /// Domain suffix, including the leading dot.
     pub suffix: String,
-    /// Destination TCP port.
+    /// Destination port.
     pub port: u16,
     /// Rules in rank order.
     pub rules: Vec<RuleEntry>,
@@ -63,7 +71,7 @@ pub struct SuffixEntry {
 pub struct EgressCidr {
     /// Destination address range.
     pub cidr: IpNet,
-    /// Destination TCP port.
+    /// Destination port.
     pub port: u16,
     /// Rules in rank order.
     pub rules: Vec<RuleEntry>,

@@ -36,7 +36,7 @@ pub enum EgressTarget {
     External {
         /// An exact host name, or a wildcard starting with `*.`.
         host: String,
-        /// Destination TCP port.
+        /// Destination port.
         port: u16,
         /// TLS mode for the upstream connection.
         tls: UpstreamTls,
@@ -58,13 +58,19 @@ pub enum EgressTarget {
         /// Parent proxy that all traffic must use.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         via: Option<String>,
+        /// Whether the port is a UDP port.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        udp: bool,
     },
     /// An IP literal within a range.
     Cidr {
         /// Range that must contain the address.
         cidr: IpNet,
-        /// Destination TCP port.
+        /// Destination port.
         port: u16,
+        /// Whether the port is a UDP port.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        udp: bool,
     },
 }
 
@@ -84,6 +90,11 @@ impl EgressTarget {
             Self::Workload { intercept, .. } | Self::External { intercept, .. } => *intercept,
             Self::Cidr { .. } => false,
         }
+    }
+
+    /// Returns whether this target is reached over UDP.
+    pub fn is_udp(&self) -> bool {
+        matches!(self, Self::External { udp: true, .. } | Self::Cidr { udp: true, .. })
     }
 
     /// Returns whether a connection made for `self` remains valid under `next`.
@@ -115,20 +126,21 @@ impl EgressTarget {
 
     /// Returns whether this target matches `host` and `port`.
     pub fn covers(&self, host: &Host, port: u16) -> bool {
+        let (Self::Workload { port: own, .. } | Self::External { port: own, .. } | Self::Cidr { port: own, .. }) = self;
+        port == *own && self.covers_host(host)
+    }
+
+    /// Returns whether this target matches `host` on some port.
+    pub fn covers_host(&self, host: &Host) -> bool {
         match self {
-            Self::Workload { host: name, aliases, port: target_port, .. } => {
-                port == *target_port && (host.as_str() == name || aliases.iter().any(|alias| alias == host.as_str()))
+            Self::Workload { host: name, aliases, .. } => {
+                host.as_str() == name || aliases.iter().any(|alias| alias == host.as_str())
             }
-            Self::External { host: name, port: target_port, .. } => {
-                port == *target_port
-                    && match name.strip_prefix('*') {
-                        Some(suffix) => host.as_str().ends_with(suffix),
-                        None => host.as_str() == name,
-                    }
-            }
-            Self::Cidr { cidr, port: target_port } => {
-                port == *target_port && host.address().is_some_and(|address| cidr.contains(&address))
-            }
+            Self::External { host: name, .. } => match name.strip_prefix('*') {
+                Some(suffix) => host.as_str().ends_with(suffix),
+                None => host.as_str() == name,
+            },
+            Self::Cidr { cidr, .. } => host.address().is_some_and(|address| cidr.contains(&address)),
         }
     }
 }

@@ -305,8 +305,8 @@ impl Policy {
         rule.icmp.as_ref().filter(|icmp| icmp.types.contains_key(kind)).map(|icmp| icmp.rate_per_s)
     }
 
-    /// Returns all rules of `source` with a target for `host` and `port`. Used in the connect phase, before a rule has
-    /// been selected.
+    /// Returns all rules of `source` with a TCP target for `host` and `port`. Used in the connect phase, before a rule
+    /// has been selected.
     pub fn egress_targets<'p>(
         &'p self,
         source: &str,
@@ -315,7 +315,8 @@ impl Policy {
     ) -> impl Iterator<Item = (&'p str, &'p EgressTarget)> {
         let rules = self.loaded.data.targets.get(source).into_iter().flatten();
         rules.flat_map(move |(rule, targets)| {
-            targets.iter().filter(move |target| target.covers(host, port)).map(move |target| (rule.as_str(), target))
+            let matching = targets.iter().filter(move |target| !target.is_udp() && target.covers(host, port));
+            matching.map(move |target| (rule.as_str(), target))
         })
     }
 

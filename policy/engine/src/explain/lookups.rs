@@ -43,16 +43,23 @@ fn add_egress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut Looku
     let (host, port) = (input.dest_host().unwrap_or_default(), input.dest_port());
     let address: Option<IpAddr> = host.parse().ok();
     let in_range = |range: &IpNet| address.is_some_and(|address| range.contains(&address));
-    for (key, rules) in &egress.exact {
-        add_lookup(lookups, rules, input, check(key.clone(), *key == actual));
-    }
-    for entry in &egress.suffix {
-        let ok = Some(entry.port) == port && host.ends_with(&entry.suffix);
-        add_lookup(lookups, &entry.rules, input, check(format!("*{}:{}", entry.suffix, entry.port), ok));
-    }
-    for entry in &egress.cidr {
-        let expected = format!("an address in {}, port {}", entry.cidr, entry.port);
-        add_lookup(lookups, &entry.rules, input, check(expected, in_range(&entry.cidr) && Some(entry.port) == port));
+    for (table, is_udp) in egress.tables() {
+        let protocol = if is_udp { "/udp" } else { "" };
+        let is_same_port = |granted: Option<u16>| granted == port && is_udp == input.is_udp();
+        for (key, rules) in &table.exact {
+            let Some((name, granted)) = key.rsplit_once(':') else { continue };
+            let ok = name == host && (input.is_lookup() || is_same_port(granted.parse().ok()));
+            add_lookup(lookups, rules, input, check(format!("{key}{protocol}"), ok));
+        }
+        for entry in &table.suffix {
+            let ok = host.ends_with(&entry.suffix) && (input.is_lookup() || is_same_port(Some(entry.port)));
+            add_lookup(lookups, &entry.rules, input, check(format!("*{}:{}{protocol}", entry.suffix, entry.port), ok));
+        }
+        for entry in &table.cidr {
+            let expected = format!("an address in {}, port {}{protocol}", entry.cidr, entry.port);
+            let ok = in_range(&entry.cidr) && is_same_port(Some(entry.port));
+            add_lookup(lookups, &entry.rules, input, check(expected, ok));
+        }
     }
     for entry in &egress.icmp {
         add_lookup(lookups, &entry.rules, input, check(format!("an address in {}", entry.cidr), in_range(&entry.cidr)));

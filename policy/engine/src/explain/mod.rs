@@ -1,11 +1,14 @@
 //! Explains a decision by listing, for each rule of the workload, which checks passed or failed.
 
+mod forecast;
+pub(crate) mod hints;
 mod lookups;
 
 use std::fmt;
 
 use serde::Serialize;
 
+pub use self::forecast::{Forecast, ForecastVerdict, forecast, recorded_address};
 use self::lookups::RuleLookups;
 pub use crate::condition::Check;
 use crate::condition::{self, ConditionScope};
@@ -34,7 +37,7 @@ pub struct Explanation {
     pub rules: Vec<RuleEvaluation>,
     /// Number of rules dropped to limit the output.
     pub omitted: usize,
-    /// Human-readable advice on how to allow the input. Empty if it was allowed.
+    /// Human-readable advice on how to allow the input. For an allowed one, any caveats.
     pub hint: String,
 }
 
@@ -65,11 +68,10 @@ pub fn explain(policy: &Policy, input: &Input) -> Explanation {
     rules.sort_by_key(|rule| (!rule.candidate, rule.rank));
     let omitted = rules.len().saturating_sub(MAX_RULES);
     rules.truncate(MAX_RULES);
-    let hint = if decision.allow {
-        String::new()
-    } else {
-        missing_feature_hint(&rules).unwrap_or_else(|| denial_hint(data, input, &decision))
-    };
+    let remedy =
+        (!decision.allow).then(|| missing_feature_hint(&rules).unwrap_or_else(|| denial_hint(data, input, &decision)));
+    let hints: Vec<_> = remedy.into_iter().chain(hints::caveats(policy, input, &candidates, &decision)).collect();
+    let hint = hints.join("; ");
     let (revision, serial) = (policy.revision().to_owned(), policy.serial());
     Explanation { input: input.clone(), revision, serial, decision, rules, omitted, hint }
 }
@@ -144,7 +146,8 @@ fn missing_feature_hint(rules: &[RuleEvaluation]) -> Option<String> {
 
 fn format_destination(input: &Input) -> String {
     let host = input.dest_host().unwrap_or("(none)");
-    input.dest_port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"))
+    let protocol = if input.is_udp() { "/udp" } else { "" };
+    input.dest_port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}{protocol}"))
 }
 
 fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
@@ -197,6 +200,7 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
         (Reason::BadPath, _) => {
             "the path is not canonical; a rule for an object store needs `literal_paths: true`".to_owned()
         }
+        (Reason::NeedsOpaqueGrant, Direction::Egress) => hints::TLS_HINT.to_owned(),
         (Reason::NeedsOpaqueGrant, _) => "an opaque stream needs a rule for this pair without an http block".to_owned(),
         _ => String::new(),
     }

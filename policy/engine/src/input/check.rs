@@ -39,6 +39,9 @@ pub enum InputError {
     /// The destination of an ICMP message is not an IP literal.
     #[error("dest_host of an ICMP message is not an IP address")]
     IcmpAddress,
+    /// `protocol` has an unknown value.
+    #[error("protocol is neither udp nor dns; omit it for TCP")]
+    Protocol,
     /// `peer` is not a canonical SPIFFE ID.
     #[error("peer: {0}")]
     Peer(nova_proto::ids::InvalidIdError),
@@ -54,7 +57,11 @@ impl TryFrom<Fields> for Input {
     type Error = InputError;
 
     fn try_from(fields: Fields) -> Result<Self, InputError> {
-        let Self(mut fields) = Self(fields).check_field_presence()?;
+        let input = Self(fields);
+        if input.0.protocol.is_some() && !input.is_udp() && !input.is_lookup() {
+            return Err(InputError::Protocol);
+        }
+        let Self(mut fields) = input.check_field_presence()?;
         if fields.icmp.is_some() && fields.dest_host.as_ref().is_none_or(|host| host.address().is_none()) {
             return Err(InputError::IcmpAddress);
         }
@@ -91,7 +98,8 @@ impl Input {
         let has_external_ca = !egress && self.peer_ca().is_some_and(|ca| !is_local_ca(ca));
         let is_permitted = |name| match name {
             "source" | "dest_host" => egress,
-            "dest_port" => egress && !icmp,
+            "dest_port" => egress && !icmp && !self.is_lookup(),
+            "protocol" => egress && !icmp && !request,
             "icmp" => egress && !request,
             "target" | "port" | "src_ip" | "peer" | "peer_ca" => !egress,
             "peer_dns" | "peer_cn" => has_external_ca,

@@ -25,6 +25,11 @@ use crate::path::{AlternatePaths, CanonicalPath};
 /// The `peer_ca` value for peers verified by the node's own trust bundle. External CAs may not use this name.
 pub const LOCAL_CA: &str = "spiffe";
 
+/// The `protocol` of a UDP flow. Inputs for TCP have no `protocol`.
+const UDP: &str = "udp";
+/// The `protocol` of a DNS lookup.
+const DNS: &str = "dns";
+
 /// Returns whether `name` denotes the local CA: [`LOCAL_CA`] or empty.
 pub(crate) fn is_local_ca(name: &str) -> bool {
     name.is_empty() || name == LOCAL_CA
@@ -123,6 +128,8 @@ struct Fields {
     #[serde(skip_serializing_if = "Option::is_none")]
     icmp: Option<Arc<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    protocol: Option<Arc<str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     method: Option<Arc<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     method_override: Option<Arc<str>>,
@@ -214,6 +221,21 @@ impl Input {
             dest_host: Some(Host::from(address)),
             icmp: Some(kind.into()),
             ..Fields::empty(Direction::Egress, Phase::Opaque)
+        })
+    }
+
+    /// Creates an input for a UDP flow from `source` to `host` and `port`.
+    pub fn egress_udp(source: impl Into<Arc<str>>, host: &Host, port: u16) -> Self {
+        Self::egress_opaque(source, host, port).modify(|fields| fields.protocol = Some(UDP.into()))
+    }
+
+    /// Creates an input for a lookup of the SRV or TXT records of `host`, which every rule that names it allows.
+    pub fn egress_lookup(source: impl Into<Arc<str>>, host: &Host) -> Self {
+        Self(Fields {
+            source: Some(source.into()),
+            dest_host: Some(host.clone()),
+            protocol: Some(DNS.into()),
+            ..Fields::empty(Direction::Egress, Phase::Connect)
         })
     }
 
@@ -325,7 +347,7 @@ impl Input {
     }
 
     /// JSON names of the string fields, in the order of [`Input::string_fields`].
-    pub(crate) const STRING_FIELDS: [&'static str; 13] = [
+    pub(crate) const STRING_FIELDS: [&'static str; 14] = [
         "source",
         "target",
         "port",
@@ -335,6 +357,7 @@ impl Input {
         "src_ip",
         "dest_host",
         "icmp",
+        "protocol",
         "method",
         "method_override",
         "path",
@@ -342,7 +365,7 @@ impl Input {
     ];
 
     /// Returns the string fields. See [`Input::dest_port`] and [`Input::structured_fields`] for the rest.
-    pub(crate) fn string_fields(&self) -> [Option<&Arc<str>>; 13] {
+    pub(crate) fn string_fields(&self) -> [Option<&Arc<str>>; 14] {
         [
             self.0.source.as_ref(),
             self.0.target.as_ref(),
@@ -353,6 +376,7 @@ impl Input {
             self.0.src_ip.as_ref(),
             self.0.dest_host.as_ref().map(Host::as_arc_str),
             self.0.icmp.as_ref(),
+            self.0.protocol.as_ref(),
             self.0.method.as_ref(),
             self.0.method_override.as_ref(),
             self.0.path.as_ref(),
@@ -406,6 +430,16 @@ impl Input {
     /// Returns the ICMP message type.
     pub fn icmp(&self) -> Option<&str> {
         self.0.icmp.as_deref()
+    }
+
+    /// Returns whether this is the input of a UDP flow.
+    pub fn is_udp(&self) -> bool {
+        self.0.protocol.as_deref() == Some(UDP)
+    }
+
+    /// Returns whether this is the input of a DNS lookup.
+    pub fn is_lookup(&self) -> bool {
+        self.0.protocol.as_deref() == Some(DNS)
     }
 
     /// Returns the protocol that the request asks to upgrade to.
@@ -476,6 +510,7 @@ impl Fields {
             dest_host: None,
             dest_port: None,
             icmp: None,
+            protocol: None,
             method: None,
             method_override: None,
             path: None,

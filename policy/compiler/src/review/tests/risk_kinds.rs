@@ -45,6 +45,11 @@ fn x_to(host: &str, extra: &str) -> String {
     format!("{{id: new, tenant: t, from: {{workload: x}}, to: {{external: {host}, port: 443}}{extra}}}")
 }
 
+/// Returns the base bundle with a UDP rule from `x`.
+fn udp_to(host: &str, port: u16) -> BundleSpec {
+    with_rule(&x_to(host, "").replace("443", &format!("{port}, protocol: udp")))
+}
+
 /// Returns the base bundle with `extra` appended to the external rule, after its `http` block.
 fn with_rule_options(extra: &str) -> BundleSpec {
     edit("paths: [/status]}", &format!("paths: [/status]}}{extra}"))
@@ -328,6 +333,21 @@ fn workloads_and_callers() -> Vec<Case> {
             edit("10.64.0.0/16", "10.0.0.0/8"),
             edit("10.64.0.0/16", "10.64.3.0/24"),
         )
+        .in_use(""),
+        // The live bundle allows TCP to this host and port.
+        case(
+            RiskKind::NewUdpPeer,
+            "an explicit protocol",
+            udp_to("api.example.com", 443),
+            with_host_options(", protocol: tcp"),
+        ),
+        case(
+            RiskKind::DirectDns,
+            "a host under a wildcard",
+            udp_to("ns.example.org", 53),
+            udp_to("ns.example.org", 53),
+        )
+        .with_near_miss_live(udp_to("'*.example.org'", 53))
         .in_use(""),
         case(RiskKind::WiderRange, "a narrower condition", unchanged(), with_source_cidr("10.64.3.0/24"))
             .with_live(with_source_cidr("10.64.0.0/16")),

@@ -1,0 +1,65 @@
+//! Hints that depend on the other rules for the same destination.
+
+use crate::condition::RuleEntry;
+use crate::data::{EgressTarget, UpstreamTls};
+use crate::decision::{Decision, DecisionReason};
+use crate::engine::Policy;
+use crate::input::Input;
+
+/// Advice for an app whose TLS is refused because all rules of the pair inspect requests.
+pub(super) const TLS_HINT: &str = "if the app calls https://, set `tls: intercept` on the rules for this pair, which \
+    keeps their methods and paths in force; only a protocol other than HTTP needs a rule without an http block";
+
+/// Returns the TCP targets of all rules for the input's destination.
+pub(crate) fn targets<'a>(policy: &'a Policy, input: &'a Input) -> impl Iterator<Item = &'a EgressTarget> {
+    let destination = input.host().zip(input.dest_port()).filter(|_| !input.is_udp()).into_iter();
+    destination.flat_map(|(host, port)| policy.egress_targets(input.workload(), host, port)).map(|(_, target)| target)
+}
+
+pub(crate) fn intercepts(policy: &Policy, input: &Input) -> bool {
+    targets(policy, input).any(EgressTarget::intercepts)
+}
+
+/// Returns caveats for a request to an external host. Rules do not inherit from each other, so one that is added for
+/// another path can lack settings that the call needs.
+pub(super) fn caveats(policy: &Policy, input: &Input, candidates: &[&RuleEntry], decision: &Decision) -> Vec<String> {
+    let Some((host, port)) = input.host().zip(input.dest_port()).filter(|_| input.method().is_some()) else {
+        return Vec::new();
+    };
+    let target_of = |rule: &RuleEntry| policy.egress_target(input.workload(), &rule.id, host, port);
+    let deciding = candidates.iter().find(|rule| *rule.id == *decision.rule_id);
+    let own = deciding.map(|rule| settings(rule, target_of(rule))).unwrap_or_default();
+    let mut caveats = Vec::new();
+    let missing = candidates.iter().find_map(|rule| {
+        let mut settings = settings(rule, target_of(rule));
+        settings.retain(|setting| !own.contains(setting));
+        (!settings.is_empty()).then(|| (&rule.id, settings.join(", ")))
+    });
+    match (missing, deciding) {
+        (Some((other, settings)), Some(rule)) => {
+            caveats.push(format!("rule {} lacks {settings}, which rule {other} has for this host", rule.id));
+        }
+        (Some((other, settings)), None) if decision.reason == DecisionReason::L7Mismatch => {
+            caveats.push(format!("add it to rule {other}, or repeat that rule's {settings} in a new one"));
+        }
+        _ => {}
+    }
+    let target = deciding.and_then(|rule| target_of(rule).filter(|_| !rule.l4));
+    if matches!(target, Some(EgressTarget::External { tls: UpstreamTls::Originate, intercept: false, .. })) {
+        caveats.push("the app must call http://; for https://, set `tls: intercept`".to_owned());
+    }
+    caveats
+}
+
+/// Lists the keys of a rule that a request to its host may depend on.
+fn settings(rule: &RuleEntry, target: Option<&EgressTarget>) -> Vec<String> {
+    let Some(EgressTarget::External { addresses, ca, intercept, .. }) = target else { return Vec::new() };
+    let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+    let settings = [
+        (!rule.credential.is_empty()).then(|| format!("`credential: {}`", rule.credential)),
+        (!addresses.is_empty()).then(|| format!("`addresses: [{}]`", addresses.join(", "))),
+        ca.as_ref().map(|ca| format!("`ca: {ca}`")),
+        intercept.then(|| "`tls: intercept`".to_owned()),
+    ];
+    settings.into_iter().flatten().collect()
+}
