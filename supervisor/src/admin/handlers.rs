@@ -23,6 +23,7 @@ pub(super) fn handle(state: &AdminState, request: Request) -> Result<Value, Admi
         Request::Connections => to_json(&connections(state)),
         Request::Policy => to_json(&state.feed.status(SystemTime::now())),
         Request::Ready => to_json(&ready(state)),
+        Request::FlushAudit => to_json(&(state.audit.upgrade().and_then(|audit| audit.flush()) == Some(0))),
         Request::Metrics => to_json(&state.components.collect_metrics()),
         Request::Explain { input } => to_json(&replay::explain(state, input)?),
         Request::ExplainPair { pair, revision } => to_json(&replay::explain_pair(state, &pair, revision.as_deref())?),

@@ -10,11 +10,12 @@ mod view;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use nova_daemon::admin::{self, AdminSocket};
 use nova_daemon::component::ComponentRegistry;
 
+use crate::audit::AuditSink;
 use crate::conn::ConnectionRegistry;
 use crate::credentials::Credentials;
 use crate::endpoint::table::EndpointTable;
@@ -38,6 +39,7 @@ pub struct AdminState {
     pub feed: Arc<BundleFeed>,
     /// The audit log that `replay` searches.
     pub audit_file: PathBuf,
+    pub audit: Weak<AuditSink>,
     pub connections: Arc<ConnectionRegistry>,
     /// The sockets of apps that run on the node.
     pub sockets: Arc<AppSockets>,

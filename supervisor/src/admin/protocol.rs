@@ -17,6 +17,8 @@ pub enum Request {
     Policy,
     /// Reports whether the node can serve.
     Ready,
+    /// Waits until every denial and failure so far is in the audit log, and returns whether that succeeded.
+    FlushAudit,
     /// Returns all counters and gauges.
     Metrics,
     /// Evaluates an input against the active policy, and reports which check of which rule failed.
@@ -177,7 +179,7 @@ pub struct CheckView {
 pub struct DecisionView {
     /// The policy revision that made the decision.
     pub revision: String,
-    /// `allow`, `deny` or `would_deny`.
+    /// `allow`, `deny` or `would_deny`. In [`ReplayView::now`], `unknown` if the policy does not determine the outcome.
     pub verdict: String,
     pub reason: String,
     /// ID of the deciding rule. Empty if there is none.
@@ -195,7 +197,7 @@ pub struct ExplanationView {
     pub rules: Vec<RuleView>,
     /// Number of rules omitted to limit the response size.
     pub omitted: usize,
-    /// A change that would allow the input. Empty if it was allowed.
+    /// A change that would allow the input. For an allowed one, any caveats.
     pub hint: String,
 }
 
@@ -236,7 +238,7 @@ pub struct ReplayView {
     pub input: Value,
     /// The decision under the original revision. `None` if the node no longer has it; see `notes`.
     pub then: Option<ExplanationView>,
-    /// The decision under the active revision. `None` if no policy is active.
+    /// The expected outcome under the active revision. `None` if no policy is active.
     pub now: Option<ExplanationView>,
     /// Caveats for interpreting the result.
     pub notes: Vec<String>,

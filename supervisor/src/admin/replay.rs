@@ -78,7 +78,7 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
     let mut notes = Vec::new();
     let then = recorded_policy(state, &recorded.revision, &mut notes).map(|policy| view::explanation(&policy, &input));
     let current_input = attach_features(input.clone(), &state.capabilities);
-    let now = state.policy.load().map(|policy| view::effective_explanation(state, &policy, &current_input));
+    let now = state.policy.load().map(|policy| view::repeated(state, &policy, &current_input, &record));
     if now.is_none() {
         notes.push("no policy is active now, so everything is denied; publish a bundle for this node".to_owned());
     }

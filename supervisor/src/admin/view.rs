@@ -2,7 +2,7 @@
 
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
-use nova_engine::explain::{self, Check, RuleEvaluation};
+use nova_engine::explain::{self, Check, Forecast, RuleEvaluation};
 use nova_engine::input::Input;
 use serde_json::Value;
 
@@ -55,6 +55,21 @@ pub(super) fn effective_explanation(state: &AdminState, policy: &Policy, input: 
     let hint = remedy.map_or(explained.hint, |remedy| {
         format!("rule {} injects credential {}: {remedy}", decision.rule, decision.credential)
     });
+    ExplanationView { decision, hint, ..explained }
+}
+
+/// Like [`effective_explanation`], but also considers whatever stopped the recorded attempt.
+pub(super) fn repeated(state: &AdminState, policy: &Policy, input: &Input, record: &Value) -> ExplanationView {
+    let explained = effective_explanation(state, policy, input);
+    // The node's current credentials have just been checked, which supersedes the record.
+    let rechecked = ["credential_pod", "credential_missing", "credential_stale", "credential_host"];
+    let is_credential_problem = explained.decision.reason.starts_with("credential_")
+        || rechecked.iter().any(|detail| record["detail"] == *detail);
+    let Forecast { verdict, reason, hint, .. } = explain::forecast(policy, input, record);
+    if is_credential_problem || reason == explained.decision.reason || explained.decision.reason == "engine_error" {
+        return explained;
+    }
+    let decision = DecisionView { verdict: <&str>::from(verdict).to_owned(), reason, ..explained.decision };
     ExplanationView { decision, hint, ..explained }
 }
 

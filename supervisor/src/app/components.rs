@@ -15,6 +15,7 @@ use crate::audit::AuditSink;
 use crate::config::{Config, Mode};
 use crate::endpoint::table::EndpointTable;
 use crate::identity::IdentityConfig;
+use crate::net::addressing::Addressing;
 use crate::proxy::accept::Workers;
 use crate::tls::web_roots_warning;
 
@@ -27,7 +28,9 @@ pub(super) fn all(
     let mut components: Vec<Arc<dyn Component>> = running.into_iter().collect();
     components.push(Arc::clone(&shared.audit) as _);
     components.push(Arc::new(ConfigWarnings::from_config(config)));
-    components.push(Arc::new(TcpMigrationCheck));
+    if shared.addressing == Addressing::Routed {
+        components.push(Arc::new(TcpMigrationCheck));
+    }
     components.push(Arc::new(TrafficMetrics { audit: Arc::clone(&shared.audit), endpoints: endpoints() }));
     components.push(Arc::new(AppSocketMonitor { sockets: Arc::clone(&shared.links.sockets), endpoints: endpoints() }));
     components.extend(inputs.components());
@@ -108,7 +111,8 @@ impl ConfigWarnings {
         let ranges = &config.lab_destinations;
         let lab =
             (!ranges.is_empty()).then(|| format!("[lab] allow_destinations exempts {ranges:?} from the address guard"));
-        let has_resolver = !config.resolver.servers.is_empty() || !config.resolver.hosts.is_empty();
+        let resolver = &config.resolver;
+        let has_resolver = !resolver.servers.is_empty() || !resolver.hosts.is_empty() || resolver.hosts_file.is_some();
         let no_resolver = (!has_resolver).then(|| {
             "[resolver] has neither servers nor hosts: only workloads on this node resolve, and other names \
              fail with 502"

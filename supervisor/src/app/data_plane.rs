@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -25,6 +26,7 @@ use crate::credentials::Credentials;
 use crate::dial;
 use crate::endpoint::Endpoint;
 use crate::endpoint::port::{PortStage, is_incompatible_replacement};
+use crate::net::addressing::Addressing;
 use crate::net::guest::{AppConnector, HealthError};
 use crate::net::listen;
 use crate::net::pair::InstancePair;
@@ -46,6 +48,7 @@ pub(super) struct NodeDataPlane {
     remote_credentials: Option<Arc<Credentials>>,
     links: AppConnector,
     certificates: Arc<Certificates>,
+    addressing: Addressing,
     host_port: u32,
     pair: InstancePair,
     runtime: tokio::runtime::Handle,
@@ -67,6 +70,7 @@ impl NodeDataPlane {
                 .then(|| Arc::clone(&shared.inputs.credentials)),
             links: shared.links.clone(),
             certificates: Arc::clone(&shared.inputs.certificates),
+            addressing: shared.addressing,
             host_port: config.guests.host_port,
             pair,
             runtime: tokio::runtime::Handle::current(),
@@ -149,6 +153,12 @@ impl DataPlane for NodeDataPlane {
             return Err(io::Error::other(format!("supervisor.toml has no [[certificates]] entry named {name:?}")));
         }
         let spec = endpoint.spec();
+        if let Some(addr) = port.listen.or_else(|| self.addressing.to_loopback(SocketAddr::new(spec.ip, port.port))) {
+            // The threads share one socket. With `SO_REUSEPORT`, any process of this user could join it unnoticed.
+            let with_addr = |error: io::Error| io::Error::new(error.kind(), format!("{addr}: {error}"));
+            let socket = listen::bind_exclusive(addr).map_err(with_addr)?;
+            return (0..self.workers.count()).map(|_| Ok(socket.try_clone()?.into())).collect();
+        }
         let bind_per_thread = |ip| (0..self.workers.count()).map(move |_| Ok(listen::bind(ip, port.port)?.into()));
         spec.ips().flat_map(bind_per_thread).collect()
     }
@@ -197,6 +207,12 @@ impl DataPlane for NodeDataPlane {
     fn check_health(&self, endpoint: &Arc<Endpoint>, port: &Port) -> BoxFuture<'static, Result<(), HealthError>> {
         let (links, spec, port) = (self.links.clone(), endpoint.spec(), port.clone());
         async move { dial::check_health(&links, &spec, &port, HEALTH_CHECK_TIMEOUT).await }.boxed()
+    }
+
+    fn is_connected(&self, endpoint: &Arc<Endpoint>) -> BoxFuture<'static, bool> {
+        let (links, spec, has_connected) =
+            (self.links.clone(), endpoint.spec(), endpoint.first_contact.has_connected());
+        async move { has_connected || links.is_relay_listening(&spec).await }.boxed()
     }
 
     fn is_gone(&self, endpoint: &Arc<Endpoint>) -> BoxFuture<'static, bool> {

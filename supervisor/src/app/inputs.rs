@@ -14,6 +14,7 @@ use crate::credentials::Credentials;
 use crate::dial::ParentProxies;
 use crate::identity::{DevCa, IdentityError, IdentitySource, PodCaIssuer};
 use crate::jwt::{JwksError, RefreshTiming, TokenIssuers};
+use crate::net::hosts::StaticHosts;
 use crate::net::ssrf_guard::AddressGuard;
 use crate::tls::Certificates;
 
@@ -26,6 +27,7 @@ pub(super) struct Inputs {
     pub(super) pod_cas: Arc<PodCaIssuer>,
     pub(super) credentials: Arc<Credentials>,
     pub(super) parents: Arc<ParentProxies>,
+    pub(super) hosts: Arc<StaticHosts>,
 }
 
 /// An error in the input that a configuration section names.
@@ -58,6 +60,7 @@ impl Inputs {
         let pod_cas = diagnostics.record("[interception]", open_pod_cas(&config.interception));
         let credentials = diagnostics.record("[credentials]", Credentials::open(config.credentials.as_ref()));
         let parents = diagnostics.record("[[proxies]]", ParentProxies::open(&config.egress));
+        let hosts = diagnostics.record("[resolver] hosts_file", StaticHosts::open(&config.resolver));
         let assemble = || {
             Some(Self {
                 identity: identity?,
@@ -67,6 +70,7 @@ impl Inputs {
                 pod_cas: pod_cas?.into(),
                 credentials: credentials?.into(),
                 parents: parents?.into(),
+                hosts: hosts?.into(),
             })
         };
         assemble().ok_or(diagnostics.0)
@@ -75,7 +79,7 @@ impl Inputs {
     /// Returns the inputs that watch files or produce warnings.
     pub(super) fn components(&self) -> Vec<Arc<dyn Component>> {
         let mut components: Vec<Arc<dyn Component>> =
-            vec![Arc::clone(&self.trust) as _, Arc::clone(&self.credentials) as _];
+            vec![Arc::clone(&self.trust) as _, Arc::clone(&self.credentials) as _, Arc::clone(&self.hosts) as _];
         components.extend(self.certificates.iter().map(|certificate| Arc::clone(certificate) as _));
         components.extend(self.tokens.iter().map(|issuer| Arc::clone(issuer) as _));
         components.extend(self.parents.iter().map(|parent| Arc::clone(parent) as _));

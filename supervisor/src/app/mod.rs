@@ -224,7 +224,7 @@ fn setup_routes(config: &Config) -> Result<Routes, AppError> {
             ensure_forwarding_disabled()?;
             Routes::External
         }
-        RouteConfig::None => Routes::None,
+        RouteConfig::Loopback { .. } | RouteConfig::None => Routes::None,
     })
 }
 
@@ -305,6 +305,7 @@ fn start_control(
         routes,
         policy: Arc::clone(&shared.policy) as Arc<dyn PolicyView>,
         sockets: Arc::clone(&shared.links.sockets),
+        addressing: shared.addressing,
         table: Arc::clone(&shared.endpoints),
         pair: pair.clone(),
         timing,
@@ -358,6 +359,7 @@ fn build_admin_state(
         policy: Arc::clone(&shared.policy),
         feed,
         audit_file: config.audit.file.clone(),
+        audit: Arc::downgrade(&shared.audit),
         connections: Arc::clone(&shared.registry),
         sockets: Arc::clone(&shared.links.sockets),
         credentials: Arc::clone(&shared.inputs.credentials),

@@ -16,6 +16,7 @@ use crate::control::delivery;
 use crate::control::file::FileSource;
 use crate::control::update::{EndpointResult, Update};
 use crate::identity::{DevCa, IdentityConfig, IdentityRequest, SvidState};
+use crate::net::addressing::Addressing;
 use crate::net::apps::AppSockets;
 use crate::net::routes::{ensure_forwarding_disabled, ensure_isolated_namespace};
 use crate::net::run_dir::RunDir;
@@ -68,7 +69,7 @@ pub fn check_network_namespace(config: &Config) -> Result<(), SectionError> {
     let result = match &config.routes {
         RouteConfig::Managed { .. } => ensure_isolated_namespace().and_then(|()| ensure_forwarding_disabled()),
         RouteConfig::External => ensure_forwarding_disabled(),
-        RouteConfig::None => Ok(()),
+        RouteConfig::Loopback { .. } | RouteConfig::None => Ok(()),
     };
     result.map_err(|error| SectionError { section: "[routes]", error: error.into() })
 }
@@ -81,7 +82,8 @@ pub fn unserved_endpoints(config: &Config) -> Vec<String> {
     let Ok(Update::Snapshot { rows, .. }) = endpoints_file(config, path).load() else { return Vec::new() };
     let Ok(inputs) = Inputs::open(config, DevCa::generate) else { return Vec::new() };
     let sockets = AppSockets::new(config.sockets.clone());
-    let unserved_reason = |row: EndpointResult| match delivery::check(row, &sockets) {
+    let addressing = Addressing::from_config(&config.routes);
+    let unserved_reason = |row: EndpointResult| match delivery::check(row, &sockets, addressing) {
         Err(rejection) => Some(rejection.to_string()),
         Ok(endpoint) => missing_svid(&inputs, &endpoint),
     };
@@ -95,7 +97,9 @@ pub fn unserved_placements(config: &Config, file: &Path, table: &Table) -> Vec<S
         let no_socket = config.sockets.is_none() && uses_node_socket(placement);
         let no_socket =
             no_socket.then(|| format!("endpoint {}: {}", placement.endpoint.workload.id, delivery::SOCKETS_DISABLED));
-        let problems = missing_svid(&inputs, &placement.endpoint).into_iter().chain(no_socket);
+        let bad_address = delivery::address_error(&placement.endpoint, Addressing::from_config(&config.routes));
+        let bad_address = bad_address.map(|(_, error)| format!("endpoint {}: {error}", placement.endpoint.workload.id));
+        let problems = missing_svid(&inputs, &placement.endpoint).into_iter().chain(no_socket).chain(bad_address);
         problems.map(|problem| format!("{}:{}: {problem}", file.display(), placement.position.line)).collect::<Vec<_>>()
     };
     table.endpoints.iter().filter(|placement| is_assigned_here(config, placement)).flat_map(unserved_reasons).collect()

@@ -21,6 +21,7 @@ use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Admission, Endpoint};
 use crate::limits::budget::ConnectionBudget;
 use crate::limits::memory;
+use crate::net::addressing::Addressing;
 use crate::net::apps::AppSockets;
 use crate::net::dns::Resolver;
 use crate::net::guest::AppConnector;
@@ -41,6 +42,7 @@ pub(super) struct SharedState {
     pub(super) registry: Arc<ConnectionRegistry>,
     pub(super) inputs: Inputs,
     pub(super) links: AppConnector,
+    pub(super) addressing: Addressing,
     verifier: Arc<PeerVerifier>,
     guard: AddressGuard,
     resolver: ResolverConfig,
@@ -57,6 +59,7 @@ impl SharedState {
     ) -> Result<Self, AppError> {
         let audit = AuditSink::open(&config.audit, &config.node)
             .map_err(|source| AppError::Audit { path: config.audit.file.clone(), source })?;
+        let addressing = Addressing::from_config(&config.routes);
         Ok(Self {
             endpoints: Arc::new(EndpointTable::with_budget(budget)),
             policy: Arc::default(),
@@ -69,7 +72,9 @@ impl SharedState {
                 guest_port: config.guests.guest_port,
                 sockets: Arc::new(AppSockets::new(config.sockets.clone())),
             },
-            guard: AddressGuard::new(config.lab_destinations.clone(), config.resolver.nat64.clone()),
+            addressing,
+            guard: AddressGuard::new(config.lab_destinations.clone(), config.resolver.nat64.clone())
+                .with_nominal_subnet(addressing.nominal_subnet()),
             resolver: config.resolver.clone(),
             versions: if config.egress.tls12 { TlsVersions::Tls12And13 } else { TlsVersions::Tls13 },
             presence_tx,
@@ -97,8 +102,9 @@ impl WorkerService {
             parents: inputs.parents,
             trust: Arc::clone(inputs.trust.cell()),
             versions: shared.versions,
+            addressing: shared.addressing,
             guard: shared.guard,
-            resolver: Resolver::new(&shared.resolver)?,
+            resolver: Resolver::new(&shared.resolver, inputs.hosts)?,
         };
         let dialer = Rc::new(Dialer::new(endpoints, shared.links, egress_config));
         let context =

@@ -127,8 +127,8 @@ impl Totals {
 fn metric_family(kind: RecordKind) -> Option<(&'static str, &'static str)> {
     match kind {
         RecordKind::Connection => Some(("nova_connections_total", "Completed connections.")),
-        RecordKind::Request => Some(("nova_requests_total", "Completed HTTP requests and pings.")),
-        RecordKind::Close => Some(("nova_streams_total", "Completed byte streams.")),
+        RecordKind::Request => Some(("nova_requests_total", "Completed HTTP requests, pings and DNS lookups.")),
+        RecordKind::Close => Some(("nova_streams_total", "Completed byte streams and UDP flows.")),
         // These records do not complete anything that this process served.
         RecordKind::Open | RecordKind::Lost | RecordKind::Summary => None,
     }

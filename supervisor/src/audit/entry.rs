@@ -100,6 +100,10 @@ impl Entry {
         }
     }
 
+    pub(crate) fn set_query(&mut self, query: String) {
+        self.event.query = query;
+    }
+
     pub(crate) fn set_request(&mut self, method: &str, path: &str) {
         method.clone_into(&mut self.event.method);
         path.clone_into(&mut self.event.path);
@@ -192,7 +196,7 @@ impl Entry {
     }
 
     fn write(&self, immediate: bool) {
-        self.sink.write(&self.event, immediate || self.event.verdict == Verdict::Deny);
+        self.sink.write(&self.event, immediate || matches!(self.event.verdict, Verdict::Deny | Verdict::Error));
     }
 }
 

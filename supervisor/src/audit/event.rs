@@ -85,6 +85,8 @@ pub struct AuditEvent {
     pub peer_ca: String,
     pub src: Option<SocketAddr>,
     pub dest: Dest,
+    /// The type and name of a DNS query, such as `SRV _ldap._tcp.example.com`.
+    pub query: String,
     pub method: String,
     /// Canonical path, without the query. Empty if the path could not be parsed.
     pub path: String,
@@ -140,6 +142,7 @@ impl AuditEvent {
             peer_ca: String::new(),
             src: None,
             dest: Dest::default(),
+            query: String::new(),
             method: String::new(),
             path: String::new(),
             rule: Arc::default(),
@@ -179,8 +182,9 @@ impl AuditEvent {
     }
 
     fn path_or_unparsed(&self) -> &str {
-        let is_ping = self.input.as_ref().is_some_and(|input| input.icmp().is_some());
-        let expects_path = (self.kind == RecordKind::Request && !is_ping) || self.reason == Reason::Malformed;
+        let is_not_tcp = |input: &Input| input.icmp().is_some() || input.is_udp() || input.is_lookup();
+        let has_no_path = self.input.as_deref().is_some_and(is_not_tcp);
+        let expects_path = (self.kind == RecordKind::Request && !has_no_path) || self.reason == Reason::Malformed;
         if self.path.is_empty() && expects_path { UNPARSED } else { &self.path }
     }
 }
@@ -209,6 +213,7 @@ impl Serialize for AuditEvent {
         serialize_optional(&mut map, "dest_port", Some(self.dest.port).filter(|port| *port > 0))?;
         serialize_optional(&mut map, "dest_addr", self.dest.addr)?;
         serialize_non_empty(&mut map, "dest_canonical", &self.dest.canonical)?;
+        serialize_non_empty(&mut map, "query", &self.query)?;
         serialize_non_empty(&mut map, "method", &self.method)?;
         serialize_non_empty(&mut map, "path", self.path_or_unparsed())?;
         serialize_non_empty(&mut map, "rule", &self.rule)?;

@@ -1,9 +1,9 @@
 //! The audit log: one JSON record per connection and per decision, each written exactly once.
 //!
 //! A [`Record`] is opened when an operation starts, filled in by each stage, and written on drop, even if its task is
-//! cancelled or panics. Records pass through a per-thread buffer to the log writer. A denial is submitted immediately,
-//! and other records every [`FLUSH_INTERVAL`]. If the log cannot be written, [`AuditSink::is_writable`] returns false
-//! and new requests are denied.
+//! cancelled or panics. Records pass through a per-thread buffer to the log writer. Denials and errors are submitted
+//! immediately, and other records every [`FLUSH_INTERVAL`]. If the log cannot be written, [`AuditSink::is_writable`]
+//! returns false and new requests are denied.
 //!
 //! Submodules limit each endpoint's share of the disk, summarize floods of denials, count completed calls, close
 //! streams that a killed process left open, and mirror decisions in OPA's decision log format.

@@ -20,7 +20,7 @@ pub(crate) enum AuditCommand {
 pub(crate) struct VerifyArgs {
     /// Audit log files, oldest first
     ///
-    /// Accepts rotated files, and the logs of the syscall supervisor.
+    /// Accepts rotated files, also in gzip format, and the logs of the syscall supervisor.
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
     /// Final hash from an earlier run, which must still be in the log

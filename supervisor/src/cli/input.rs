@@ -13,8 +13,8 @@ const MAX_INPUT_BYTES: u64 = 64 * 1024;
 pub(crate) struct ExplainArgs {
     /// Call to explain, or "uds" followed by a pod
     ///
-    /// For example, "x -> service-a GET /v1/orders" or "x -> api.example.com:443".
-    #[arg(value_name = "PAIR", conflicts_with_all = ["input", "direction", "phase", "source", "target", "port", "peer", "peer_ca", "src_ip", "dest_host", "dest_port", "icmp", "method", "path"])]
+    /// For example, "x -> service-a GET /v1/orders", "x -> api.example.com:443" or "x -> GET https://example.com/a".
+    #[arg(value_name = "PAIR", conflicts_with_all = ["input", "direction", "phase", "source", "target", "port", "peer", "peer_ca", "src_ip", "dest_host", "dest_port", "icmp", "protocol", "method", "path"])]
     pub(super) pair: Option<String>,
     /// With "uds": UID of a pod whose app has a Unix socket on the node
     #[arg(value_name = "POD", requires = "pair", conflicts_with = "revision")]
@@ -23,7 +23,7 @@ pub(crate) struct ExplainArgs {
     #[arg(long, value_name = "REVISION", requires = "pair")]
     pub(super) revision: Option<String>,
     /// Complete input as JSON, or - to read it from standard input
-    #[arg(long, value_name = "JSON", conflicts_with_all = ["direction", "phase", "source", "target", "port", "peer", "peer_ca", "src_ip", "dest_host", "dest_port", "icmp", "method", "path"])]
+    #[arg(long, value_name = "JSON", conflicts_with_all = ["direction", "phase", "source", "target", "port", "peer", "peer_ca", "src_ip", "dest_host", "dest_port", "icmp", "protocol", "method", "path"])]
     input: Option<String>,
     /// Direction of the call, relative to the workload
     #[arg(long, value_enum, required_unless_present_any = ["input", "pair"])]
@@ -31,7 +31,7 @@ pub(crate) struct ExplainArgs {
     /// Decision phase
     ///
     /// connect checks whether the peers may connect at all, opaque covers uninspected bytes, and request covers one
-    /// HTTP request. Defaults to request with --method, opaque with --icmp, and connect otherwise.
+    /// HTTP request. Defaults to request with --method, opaque with --icmp or UDP, and connect otherwise.
     #[arg(long, value_enum)]
     phase: Option<Phase>,
     /// Egress: calling workload
@@ -46,6 +46,9 @@ pub(crate) struct ExplainArgs {
     /// Egress: ICMP message type (echo), instead of a port
     #[arg(long, value_name = "TYPE", conflicts_with = "dest_port")]
     icmp: Option<String>,
+    /// Egress: udp for a flow, or dns for an SRV or TXT lookup [default: TCP]
+    #[arg(long, value_parser = ["udp", "dns"], conflicts_with = "icmp")]
+    protocol: Option<String>,
     /// Ingress: target workload
     #[arg(long, value_name = "WORKLOAD")]
     target: Option<String>,
@@ -111,10 +114,11 @@ impl ExplainArgs {
 
     fn input_from_options(&self) -> Map<String, Value> {
         let is_request = self.method.is_some() || self.path.is_some();
-        let phase = self.phase.unwrap_or(match (is_request, &self.icmp) {
+        let is_opaque = self.icmp.is_some() || self.protocol.as_deref() == Some("udp");
+        let phase = self.phase.unwrap_or(match (is_request, is_opaque) {
             (true, _) => Phase::Request,
-            (false, Some(_)) => Phase::Opaque,
-            (false, None) => Phase::Connect,
+            (false, true) => Phase::Opaque,
+            (false, false) => Phase::Connect,
         });
         let default_ca = || self.peer.is_some().then(|| nova_engine::input::LOCAL_CA.to_owned());
         let fields = [
@@ -128,6 +132,7 @@ impl ExplainArgs {
             ("src_ip", self.src_ip.clone()),
             ("dest_host", self.dest_host.clone()),
             ("icmp", self.icmp.clone()),
+            ("protocol", self.protocol.clone()),
             ("method", self.method.clone()),
             ("path", self.path.clone()),
         ];

@@ -148,7 +148,7 @@ pub(super) fn replay(response: &Value) -> Rendered {
         Some(then) => {
             let (recorded, then) = (&view.recorded, format_verdict(&then.decision));
             cell(format!("then: {} ({})", recorded.verdict, recorded.reason))
-                + &format!("; policy verdict then: {then}; policy verdict now: {now}\n")
+                + &format!("; policy verdict then: {then}; now: {now}\n")
         }
     };
     let mut push_line = |line: &str| {
@@ -164,7 +164,7 @@ pub(super) fn replay(response: &Value) -> Rendered {
         _ => false,
     };
     for (when, explanation) in
-        [("original", view.then.as_ref()), ("current", view.now.as_ref().filter(|_| !same_revision))]
+        [("original", view.then.as_ref().filter(|_| !same_revision)), ("current", view.now.as_ref())]
     {
         if let Some(explanation) = explanation {
             let when = if same_revision { "original and current" } else { when };

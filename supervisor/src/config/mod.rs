@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ipnet::{IpNet, Ipv6Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use nova_daemon::config::{self, SandboxConfig};
 use nova_daemon::report::Report;
 use nova_proto::ids::WorkloadId;
@@ -256,16 +256,23 @@ pub enum RouteConfig {
         /// The node's delegated subnets, at most one per IP family.
         subnets: Vec<IpNet>,
     },
+    /// Workload addresses are nominal and mapped to loopback addresses. Other traffic uses the host's address.
+    Loopback {
+        /// The nominal addresses, a /24.
+        subnet: Ipv4Net,
+        /// The port of all mapped listeners.
+        port: u16,
+    },
     /// No routes are needed, because the addresses are already local (loopback).
     None,
 }
 
 impl RouteConfig {
-    /// Returns the subnets reserved for workloads, which are known only for managed routes.
+    /// Returns the subnets routed to workloads, which are known only for managed routes.
     pub fn subnets(&self) -> &[IpNet] {
         match self {
             Self::Managed { subnets } => subnets,
-            Self::External | Self::None => &[],
+            Self::External | Self::Loopback { .. } | Self::None => &[],
         }
     }
 }
@@ -273,11 +280,13 @@ impl RouteConfig {
 /// The `[resolver]` section.
 #[derive(Debug, Clone)]
 pub struct ResolverConfig {
-    /// DNS servers. If empty, only `hosts` is used.
+    /// DNS servers. If empty, only `hosts` and `hosts_file` are used.
     pub servers: Vec<SocketAddr>,
     /// Source address for queries.
     pub bind: Option<IpAddr>,
     pub hosts: Vec<(String, Vec<IpAddr>)>,
+    /// A watched file in hosts(5) format.
+    pub hosts_file: Option<PathBuf>,
     /// Timeout for one lookup.
     pub timeout: Duration,
     /// The network's /96 NAT64 prefixes, in addition to the well-known one (RFC 6052).

@@ -82,7 +82,7 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
     let (identity, trust) = parse_identity(document, context);
     let guests = parse_guests(document, context);
     let sockets = parse_sockets(document);
-    let routes = parse_routes(document);
+    let routes = parse_routes(document, context);
     let resolver = parse_resolver(document);
     let audit = parse_audit(document);
     let admin_socket = admin_socket(document);
@@ -241,26 +241,45 @@ fn parse_guests(document: &Document<'_>, context: NodeContext) -> Option<GuestCo
     Some(GuestConfig { root: root?, vsock, host_port, guest_port })
 }
 
-fn parse_routes(document: &Document<'_>) -> Option<RouteConfig> {
+fn parse_routes(document: &Document<'_>, context: NodeContext) -> Option<RouteConfig> {
     let mut section = document.optional_section("routes");
-    let modes = value::one_of(&["external", "managed", "none"]);
-    let mode = section.optional("mode", modes);
-    let routes = if mode == Some("managed") {
-        let subnets = section.required("subnet", value::subnets, "set the node's delegated subnet");
-        if subnets.as_ref().is_some_and(|subnets| subnets.iter().any(|subnet| subnet.network().is_loopback())) {
-            let remedy = "set the node's delegated subnet, or mode = \"none\" for addresses that are already local";
-            section.reject("subnet", "is the machine's own loopback network", remedy);
+    let mode = section.optional("mode", value::one_of(&["external", "managed", "loopback", "none"]));
+    let routes = match mode {
+        None if section.has("mode") => {
+            section.ignore(&["subnet", "port"]);
+            None
         }
-        subnets.map(|subnets| RouteConfig::Managed { subnets })
-    } else if mode.is_none() && section.has("mode") {
-        section.ignore(&["subnet"]);
-        None
-    } else {
-        section.reject_without(&["subnet"], "mode = \"managed\"");
-        Some(if mode == Some("none") { RouteConfig::None } else { RouteConfig::External })
+        Some("loopback") => parse_loopback_routes(&mut section, context),
+        Some("managed") => {
+            section.reject_without(&["port"], "mode = \"loopback\"");
+            parse_managed_routes(&mut section)
+        }
+        _ => {
+            section.reject_without(&["subnet"], "mode = \"managed\"");
+            section.reject_without(&["port"], "mode = \"loopback\"");
+            Some(if mode == Some("none") { RouteConfig::None } else { RouteConfig::External })
+        }
     };
     section.finish();
     routes
+}
+
+fn parse_managed_routes(section: &mut Section<'_>) -> Option<RouteConfig> {
+    let subnets = section.required("subnet", value::subnets, "set the node's delegated subnet")?;
+    if subnets.iter().any(|subnet| subnet.network().is_loopback()) {
+        let remedy = "set the node's delegated subnet, or mode = \"none\" for addresses that are already local";
+        section.reject("subnet", "is the machine's own loopback network", remedy);
+    }
+    Some(RouteConfig::Managed { subnets })
+}
+
+fn parse_loopback_routes(section: &mut Section<'_>, context: NodeContext) -> Option<RouteConfig> {
+    if context.slot != 0 {
+        section.reject("mode", "does not let two instances share listeners", "remove slot from [node]");
+    }
+    let subnet = section.required("subnet", value::nominal_subnet, "set the subnet of the workload addresses");
+    let port = section.required("port", value::number(1..=65_535), "set a TCP port that is unused on this host");
+    Some(RouteConfig::Loopback { subnet: subnet?, port: u16::try_from(port?).ok()? })
 }
 
 fn parse_resolver(document: &Document<'_>) -> ResolverConfig {
@@ -279,10 +298,11 @@ fn parse_resolver(document: &Document<'_>) -> ResolverConfig {
         }
         *name = name.trim_end_matches('.').to_ascii_lowercase();
     }
+    let hosts_file = section.optional_file("hosts_file");
     let timeout = section.optional("timeout", value::duration).unwrap_or(Duration::from_secs(5));
     let nat64 = section.list("nat64", value::nat64);
     section.finish();
-    ResolverConfig { servers, bind, hosts, timeout, nat64 }
+    ResolverConfig { servers, bind, hosts, hosts_file, timeout, nat64 }
 }
 
 fn parse_audit(document: &Document<'_>) -> Option<AuditConfig> {

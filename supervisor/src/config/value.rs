@@ -1,6 +1,6 @@
 //! Value parsers specific to the supervisor. The common ones are re-exported from `nova_daemon`.
 
-use ipnet::{IpNet, Ipv6Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 pub(super) use nova_daemon::config::value::*;
 
 use nova_proto::ids::WorkloadId;
@@ -99,6 +99,14 @@ pub(super) fn subnets(value: &DeValue<'_>) -> ParseResult<Vec<IpNet>> {
     match nets.as_slice() {
         [_] | [IpNet::V4(_), IpNet::V6(_)] | [IpNet::V6(_), IpNet::V4(_)] => Ok(nets),
         _ => Err(InvalidValueError::new("must be one network, or one of each family", remedy)),
+    }
+}
+
+/// Parses the subnet of loopback routes.
+pub(super) fn nominal_subnet(value: &DeValue<'_>) -> ParseResult<Ipv4Net> {
+    match subnet(value)? {
+        IpNet::V4(net) if net.prefix_len() == 24 && net.network().is_private() => Ok(net),
+        other => Err(InvalidValueError::new(format!("{other} is not a private IPv4 /24"), "write \"10.77.0.0/24\"")),
     }
 }
 

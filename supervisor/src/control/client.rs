@@ -14,7 +14,7 @@ use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::supervisor_control_client::SupervisorControlClient;
 use nova_proto::ids::WorkloadId;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
@@ -27,6 +27,9 @@ use super::stream::{StreamError, StreamValidator};
 
 /// Timeout for connecting and, separately, for the response headers of the RPC.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long, and at which interval, startup polls for the socket of a node agent that is starting as well.
+const STARTUP_WAIT: Duration = Duration::from_millis(500);
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Capacity of the outgoing channel. Further statuses wait in the status queue.
 const ACK_CHANNEL_CAPACITY: usize = 64;
 /// Maximum message size in bytes, far above the snapshot of a full node.
@@ -74,6 +77,10 @@ pub enum AgentClientError {
 impl AgentClient {
     /// Maintains the control stream, reconnecting with backoff.
     pub async fn run(self) -> Infallible {
+        let deadline = Instant::now() + STARTUP_WAIT;
+        while !self.socket.exists() && Instant::now() < deadline {
+            sleep(STARTUP_POLL_INTERVAL).await;
+        }
         let mut backoff = Backoff::new(self.timing.min_reconnect_delay, self.timing.max_reconnect_delay);
         loop {
             let Err(error) = self.run_stream().await;

@@ -14,6 +14,7 @@ use crate::credentials::Credentials;
 use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::identity::IdentitySource;
+use crate::net::addressing::Addressing;
 use crate::net::apps::AppSockets;
 use crate::net::guest::HealthError;
 use crate::net::pair::InstancePair;
@@ -31,6 +32,7 @@ pub struct Services {
     pub policy: Arc<dyn PolicyView>,
     /// Unix sockets of apps that run directly on the node.
     pub sockets: Arc<AppSockets>,
+    pub addressing: Addressing,
     /// The table in which the data plane looks up endpoints.
     pub table: Arc<EndpointTable>,
     /// Coordination with the node's other supervisor instance.
@@ -68,6 +70,9 @@ pub trait DataPlane: Send + Sync + 'static {
 
     /// Runs one health check of `port` through the relay. The caller applies the timeout.
     fn check_health(&self, endpoint: &Arc<Endpoint>, port: &Port) -> BoxFuture<'static, Result<(), HealthError>>;
+
+    /// Returns whether the guest's relay has connected, or accepts a connection. The caller applies the timeout.
+    fn is_connected(&self, endpoint: &Arc<Endpoint>) -> BoxFuture<'static, bool>;
 
     /// Returns whether the guest's VMM has exited, or `false` if unknown. The caller applies the timeout.
     fn is_gone(&self, endpoint: &Arc<Endpoint>) -> BoxFuture<'static, bool>;

@@ -143,7 +143,7 @@ impl ControlService {
     }
 
     async fn apply(&mut self, update: Update) {
-        let update = delivery::check_update(update, &self.services.sockets);
+        let update = delivery::check_update(update, &self.services.sockets, self.services.addressing);
         let is_snapshot = matches!(update, Update::Snapshot { .. });
         let rejections = self.services.table.rejections();
         // Clear stale rejections for these pods. Any that still apply are recorded again.

@@ -106,6 +106,22 @@ impl DirectorySource {
         errors
     }
 
+    /// Reads those of `names` whose files the watcher has not reported yet.
+    fn read_missing(&self, names: &BTreeSet<String>) {
+        for name in names.iter().filter(|name| !self.entries.load().contains_key(*name)) {
+            // Invalid files are reported later, by the file watcher's reload.
+            let (Some(file_version), Ok(value)) = (fingerprint(&self.dir.join(name)), self.read(name)) else {
+                continue;
+            };
+            let file = CachedFile { file_version, credential: Arc::new(Credential::new(name, value, None)) };
+            self.entries.rcu(|entries| {
+                let mut entries = BTreeMap::clone(entries);
+                entries.entry(name.clone()).or_insert_with(|| file.clone());
+                entries
+            });
+        }
+    }
+
     /// Reads one value. Errors never include file contents.
     fn read(&self, name: &str) -> Result<CredentialValue, InvalidCredentialError> {
         CredentialValue::parse(&read_secret(&self.dir.join(name))?)
@@ -117,7 +133,8 @@ impl CredentialSource for DirectorySource {
         self.entries.load().get(name).map(|entry| Arc::clone(&entry.credential)).ok_or(UnavailableReason::Missing)
     }
 
-    fn wait_for_fetch<'a>(&'a self, _workload: &'a Workload, _names: &'a BTreeSet<String>) -> BoxFuture<'a, ()> {
+    fn wait_for_fetch<'a>(&'a self, _workload: &'a Workload, names: &'a BTreeSet<String>) -> BoxFuture<'a, ()> {
+        self.read_missing(names);
         ready(()).boxed()
     }
 
@@ -142,5 +159,26 @@ impl Component for DirectorySource {
     fn reload(&self) -> Result<(), BoxError> {
         let listed = self.list().map_err(CredentialReloadError::List)?;
         Ok(MultiError::check(self.reread(&listed))?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+    use crate::endpoint::table::tests::endpoint;
+
+    #[tokio::test]
+    async fn reads_new_file_when_endpoint_arrives() {
+        let dir = tempfile::tempdir().unwrap();
+        let source = DirectorySource::open(dir.path().to_owned()).unwrap();
+        fs::write(dir.path().join("key"), "a-value-of-some-length").unwrap();
+        fs::set_permissions(dir.path().join("key"), fs::Permissions::from_mode(0o400)).unwrap();
+        let workload = &endpoint("a", "10.0.0.1", 3).spec().workload;
+        assert!(source.get(workload, "key").is_err());
+        source.wait_for_fetch(workload, &BTreeSet::from(["key".to_owned()])).await;
+        assert!(source.get(workload, "key").is_ok());
     }
 }

@@ -13,9 +13,11 @@ mod parent;
 mod ping;
 mod pool;
 mod protocol;
+mod records;
 mod resolve;
 mod retry_copy;
 mod tls;
+mod udp;
 mod version;
 
 use std::cell::Cell;
@@ -39,6 +41,7 @@ use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage, HandshakeKind};
 use crate::limits::circuit_breaker::DialAttempt;
 use crate::limits::links::LinkPermit;
+use crate::net::addressing::Addressing;
 use crate::net::dns::Resolver;
 use crate::net::guest::AppConnector;
 use crate::net::ssrf_guard::AddressGuard;
@@ -57,6 +60,7 @@ pub use self::parent::{ParentProxies, ParentProxy, ParentProxyError};
 pub use self::ping::PendingPing;
 pub use self::pool::{ConnectionRequirements, Pool, PooledUpstream, Pools};
 pub use self::protocol::UpstreamProtocol;
+pub(crate) use self::udp::UdpUpstream;
 
 /// Audit details that identify the exhausted connection limit: per destination, or of the guest's relay.
 const DESTINATION_LIMIT: &str = "destination";
@@ -73,6 +77,7 @@ pub struct EgressConfig {
     pub trust: Arc<TrustCell>,
     /// TLS versions allowed for external hosts.
     pub versions: TlsVersions,
+    pub addressing: Addressing,
     pub guard: AddressGuard,
     pub resolver: Resolver,
 }
@@ -81,6 +86,7 @@ pub struct EgressConfig {
 pub struct Dialer {
     endpoints: Arc<EndpointTable>,
     links: AppConnector,
+    addressing: Addressing,
     guard: AddressGuard,
     resolver: Resolver,
     tls: tls::TlsOriginator,
@@ -97,6 +103,7 @@ impl Dialer {
         Self {
             endpoints,
             links,
+            addressing: config.addressing,
             guard: config.guard,
             resolver: config.resolver,
             tls: tls::TlsOriginator::new(config.trust, config.versions),
@@ -105,6 +112,10 @@ impl Dialer {
             http1_fallbacks: Http1FallbackCache::default(),
             next_sequence: Cell::new(1),
         }
+    }
+
+    pub(crate) fn addressing(&self) -> Addressing {
+        self.addressing
     }
 
     pub(crate) fn pools(&self) -> &Rc<Pools> {
@@ -176,23 +187,7 @@ impl Dialer {
         caller: &Endpoint,
         record: &mut Record,
     ) -> Result<Stream, Reason> {
-        let mut canonical = None;
-        let dial = self.dial_with_circuit_breaker(permit, caller, &mut canonical);
-        let result = tokio::time::timeout(DIAL_TIMEOUT, dial).await;
-        if let Some(canonical) = &canonical {
-            record.set_canonical_name(canonical);
-        }
-        let result = result.inspect_err(|error| log_cause!(error, timeout = ?DIAL_TIMEOUT, "dial timed out"));
-        match result.unwrap_or(Err(UpstreamDialError::new(Reason::UpstreamTimeout))) {
-            Ok((stream, addr)) => {
-                record.set_dialed_addr(addr);
-                Ok(stream)
-            }
-            Err(failure) => {
-                record.set_dial_failure(failure.addr, failure.detail);
-                Err(failure.reason)
-            }
-        }
+        record_dial(record, async |canonical| self.dial_with_circuit_breaker(permit, caller, canonical).await).await
     }
 
     async fn dial_with_circuit_breaker(
@@ -224,7 +219,7 @@ impl Dialer {
         canonical: &mut Option<Arc<str>>,
     ) -> Result<(Stream, SocketAddr), UpstreamDialError> {
         let target = permit.target().ok_or(UpstreamDialError::new(Reason::NoGrant))?;
-        let sources = SourceAddrs::from_spec(&caller.spec());
+        let sources = self.source_addrs(caller);
         let parent = self.parents.next_hop(target, host).parent()?;
         let mut addresses = match parent {
             None => self.resolve_addresses(host, port, target, caller, sources, canonical).await?,
@@ -235,12 +230,14 @@ impl Dialer {
             let capacity = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
             let capacity =
                 capacity.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, DESTINATION_LIMIT))?;
-            let connected = race(&mut addresses, async |addr| connect(sources, addr).await).await;
+            let connected = race(&mut addresses, async |addr| self.connect(caller, sources, addr).await).await;
             let (tcp, addr) = if parent.is_some() { connected.map_err(parent::unreachable)? } else { connected? };
             attempt.record_success();
             let stream = match parent {
-                None => Stream::Dialled(tcp, capacity),
-                Some(parent) => parent::open_tunnel(parent, Stream::Dialled(tcp, capacity), addr, host, port).await?,
+                None => Stream::Dialled(tcp, capacity, addr),
+                Some(parent) => {
+                    parent::open_tunnel(parent, Stream::Dialled(tcp, capacity, addr), addr, host, port).await?
+                }
             };
             match self.originate_tls(stream, permit, caller, addr).await {
                 Ok(stream) => return Ok((stream, addr)),
@@ -284,11 +281,41 @@ impl Dialer {
             caller.handshake_stats.record_failure(HandshakeKind::Egress, reason);
         })
     }
+
+    async fn connect(
+        &self,
+        caller: &Endpoint,
+        sources: SourceAddrs,
+        addr: SocketAddr,
+    ) -> Result<TcpStream, UpstreamDialError> {
+        let direct = || Some((sources.for_destination(addr.ip())?, addr));
+        let route = self.addressing.loopback_call(caller.spec().ip, addr).or_else(direct);
+        let (from, to) = route.ok_or(UpstreamDialError::new(Reason::ResolveFailed))?;
+        outbound::connect(from, to).await.map_err(|error| UpstreamDialError::from_connect_error(&error, addr))
+    }
 }
 
-async fn connect(sources: SourceAddrs, addr: SocketAddr) -> Result<TcpStream, UpstreamDialError> {
-    let from = sources.for_destination(addr.ip()).ok_or(UpstreamDialError::new(Reason::ResolveFailed))?;
-    outbound::connect(from, addr).await.map_err(|error| UpstreamDialError::from_connect_error(&error, addr))
+/// Runs `dial` under [`DIAL_TIMEOUT`] and notes its outcome in `record`. `dial` may report a canonical DNS name.
+async fn record_dial<T>(
+    record: &mut Record,
+    dial: impl AsyncFnOnce(&mut Option<Arc<str>>) -> Result<(T, SocketAddr), UpstreamDialError>,
+) -> Result<T, Reason> {
+    let mut canonical = None;
+    let result = tokio::time::timeout(DIAL_TIMEOUT, dial(&mut canonical)).await;
+    if let Some(canonical) = &canonical {
+        record.set_canonical_name(canonical);
+    }
+    let result = result.inspect_err(|error| log_cause!(error, timeout = ?DIAL_TIMEOUT, "dial timed out"));
+    match result.unwrap_or(Err(UpstreamDialError::new(Reason::UpstreamTimeout))) {
+        Ok((stream, addr)) => {
+            record.set_dialed_addr(addr);
+            Ok(stream)
+        }
+        Err(failure) => {
+            record.set_dial_failure(failure.addr, failure.detail);
+            Err(failure.reason)
+        }
+    }
 }
 
 fn destination(permit: &Permit) -> Result<(&str, u16), UpstreamDialError> {

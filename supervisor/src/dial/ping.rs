@@ -23,6 +23,7 @@ impl Dialer {
         };
         let sequence = self.next_sequence.get();
         self.next_sequence.set(sequence.wrapping_add(1));
+        let from = self.addressing.external_source(from);
         ping::send(from, to, sequence).await.map(PendingPing).map_err(|error| match error {
             PingError::NotAllowed(_) => {
                 tracing::warn!(%error, "failed to send a permitted ping");

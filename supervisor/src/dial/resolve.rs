@@ -1,6 +1,6 @@
 //! Resolves a permitted host to the addresses that may be dialed, applying the SSRF guard.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -10,8 +10,9 @@ use nova_proto::ids::SpiffeId;
 
 use super::happy_eyeballs::{interleave_families, shuffle};
 use super::{Dialer, UpstreamDialError};
-use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
+use crate::endpoint::{Endpoint, EndpointStage};
 use crate::limits::dns_cache::ResolvedName;
+use crate::net::addressing::{Addressing, host_ipv6_source};
 use crate::net::dns::{AddressFamilies, LookupError};
 use crate::net::outbound;
 use crate::net::ssrf_guard::{DestinationKind, ForbiddenReason};
@@ -24,6 +25,8 @@ const MAX_WILDCARD_LABELS: usize = 3;
 const MAX_WILDCARD_BYTES: usize = 100;
 /// How long a name sent to a parent proxy is cached, and so exempt from the DNS query rate limit.
 const PROXIED_NAME_TTL: Duration = Duration::from_mins(1);
+/// How long a workload on this node resolves without DNS after a lookup of its name has failed.
+const LOCAL_FALLBACK_TTL: Duration = Duration::from_secs(5);
 
 /// A workload's source address for each IP family.
 #[derive(Debug, Clone, Copy)]
@@ -33,11 +36,6 @@ pub(super) struct SourceAddrs {
 }
 
 impl SourceAddrs {
-    pub(super) fn from_spec(spec: &EndpointSpec) -> Self {
-        let first_of_family = |v6: bool| spec.ips().find(|ip| ip.is_ipv6() == v6);
-        Self { v4: first_of_family(false), v6: first_of_family(true) }
-    }
-
     /// Returns the source address to use when dialing `address`.
     pub(super) fn for_destination(self, address: IpAddr) -> Option<IpAddr> {
         if address.is_ipv4() { self.v4 } else { self.v6 }
@@ -49,6 +47,16 @@ impl SourceAddrs {
 }
 
 impl Dialer {
+    /// Returns the addresses to bind for the caller's traffic. With loopback routes they are wildcards, so that the
+    /// kernel selects an address of the host.
+    pub(super) fn source_addrs(&self, caller: &Endpoint) -> SourceAddrs {
+        if self.addressing != Addressing::Routed {
+            return SourceAddrs { v4: Some(Ipv4Addr::UNSPECIFIED.into()), v6: host_ipv6_source() };
+        }
+        let spec = caller.spec();
+        SourceAddrs { v4: spec.ips().find(IpAddr::is_ipv4), v6: spec.ips().find(IpAddr::is_ipv6) }
+    }
+
     /// Resolves `host` once and checks every resulting address.
     ///
     /// A single forbidden address rejects the whole name: a DNS answer that mixes public and private addresses is an
@@ -68,10 +76,7 @@ impl Dialer {
             (Ok(literal), _) => static_addresses([literal]),
             // Aliases exist only in the policy, so look up the fully qualified name.
             (Err(_), EgressTarget::Workload { host: full, spiffe_id, .. }) => {
-                match self.local_addresses(full, spiffe_id) {
-                    Some(found) => found,
-                    None => self.lookup(full, caller, sources).await?,
-                }
+                self.lookup_workload(full, spiffe_id, caller, sources).await?
             }
             (Err(_), _) => {
                 check_name(host, target)?;
@@ -123,14 +128,40 @@ impl Dialer {
         Ok(())
     }
 
+    /// Resolves a workload by static names, then by DNS, which also covers other nodes, then by this node's endpoints.
+    async fn lookup_workload(
+        &self,
+        name: &str,
+        workload: &SpiffeId,
+        caller: &Endpoint,
+        sources: SourceAddrs,
+    ) -> Result<ResolvedName, UpstreamDialError> {
+        if let Some(fixed) = self.resolver.static_addresses(name) {
+            return Ok(static_addresses(fixed));
+        }
+        let no_name = UpstreamDialError::from_detail(Reason::ResolveFailed, LookupError::NoName.as_str());
+        if self.addressing != Addressing::Routed {
+            // No DNS server knows nominal addresses.
+            return self.local_addresses(workload).ok_or(no_name);
+        }
+        // The space prevents collisions with resolved names.
+        let fallback_key = format!(" {name}");
+        let skips_dns = !self.resolver.has_servers() || caller.dns_cache.get(&fallback_key).is_some();
+        if let Some(local) = skips_dns.then(|| self.local_addresses(workload)).flatten() {
+            return Ok(local);
+        }
+        self.lookup(name, caller, sources).await.or_else(|error| {
+            let local = self.local_addresses(workload).ok_or(error)?;
+            caller.dns_cache.insert(&fallback_key, &static_addresses([]), LOCAL_FALLBACK_TTL);
+            Ok(local)
+        })
+    }
+
     /// Returns a workload's addresses on this node.
     ///
-    /// Used only when no DNS servers are configured, since DNS also covers pods on other nodes. Endpoints that are
-    /// starting or stopping are sorted last rather than omitted, because another instance may be serving them.
-    fn local_addresses(&self, name: &str, workload: &SpiffeId) -> Option<ResolvedName> {
-        if self.resolver.has_servers() || self.resolver.static_addresses(name).is_some() {
-            return None;
-        }
+    /// Endpoints that are starting or stopping are sorted last rather than omitted, because another instance may be
+    /// serving them.
+    fn local_addresses(&self, workload: &SpiffeId) -> Option<ResolvedName> {
         let endpoints = self.endpoints.load();
         let mut found: Vec<_> =
             endpoints.iter().filter(|endpoint| endpoint.spec().workload.spiffe_id == *workload).collect();
@@ -231,7 +262,7 @@ fn static_addresses(addresses: impl Into<Arc<[IpAddr]>>) -> ResolvedName {
 }
 
 /// Rejects names of the local host or a metadata service, and wildcard matches that exceed the limits.
-fn check_name(host: &str, target: &EgressTarget) -> Result<(), UpstreamDialError> {
+pub(super) fn check_name(host: &str, target: &EgressTarget) -> Result<(), UpstreamDialError> {
     let reject = |detail| Err(UpstreamDialError::from_detail(Reason::NameForbidden, detail));
     if Host::parse(host).is_ok_and(|host| host.is_special_name()) {
         return reject("special_name");
@@ -264,6 +295,7 @@ mod tests {
             sni_optional: false,
             grpc: false,
             via: None,
+            udp: false,
         };
         check_name(host, &target).err().map(|failure| failure.detail)
     }

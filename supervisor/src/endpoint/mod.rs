@@ -42,6 +42,8 @@ use crate::tls::SvidCell;
 
 /// Maximum request bodies buffered at once per endpoint. Their bytes are charged to the connection's memory account.
 const MAX_BUFFERED_BODIES: usize = 16;
+/// Maximum UDP flows per endpoint. Flows linger until they time out, and must not use up the relay's connections.
+const MAX_UDP_FLOWS: usize = 256;
 
 /// The traffic that an endpoint may serve. Only the control service changes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
@@ -86,6 +88,7 @@ pub struct Endpoint {
     pub circuit_breakers: CircuitBreakers,
     /// Permits for request bodies that must be fully buffered for credential injection.
     pub buffered_bodies: Arc<Semaphore>,
+    pub(crate) udp_flows: Semaphore,
     /// The SVID used in the endpoint's handshakes. Empty until one is issued.
     pub svid: Arc<SvidCell>,
     /// The CA that signs certificates for intercepted TLS. Empty until the guest requests it.
@@ -145,6 +148,7 @@ impl Endpoint {
             dns_cache: DnsCache::default(),
             circuit_breakers: CircuitBreakers::default(),
             buffered_bodies: Arc::new(Semaphore::new(MAX_BUFFERED_BODIES)),
+            udp_flows: Semaphore::new(MAX_UDP_FLOWS),
             svid: SvidCell::empty(),
             pod_ca: PodCaCell::default(),
             awaits_guest: AtomicBool::new(false),

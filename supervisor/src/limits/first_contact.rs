@@ -2,8 +2,9 @@
 //!
 //! A guest that only reaches the peer instance loses all outbound connectivity when that instance stops.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+
+use tokio::sync::SetOnce;
 
 /// Well above the 2 s interval at which a relay retries each instance that it knows.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -12,22 +13,27 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub struct FirstContact {
     since: Instant,
-    has_connected: AtomicBool,
+    connected: SetOnce<()>,
 }
 
 impl Default for FirstContact {
     fn default() -> Self {
-        Self { since: Instant::now(), has_connected: AtomicBool::new(false) }
+        Self { since: Instant::now(), connected: SetOnce::new() }
     }
 }
 
 impl FirstContact {
     pub(crate) fn mark_connected(&self) {
-        self.has_connected.store(true, Ordering::Relaxed);
+        let _already_connected = self.connected.set(());
     }
 
     pub(crate) fn has_connected(&self) -> bool {
-        self.has_connected.load(Ordering::Relaxed)
+        self.connected.initialized()
+    }
+
+    /// Resolves once the guest has connected.
+    pub(crate) async fn wait(&self) {
+        self.connected.wait().await;
     }
 
     /// Returns whether the guest should have connected by `now` but has not.

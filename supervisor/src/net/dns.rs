@@ -1,8 +1,8 @@
 //! DNS resolution for host names that the policy has already allowed.
 
-use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -12,8 +12,9 @@ use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfi
 use hickory_resolver::lookup::Lookup;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
-use hickory_resolver::proto::rr::{Name, RData, RecordType};
+use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
 
+use super::hosts::StaticHosts;
 use crate::cause::log_cause;
 use crate::config::ResolverConfig;
 
@@ -32,7 +33,7 @@ const STAGGER_DIVISOR: u32 = 10;
 
 /// A DNS resolver for one data-plane thread. It has no cache: endpoints cache their own results.
 pub struct Resolver {
-    hosts: HashMap<String, Vec<IpAddr>>,
+    hosts: Arc<StaticHosts>,
     /// One client per server, in configured order. A shared hickory client would query two servers at once and take the
     /// first response, even a failure.
     servers: Vec<TokioResolver>,
@@ -97,8 +98,7 @@ impl LookupError {
 
 impl Resolver {
     /// Creates a resolver tied to the current Tokio runtime.
-    pub fn new(config: &ResolverConfig) -> io::Result<Self> {
-        let hosts = config.hosts.iter().cloned().collect();
+    pub fn new(config: &ResolverConfig, hosts: Arc<StaticHosts>) -> io::Result<Self> {
         let servers = config.servers.iter().map(|server| build_client(*server, config)).collect::<io::Result<_>>()?;
         Ok(Self { hosts, servers, timeout: config.timeout })
     }
@@ -108,8 +108,8 @@ impl Resolver {
     }
 
     /// Returns the statically configured addresses for `name`, which take the place of a DNS lookup.
-    pub(crate) fn static_addresses(&self, name: &str) -> Option<&[IpAddr]> {
-        self.hosts.get(name).map(Vec::as_slice)
+    pub(crate) fn static_addresses(&self, name: &str) -> Option<Vec<IpAddr>> {
+        self.hosts.get(name)
     }
 
     /// Resolves `name` with one query per address family and no search domains.
@@ -120,8 +120,7 @@ impl Resolver {
             if !enabled {
                 return Err(LookupError::NoAddress);
             }
-            let result = tokio::time::timeout(self.timeout, self.query_servers(name, record_type)).await;
-            result.unwrap_or(Err(LookupError::TimedOut))
+            to_addresses(name, &self.query(name, record_type).await?)
         };
         let (v4, v6) = join_families(query(RecordType::A, families.v4), query(RecordType::AAAA, families.v6)).await;
         match (v4, v6) {
@@ -137,8 +136,19 @@ impl Resolver {
         }
     }
 
+    /// Returns the records of `name` that have `record_type`, without aliases or additional records.
+    pub(crate) async fn lookup_records(&self, name: &str, record_type: RecordType) -> Result<Vec<Record>, LookupError> {
+        let lookup = self.query(name, record_type).await?;
+        Ok(lookup.answers().iter().filter(|record| record.record_type() == record_type).cloned().collect())
+    }
+
+    async fn query(&self, name: &str, record_type: RecordType) -> Result<Lookup, LookupError> {
+        let result = tokio::time::timeout(self.timeout, self.query_servers(name, record_type)).await;
+        result.unwrap_or(Err(LookupError::TimedOut))
+    }
+
     /// Queries the servers in order, with staggered starts, until one gives a definitive answer.
-    async fn query_servers(&self, name: &str, record_type: RecordType) -> LookupResult {
+    async fn query_servers(&self, name: &str, record_type: RecordType) -> Result<Lookup, LookupError> {
         let mut remaining = self.servers.iter();
         let mut in_flight = FuturesUnordered::new();
         let mut last_error = LookupError::NoServer;
@@ -158,18 +168,21 @@ impl Resolver {
     }
 }
 
-async fn query_server(dns: &TokioResolver, name: &str, record_type: RecordType) -> LookupResult {
+async fn query_server(dns: &TokioResolver, name: &str, record_type: RecordType) -> Result<Lookup, LookupError> {
     // The trailing dot makes the name absolute, so a search domain cannot turn an allowed name into another.
     let absolute = Name::from_ascii(format!("{name}.")).map_err(|_| LookupError::NoName)?;
-    let lookup = dns.lookup(absolute, record_type).await.map_err(|error| {
+    dns.lookup(absolute, record_type).await.map_err(|error| {
         log_cause!(&error, name, %record_type, "DNS lookup failed");
         classify_error(&error)
-    })?;
+    })
+}
+
+fn to_addresses(name: &str, lookup: &Lookup) -> LookupResult {
     let addresses: Vec<_> = lookup.answers().iter().filter_map(|record| record.data.ip_addr()).collect();
     if addresses.is_empty() {
         return Err(LookupError::NoAddress);
     }
-    let canonical = canonical_name(&lookup);
+    let canonical = canonical_name(lookup);
     tracing::debug!(name, alias_of = canonical, ?addresses, "name resolved");
     let ttl = lookup.answers().iter().map(|record| record.ttl).min().unwrap_or(0);
     Ok(ResolvedAddrs { addresses, canonical, ttl: Duration::from_secs(ttl.into()) })

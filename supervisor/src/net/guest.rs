@@ -123,6 +123,14 @@ impl AppConnector {
         }
     }
 
+    /// Returns whether the relay in the endpoint's guest accepts a connection. Always `true` for a node-local app.
+    pub(crate) async fn is_relay_listening(&self, endpoint: &EndpointSpec) -> bool {
+        match self.locate(endpoint) {
+            AppLocation::Guest(address) => guest::connect(&address).await.is_ok(),
+            AppLocation::Node(_) => true,
+        }
+    }
+
     fn locate<'a>(&self, endpoint: &'a EndpointSpec) -> AppLocation<'a> {
         let transport = match &endpoint.guest.backend {
             Backend::Vsock { cid } => Transport::Vsock(*cid),

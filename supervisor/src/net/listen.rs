@@ -1,4 +1,4 @@
-//! Listening sockets on workload addresses.
+//! Listening sockets on workload and host addresses.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -33,7 +33,25 @@ pub fn bind(ip: IpAddr, port: u16) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Starts listening on a socket from [`bind`].
+/// Binds a socket that no other socket can share, without listening on it.
+///
+/// Of two such sockets that are bound to one address, only the first can start listening.
+///
+/// # Errors
+/// Fails if the address is in use or is not local, or if binding it is not permitted.
+pub fn bind_exclusive(addr: SocketAddr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(addr), Type::STREAM, Some(Protocol::TCP))?;
+    socket.set_nonblocking(true)?;
+    socket.set_reuse_address(true)?;
+    if addr.is_ipv6() {
+        // Otherwise `[::]` would also take the port on `0.0.0.0`, and report those clients as IPv4-mapped.
+        socket.set_only_v6(true)?;
+    }
+    socket.bind(&addr.into())?;
+    Ok(socket)
+}
+
+/// Starts listening on a socket from [`bind`] or [`bind_exclusive`].
 pub fn listen(socket: Socket) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)?;
     Ok(socket.into())

@@ -1,10 +1,12 @@
 //! Socket creation, DNS resolution, routes and the SSRF guard.
 
+pub mod addressing;
 pub(crate) mod apps;
 mod backlog;
 pub(crate) mod direct;
 pub(crate) mod dns;
 pub mod guest;
+pub(crate) mod hosts;
 pub(crate) mod http_client;
 pub mod listen;
 pub(crate) mod outbound;
@@ -15,3 +17,4 @@ pub mod run_dir;
 pub(crate) mod slot;
 pub mod ssrf_guard;
 pub(crate) mod stream;
+pub(crate) mod udp;

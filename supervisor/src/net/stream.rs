@@ -25,8 +25,9 @@ use crate::tls::Callee;
 /// A connection over any supported transport.
 pub enum Stream {
     Tcp(TcpStream),
-    /// TCP to an external destination, with its reservation against the endpoint's limit for that destination.
-    Dialled(TcpStream, DestinationPermit),
+    /// TCP to an upstream, with its reservation against the endpoint's limit for that destination, and the address that
+    /// audit records show.
+    Dialled(TcpStream, DestinationPermit, SocketAddr),
     /// TLS terminated by the supervisor.
     TlsServer(Box<server::TlsStream<TcpStream>>),
     /// An app's outbound TLS, terminated by the supervisor in place of the destination.
@@ -75,12 +76,16 @@ impl Stream {
 
     /// Returns the peer's address, if the transport has one.
     pub fn peer_addr(&self) -> Option<SocketAddr> {
-        self.tcp()?.peer_addr().ok()
+        match self {
+            Self::Dialled(.., addr) => Some(*addr),
+            Self::TlsClient(tls, _) => tls.get_ref().0.peer_addr(),
+            _ => self.tcp()?.peer_addr().ok(),
+        }
     }
 
     fn tcp(&self) -> Option<&TcpStream> {
         match self {
-            Self::Tcp(tcp) | Self::Dialled(tcp, _) => Some(tcp),
+            Self::Tcp(tcp) | Self::Dialled(tcp, ..) => Some(tcp),
             Self::TlsServer(tls) => Some(tls.get_ref().0),
             Self::TlsClient(tls, _) => tls.get_ref().0.tcp(),
             Self::Intercepted(tls) => tls.get_ref().0.inner.tcp(),
@@ -91,7 +96,7 @@ impl Stream {
     /// Returns the number of bytes in the kernel's send queue, which a reset would discard. Returns 0 if the peer has
     /// disconnected.
     pub(crate) fn unsent_bytes(&self) -> u32 {
-        let tcp = self.peer_addr().and_then(|_| self.tcp());
+        let tcp = self.tcp().filter(|tcp| tcp.peer_addr().is_ok());
         tcp.map_or(0, |tcp| sys::unacked_bytes(tcp.as_fd()))
     }
 
@@ -149,7 +154,7 @@ fn poll_read_tls<S: AsyncRead + AsyncWrite + Unpin>(
 macro_rules! delegate {
     ($self:ident, $inner:ident => $call:expr) => {
         match $self.get_mut() {
-            Stream::Tcp($inner) | Stream::Dialled($inner, _) => $call,
+            Stream::Tcp($inner) | Stream::Dialled($inner, ..) => $call,
             Stream::TlsServer($inner) => $call,
             Stream::Intercepted($inner) => $call,
             Stream::TlsClient($inner, _) => $call,
@@ -162,7 +167,7 @@ impl AsyncRead for Stream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         ready!(memory::poll_budget(cx))?;
         match self.get_mut() {
-            Self::Tcp(tcp) | Self::Dialled(tcp, _) => Pin::new(tcp).poll_read(cx, buf),
+            Self::Tcp(tcp) | Self::Dialled(tcp, ..) => Pin::new(tcp).poll_read(cx, buf),
             Self::TlsServer(tls) => poll_read_tls(tls, cx, buf),
             Self::Intercepted(tls) => poll_read_tls(tls, cx, buf),
             Self::TlsClient(tls, _) => Pin::new(tls).poll_read(cx, buf),
@@ -186,7 +191,7 @@ impl AsyncWrite for Stream {
 
     fn is_write_vectored(&self) -> bool {
         match self {
-            Self::Tcp(inner) | Self::Dialled(inner, _) => inner.is_write_vectored(),
+            Self::Tcp(inner) | Self::Dialled(inner, ..) => inner.is_write_vectored(),
             Self::TlsServer(inner) => inner.is_write_vectored(),
             Self::Intercepted(inner) => inner.is_write_vectored(),
             Self::TlsClient(inner, _) => inner.is_write_vectored(),

@@ -1,6 +1,7 @@
 //! Sans-io parsers and encoders for the protocols that clients, guests and upstreams speak.
 
 pub mod client_hello;
+pub mod dns;
 pub mod framing;
 pub mod headers;
 pub mod proxy_v2;

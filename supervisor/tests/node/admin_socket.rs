@@ -79,6 +79,7 @@ impl AdminFixture {
             policy: Arc::clone(&node.cell),
             feed: Arc::clone(&feed),
             audit_file: audit.clone(),
+            audit: std::sync::Weak::new(),
             connections: Arc::clone(&registry),
             sockets: Arc::default(),
             credentials: Arc::default(),
@@ -433,6 +434,16 @@ fn replay_finds_recent_record_in_huge_log() {
 }
 
 #[test]
+fn replay_finds_rotated_record() {
+    let fixture = AdminFixture::start();
+    fixture.publish(5, ONLY_A);
+    fixture.append_record("00aa-9", "node-1@5", "deny", "no_grant", X_READS_B);
+    fs::rename(&fixture.audit, format!("{}.1", fixture.audit.display())).unwrap();
+    let response = fixture.replay("00aa-9");
+    assert_eq!(response["result"]["then"]["verdict"], "deny", "{response}");
+}
+
+#[test]
 fn replay_rebuilds_input_and_checks_hash() {
     let fixture = AdminFixture::start();
     fixture.publish(5, ONLY_A);
@@ -479,6 +490,7 @@ fn replay_notes_non_policy_denial() {
         let out = stdout_text(&fixture.cli(&["replay", id]));
         let first_line = out.lines().next().unwrap_or_default();
         let expected = format!("then: {verdict} ({reason}); policy verdict then: allow");
+        assert!(!first_line.contains("now: allow") && out.contains("hint: "), "{out}");
         assert!(first_line.starts_with(&expected) && out.contains(&format!("for another reason: {reason}")), "{out}");
     }
 }

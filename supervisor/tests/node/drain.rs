@@ -562,10 +562,10 @@ fn keeps_guest_socket_until_relay_notified() {
 }
 
 #[test]
-fn ignores_sighup_and_drains_on_sigquit() {
+fn survives_sighup_and_drains_on_sigquit() {
     let node = Node::start_with(NodeOptions { log: "info", ..NodeOptions::default() });
     node.signal(Signal::SIGHUP);
-    wait_until("the signal is logged", || node.log().contains("ignoring SIGHUP"));
+    wait_until("the signal is logged", || node.log().contains("received SIGHUP"));
     assert_eq!(node.stage("service-a").as_deref(), Some("serving"));
     node.signal(Signal::SIGQUIT);
     assert_eq!(node.wait_exit(), Some(0));

@@ -34,6 +34,7 @@ impl Fixture {
         let port = Port {
             name: PortName::new("rpc").unwrap(),
             port: 50051,
+            listen: None,
             target: PortTarget::Tcp(18051),
             mode: Mode::Mtls,
             protocol: Protocol::Grpc,

@@ -45,6 +45,7 @@ mod intercept_clients;
 mod limits;
 mod logging;
 mod long_streams;
+mod loopback;
 mod memory;
 mod metrics;
 mod names;

@@ -393,6 +393,19 @@ fn validates_proxies_and_hides_passwords() {
 }
 
 #[test]
+fn validates_loopback_routes() {
+    for (routes, expected) in [
+        ("mode = \"loopback\"\nsubnet = \"10.77.0.0/16\"\nport = 20000", "is not a private IPv4 /24"),
+        ("mode = \"loopback\"\nsubnet = \"8.8.8.0/24\"\nport = 20000", "is not a private IPv4 /24"),
+        ("mode = \"loopback\"\nsubnet = \"10.77.0.0/24\"", "port"),
+        ("mode = \"none\"\nport = 20000", "routes.port"),
+    ] {
+        let lines = diagnostics(&format!("{VALID}[routes]\n{routes}\n"));
+        assert!(lines.len() == 1 && lines[0].contains(expected), "{routes}: {lines:?}");
+    }
+}
+
+#[test]
 fn rejects_dns_port_0_and_loopback_subnet() {
     let text = format!(
         "{VALID}[resolver]\nservers = [\"127.0.0.1:0\"]\n[routes]\nmode = \"managed\"\nsubnet = \"127.0.0.0/8\"\n"

@@ -21,6 +21,7 @@ use nova_supervisor::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 use nova_supervisor::identity::{
     DevCa, DevSource, IdentityRequest, IdentitySource, Subscription, SvidState, TrustBundles,
 };
+use nova_supervisor::net::addressing::Addressing;
 use nova_supervisor::net::guest::HealthError;
 use nova_supervisor::net::pair::InstancePair;
 use nova_supervisor::net::routes::RouteError;
@@ -127,6 +128,10 @@ impl DataPlane for FakeDataPlane {
         let pod = endpoint.spec().pod_uid.to_string();
         let unhealthy = self.unhealthy.lock().unwrap().get(&pod).copied();
         Box::pin(async move { unhealthy.map_or(Ok(()), |reason| Err(reason.into())) })
+    }
+
+    fn is_connected(&self, _: &Arc<Endpoint>) -> BoxFuture<'static, bool> {
+        Box::pin(async { true })
     }
 
     fn is_gone(&self, endpoint: &Arc<Endpoint>) -> BoxFuture<'static, bool> {
@@ -277,6 +282,7 @@ impl TestNode {
             routes: Arc::new(FakeRoutes(events.clone())),
             policy: policy.clone(),
             sockets: Arc::default(),
+            addressing: Addressing::Routed,
             table: Arc::clone(&table),
             pair: InstancePair { slot: 0, run_dir: RunDir::open(&dir.path().join("run"), None).unwrap() },
             timing,

@@ -10,6 +10,7 @@ mod free_port;
 pub mod kernel;
 pub mod latency;
 pub mod namespaces;
+pub mod oci;
 mod paths;
 pub mod programs;
 mod reserve;

@@ -7,6 +7,8 @@ use crate::programs::{combined_output, installed};
 
 /// Environment variable that holds the test's name in the re-executed child.
 pub const CHILD_ENV: &str = "NOVA_TEST_INSIDE";
+/// The `unshare` arguments of [`enter_own_host`]. The shell is PID 1, and reaps orphans.
+pub const OWN_HOST: &str = r#"--net --mount --pid --mount-proc --kill-child sh -c '"$@"; exit $?' sh"#;
 
 /// Re-executes `test` in fresh user and network namespaces. Returns `true` in the child, which should run the test
 /// body, and `false` in the parent.
@@ -29,6 +31,12 @@ pub fn enter_userns<T: Fn()>(test: &T) -> bool {
     reexec(test, "true", "-Ur")
 }
 
+/// Like [`enter_netns`], but stays the real root and also unshares the mount and PID namespaces, so that no process
+/// outlives the test.
+pub fn enter_own_host<T: Fn()>(test: &T) -> bool {
+    reexec(test, "true", OWN_HOST)
+}
+
 /// Re-executes `test` under `unshare`. Panics unless the child runs exactly that test and passes.
 fn reexec<T: Fn()>(test: &T, prepare: &str, namespaces: &str) -> bool {
     // libtest names omit the leading crate name.
@@ -36,7 +44,7 @@ fn reexec<T: Fn()>(test: &T, prepare: &str, namespaces: &str) -> bool {
     if std::env::var(CHILD_ENV).as_deref() == Ok(test) {
         return true;
     }
-    let script = format!("{prepare} && exec unshare {namespaces} -- \"$@\"");
+    let script = format!("{prepare} && exec unshare {namespaces} \"$@\"");
     let test_binary = std::env::current_exe().unwrap();
     let output = Command::new("sh")
         .args(["-c", &script, "sh"])

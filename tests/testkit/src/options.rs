@@ -146,6 +146,8 @@ pub struct NodeOptions {
     pub policy: &'static str,
     /// Extra lines for `[audit]`.
     pub audit: &'static str,
+    /// Body of the `[routes]` section.
+    pub routes: String,
     /// Extra lines for `[resolver]`.
     pub resolver: &'static str,
 }
@@ -171,6 +173,7 @@ impl Default for NodeOptions {
             env: Vec::new(),
             policy: "",
             audit: "",
+            routes: "mode = \"none\"".to_owned(),
             resolver: "",
         }
     }
@@ -267,12 +270,12 @@ fn render_base_config(net: &str, options: &NodeOptions, ca_fd: i32) -> String {
             format!("control = \"novalet.sock\"\nnovalet_uid = {}", nix::unistd::getuid())
         }
     };
-    let (mode, workers) = (options.mode, options.workers);
+    let (mode, workers, routes) = (options.mode, options.workers, &options.routes);
     let lab = if options.lab { "[lab]\nallow_destinations = [\"127.0.0.0/8\"]\n" } else { "" };
     format!(
         "[node]\nid = \"node-1\"\nmode = \"{mode}\"\nworkers = {workers}\n{node}[endpoints]\n{source}\n\
          [policy]\nbundle = \"bundle.tar.gz\"\nkeys = \"keys.json\"\nstore = \"store\"\n{policy}\n\
-         [identity]\n{identity}[guests]\nroot = \"guests\"\n[routes]\nmode = \"none\"\n\
+         [identity]\n{identity}[guests]\nroot = \"guests\"\n[routes]\n{routes}\n\
          [resolver]\nhosts = {{ {} }}\n{resolver}\n[audit]\nfile = \"audit.jsonl\"\n{audit}\n[admin]\nsocket = \"admin.sock\"\n{lab}{sections}",
         hosts.join(", ")
     )

@@ -35,7 +35,7 @@ impl TestRelay {
                 // clients'.
                 let mut relay_config = guest_config.for_relay();
                 relay_config.workload_ip = None;
-                let relay = Relay::start(relay_config, RelayFds::default()).unwrap();
+                let mut relay = Relay::start(relay_config, RelayFds::default()).unwrap();
                 let (trust, _keeper) = trust::prepare(&guest_config).await.unwrap();
                 ready_tx.send(trust).unwrap();
                 relay.serve().await;

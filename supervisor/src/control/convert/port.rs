@@ -3,7 +3,7 @@
 use nova_daemon::report::InvalidFieldError;
 use nova_model::{
     Backend, HealthCheck, HealthPlan, MAX_PORTS, MAX_TRUSTED_PROXIES, Mode, Port, PortTarget, PortTls, Protocol,
-    TrustedProxy, parse_certificate_name, parse_socket_file,
+    TrustedProxy, parse_certificate_name, parse_listen_addr, parse_socket_file,
 };
 use nova_proto::control as proto;
 use nova_proto::control::port::{Mode as ProtoMode, Proto};
@@ -82,6 +82,7 @@ fn port(
         certificate,
         strip_token,
         trusted_proxies,
+        listen,
     } = message;
     let unknown = |field: &str, value| format!("{field} {value} is not supported by this version");
     let known = ProtoMode::try_from(mode).ok().and_then(|mode| lookup(&Mode::NAMES, mode.as_str_name()));
@@ -92,6 +93,10 @@ fn port(
     let certificate = certificate.and_then(|name| {
         let parsed = parse_certificate_name(&name).map_err(|error| format!("certificate {name:?}: {error}"));
         errors.check(PhaseReason::BadPort, parsed)
+    });
+    let listen = (!listen.is_empty()).then_some(listen).and_then(|addr| {
+        errors
+            .check(PhaseReason::BadPort, parse_listen_addr(&addr).map_err(|error| format!("listen {addr:?}: {error}")))
     });
     let trusted_proxies = self::trusted_proxies(&trusted_proxies, errors);
     let target = errors.check(PhaseReason::BadTarget, self::target(target_port, &target_unix, socket));
@@ -105,6 +110,7 @@ fn port(
     Some(Port {
         name: name?,
         port: number?,
+        listen,
         target: target?,
         mode: mode?,
         protocol: protocol?,
@@ -156,13 +162,13 @@ fn health(
     plans: &mut Vec<HealthPlan>,
     errors: &mut PortDiagnostics<'_>,
 ) -> Option<HealthCheck> {
-    let proto::HealthCheck { http_path, grpc, interval_ms, timeout_ms, unhealthy_after } = message;
+    let proto::HealthCheck { http_path, grpc, interval_ms, timeout_ms, unhealthy_after, disabled } = message;
     let mut plan = HealthPlan::default();
     let fields = [("interval_ms", interval_ms), ("timeout_ms", timeout_ms), ("unhealthy_after", unhealthy_after)];
     for (key, value) in fields.into_iter().filter(|(_, value)| *value != 0) {
         errors.check(PhaseReason::BadHealthCheck, plan.set(key, &value.into()));
     }
     plans.push(plan);
-    let check = HealthCheck::new((!http_path.is_empty()).then_some(http_path.as_str()), grpc);
+    let check = HealthCheck::new((!http_path.is_empty()).then_some(http_path.as_str()), grpc, disabled);
     errors.check(PhaseReason::BadHealthCheck, check)
 }

@@ -302,6 +302,7 @@ fn converts_optional_fields() {
     full.ports[0].target_port = 0;
     full.ports[0].target_unix = "app.sock".into();
     full.ports[0].health = Some(proto::HealthCheck {
+        disabled: false,
         http_path: "/healthz".into(),
         interval_ms: 500,
         timeout_ms: 100,

@@ -22,6 +22,8 @@ pub(super) struct EventSources {
     pub(super) request: Option<BoxFuture<'static, Event>>,
     /// The route operation in progress. It runs on a blocking thread and cannot be cancelled, so it must be awaited.
     pub(super) route: Option<BoxFuture<'static, Event>>,
+    /// Resolves when the guest first connects.
+    pub(super) first_contact: Option<BoxFuture<'static, Event>>,
     /// Holds this instance's advertisement, or yields whether the other instance is serving.
     pub(super) other_instance: BoxStream<'static, bool>,
 }
@@ -29,7 +31,8 @@ pub(super) struct EventSources {
 impl EventSources {
     pub(super) fn new(desired_rx: watch::Receiver<DesiredState>, policy: watch::Receiver<u64>) -> Self {
         let other_instance = stream::pending().boxed();
-        Self { desired_rx: Some(desired_rx), policy, svids: None, request: None, route: None, other_instance }
+        let desired_rx = Some(desired_rx);
+        Self { desired_rx, policy, svids: None, request: None, route: None, first_contact: None, other_instance }
     }
 
     /// Stops watching the SVID and the other instance.
@@ -50,6 +53,7 @@ impl EventSources {
             svids = svid_changed(&mut self.svids) => Event::Svid(install(svids)),
             event = complete(&mut self.route) => event,
             event = complete(&mut self.request) => event,
+            event = complete(&mut self.first_contact) => event,
             Some(serves) = self.other_instance.next() => Event::OtherInstance(serves),
             Ok(()) = self.policy.changed() => Event::Policy,
             () = timer(deadline) => Event::Timeout,

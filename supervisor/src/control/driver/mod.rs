@@ -7,10 +7,11 @@ mod report;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use nova_model::Port;
+use nova_model::{HealthCheck, Port};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
@@ -54,6 +55,9 @@ impl EndpointTask {
         let desired = desired_rx.borrow_and_update().clone();
         let mut sockets = Sockets::default();
         let mut inputs = EventSources::new(desired_rx, self.services.policy.watch());
+        let endpoint = Arc::clone(&self.endpoint);
+        let first_contact = async move { endpoint.first_contact.wait().await };
+        inputs.first_contact = Some(first_contact.map(|()| Event::GuestConnected).boxed());
         let (mut machine, actions) = EndpointStateMachine::new(desired, self.services.timing, &self.now());
         self.execute_all(actions, &mut machine, &mut sockets, &mut inputs);
         while !machine.is_terminated() {
@@ -224,12 +228,18 @@ impl EndpointTask {
     }
 }
 
-/// Checks every port and, if the app is unreachable, probes whether its guest has exited. An endpoint without ports is
-/// always healthy.
+/// Checks every port and, if the app is unreachable, probes whether its guest has exited. An endpoint without ports to
+/// check is healthy once its guest has connected.
 async fn check(plane: Arc<dyn DataPlane>, endpoint: Arc<Endpoint>, spec: Arc<EndpointSpec>) -> Event {
-    let result = check_ports(plane.as_ref(), &endpoint, &spec).await;
-    let is_unreachable = spec.workload.ports.is_empty()
-        || result.is_err_and(|failure: PortCheckError| failure.reason == Reason::GuestUnreachable);
+    let ports: Vec<_> = spec.workload.ports.iter().filter(|port| port.health != HealthCheck::Disabled).collect();
+    let result = if ports.is_empty() {
+        let is_connected = timeout(spec.health.timeout, plane.is_connected(&endpoint)).await.unwrap_or(false);
+        if is_connected { Ok(()) } else { Err(PortCheckError::NO_GUEST) }
+    } else {
+        check_ports(plane.as_ref(), &endpoint, &ports, spec.health.timeout).await
+    };
+    let is_unreachable =
+        ports.is_empty() || result.is_err_and(|failure: PortCheckError| failure.reason == Reason::GuestUnreachable);
     let is_gone = is_unreachable && timeout(spec.health.timeout, plane.is_gone(&endpoint)).await.unwrap_or(false);
     Event::Checked { result, is_gone }
 }
@@ -237,17 +247,17 @@ async fn check(plane: Arc<dyn DataPlane>, endpoint: Arc<Endpoint>, spec: Arc<End
 async fn check_ports(
     plane: &dyn DataPlane,
     endpoint: &Arc<Endpoint>,
-    spec: &EndpointSpec,
+    ports: &[&Port],
+    check_timeout: Duration,
 ) -> Result<(), PortCheckError> {
-    let check_timeout = spec.health.timeout;
     let check_port = async |port| {
         let check = timeout(check_timeout, plane.check_health(endpoint, port));
         check.await.unwrap_or(Err(Reason::GuestUnreachable.into()))
     };
-    for (index, port) in spec.workload.ports.iter().enumerate() {
+    for (index, port) in ports.iter().copied().enumerate() {
         let Err(HealthError { reason, remedy }) = check_port(port).await else { continue };
         let others = async {
-            for other in &spec.workload.ports[index + 1..] {
+            for &other in &ports[index + 1..] {
                 if check_port(other).await.is_ok() {
                     return true;
                 }

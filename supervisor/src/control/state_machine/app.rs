@@ -13,10 +13,6 @@ use crate::control::plane::Timing;
 use crate::endpoint::{EndpointSpec, EndpointStage};
 use crate::reason::Reason;
 
-/// An app that has not been checked yet is treated as unreachable.
-const NOT_CHECKED: PortCheckError =
-    PortCheckError { port: 0, reason: Reason::GuestUnreachable, others_healthy: false, remedy: "" };
-
 /// The `Running` state: schedules health checks and derives the endpoint's phase from the results.
 #[derive(Debug)]
 pub(super) struct AppMonitor {
@@ -82,6 +78,15 @@ impl AppMonitor {
         }
         self.is_outdated = true;
         None
+    }
+
+    /// Restarts the checks of an app that is still starting. A check that began during the boot may hang until its
+    /// timeout, and the delay between checks has grown since.
+    pub(super) fn on_guest_connected(&mut self, spec: &Arc<EndpointSpec>, timing: &Timing) -> Option<Action> {
+        matches!(self.health.state, HealthState::Starting(_)).then(|| {
+            self.health.delay = timing.min_retry_delay;
+            self.check(spec)
+        })
     }
 
     pub(super) fn is_serving(&self) -> bool {
@@ -171,6 +176,12 @@ impl AppMonitor {
         }
         let spec = &self.spec;
         let (phase, reason, message) = match self.health.state {
+            HealthState::Starting(PortCheckError::NO_GUEST) => {
+                (Phase::SvidReady, PhaseReason::App(Reason::GuestUnreachable), "the guest has not connected yet")
+            }
+            HealthState::Unhealthy(PortCheckError::NO_GUEST) => {
+                (Phase::Unhealthy, PhaseReason::App(Reason::GuestUnreachable), "the guest is not connected")
+            }
             HealthState::Starting(failure) => {
                 let message = format!("the app is not responding yet on {}", describe_check(spec, failure));
                 return Some((Phase::SvidReady, PhaseReason::App(failure.reason), message));
@@ -221,7 +232,7 @@ fn describe_check(spec: &EndpointSpec, failure: PortCheckError) -> String {
         HealthCheck::Grpc => {
             format!("{target} as its health check requires: grpc.health.v1.Health must return SERVING")
         }
-        HealthCheck::Connect => target,
+        HealthCheck::Connect | HealthCheck::Disabled => target,
     }
 }
 
@@ -245,7 +256,7 @@ struct HealthTracker {
 
 impl HealthTracker {
     fn new(initial_delay: Duration) -> Self {
-        Self { state: HealthState::Starting(NOT_CHECKED), failures: 0, delay: initial_delay }
+        Self { state: HealthState::Starting(PortCheckError::NO_GUEST), failures: 0, delay: initial_delay }
     }
 
     /// Records a check result. `is_ready` means that the spec's state is READY, which a node agent sets only after the

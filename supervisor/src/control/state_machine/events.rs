@@ -48,6 +48,12 @@ pub(crate) struct PortCheckError {
     pub remedy: &'static str,
 }
 
+impl PortCheckError {
+    /// The failure of an endpoint whose guest has not been reached.
+    pub(crate) const NO_GUEST: Self =
+        Self { port: 0, reason: Reason::GuestUnreachable, others_healthy: false, remedy: "" };
+}
+
 /// The state of an endpoint's SVID at the identity source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum SvidStatus {
@@ -90,6 +96,8 @@ pub(crate) enum Event {
         /// Whether the guest's VMM has exited.
         is_gone: bool,
     },
+    /// The guest has connected for the first time.
+    GuestConnected,
     /// Result of [`Action::ReleaseRoute`].
     Released,
     /// The other instance has started or stopped serving this address. Sent only after `Advertise(false)`.

@@ -163,6 +163,11 @@ impl EndpointStateMachine {
                     self.actions.extend(app.on_checked(result, is_gone));
                 }
             }
+            Event::GuestConnected => {
+                if let LifecycleState::Running(app) = &mut self.state {
+                    self.actions.extend(app.on_guest_connected(&self.desired.spec, &self.timing));
+                }
+            }
             Event::Released => self.on_released(),
             Event::OtherInstance(serves) => self.on_other_instance(serves),
             Event::Timeout => self.on_timeout(now),

@@ -74,7 +74,7 @@ impl Injection<'_> {
             CredentialForm::Basic => text.is_some_and(|text| text.contains(&b':')),
             CredentialForm::Sigv4 { .. } => credential.value.keys().is_some(),
             CredentialForm::Placeholder(points) => {
-                points.header.iter().all(is_header) && (is_printable || points.header.is_none() && text.is_some())
+                points.header.iter().all(is_header) && (is_printable || points.header.is_empty() && text.is_some())
             }
         }
     }

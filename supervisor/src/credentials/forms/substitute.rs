@@ -1,5 +1,7 @@
 //! Substitutes placeholders in a request head at the declared injection points, and rejects them anywhere else.
 
+use std::collections::BTreeSet;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::request::Parts;
@@ -19,13 +21,14 @@ pub(super) fn substitute_head(
     text: &[u8],
 ) -> Result<BodyAction, InjectionError> {
     let mut budget = GrowthBudget::for_head(head);
-    let header_name =
-        points.header.as_ref().and_then(|header_name| HeaderName::from_bytes(header_name.as_bytes()).ok());
-    let header_values = header_name.map(|header_name| (take_header(&mut head.headers, &header_name), header_name));
+    let header_names = points.header.iter().filter_map(|name| HeaderName::from_bytes(name.as_bytes()).ok());
+    let header_values: Vec<_> = header_names.map(|name| (take_header(&mut head.headers, &name), name)).collect();
     let target = head.uri.path_and_query().map_or("/", |target| target.as_str()).to_owned();
     let (path, query) = target.split_once('?').map_or((&*target, None), |(path, query)| (path, Some(query)));
-    let SubstitutedQuery { untouched, substituted } = match (query, &points.parameter) {
-        (Some(query), Some(parameter)) => substitute_query(query, parameter, (name, text), &mut budget)?,
+    let SubstitutedQuery { untouched, substituted } = match query {
+        Some(query) if !points.parameter.is_empty() => {
+            substitute_query(query, &points.parameter, (name, text), &mut budget)?
+        }
         _ => SubstitutedQuery { untouched: query.map(str::to_owned).into_iter().collect(), substituted: None },
     };
     if placeholder::find_in_headers(&head.headers).is_some()
@@ -36,7 +39,7 @@ pub(super) fn substitute_head(
     if let Some(query) = substituted {
         set_target(head, &[path, "?", &query])?;
     }
-    if let Some((values, header_name)) = header_values {
+    for (values, header_name) in header_values {
         for value in values {
             let value = substitute_header(&header_name, value, (name, text), &mut budget)?;
             head.headers.append(&header_name, value);
@@ -108,7 +111,7 @@ struct SubstitutedQuery {
 
 fn substitute_query(
     query: &str,
-    parameter: &str,
+    parameters: &BTreeSet<String>,
     (name, text): (&str, &[u8]),
     budget: &mut GrowthBudget,
 ) -> Result<SubstitutedQuery, InjectionError> {
@@ -121,7 +124,7 @@ fn substitute_query(
         if index > 0 {
             output.push('&');
         }
-        let substituted = match is_parameter(pair, parameter) {
+        let substituted = match parameters.iter().any(|parameter| is_parameter(pair, parameter)) {
             true => budget.substitute(pair.as_bytes(), (name, &escaped))?,
             false => None,
         };

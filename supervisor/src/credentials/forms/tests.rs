@@ -23,8 +23,8 @@ fn inject(form: &CredentialForm, head: &mut Parts) -> Result<BodyAction, Injecti
 
 fn placeholder_form(header: Option<&str>, parameter: Option<&str>, body: &[BodyKind]) -> CredentialForm {
     CredentialForm::Placeholder(InjectionPoints {
-        header: header.map(str::to_owned),
-        parameter: parameter.map(str::to_owned),
+        header: header.into_iter().map(str::to_owned).collect(),
+        parameter: parameter.into_iter().map(str::to_owned).collect(),
         body: body.iter().copied().collect(),
     })
 }
@@ -102,6 +102,21 @@ fn substitutes_at_declared_points() {
     assert_eq!(inject(&placeholder_form(Some("x-api-key"), Some("key"), &[]), &mut unchanged), Ok(BodyAction::Pass));
     assert_eq!(header_values(&unchanged, "x-api-key"), ["own"]);
     assert_eq!(unchanged.uri.to_string(), "/a?key=own");
+}
+
+#[test]
+fn substitutes_at_each_listed_point() {
+    let (header, parameter) = (["authorization", "x-api-key"], ["key", "token"]);
+    let (header, parameter) = (header.map(str::to_owned).into(), parameter.map(str::to_owned).into());
+    let form = CredentialForm::Placeholder(InjectionPoints { header, parameter, ..InjectionPoints::default() });
+    let headers = [("authorization", "Bearer nova_credential_key"), ("x-api-key", "nova_credential_key")];
+    let mut request = head("/?token=nova_credential_key", &headers);
+    assert_eq!(inject(&form, &mut request), Ok(BodyAction::Pass));
+    assert_eq!(header_values(&request, "authorization"), [format!("Bearer {SECRET}")]);
+    assert_eq!(header_values(&request, "x-api-key"), [SECRET]);
+    assert!(request.uri.query().unwrap().starts_with("token=hunter2"));
+    let mut request = head("/", &[("user-agent", "nova_credential_key")]);
+    assert_eq!(inject(&form, &mut request), Err(InjectionError::Placeholder));
 }
 
 #[test]

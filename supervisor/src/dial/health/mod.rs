@@ -43,7 +43,7 @@ async fn check(links: &AppConnector, spec: &EndpointSpec, port: &Port) -> Result
         Backend::Vsock { .. } | Backend::Hybrid { .. } => spec.workload.id.as_str(),
     };
     match &port.health {
-        HealthCheck::Connect => {}
+        HealthCheck::Connect | HealthCheck::Disabled => {}
         HealthCheck::Http(path) => http::check(stream, host, path).await?,
         HealthCheck::Grpc => grpc::check(stream, host).await?,
     }

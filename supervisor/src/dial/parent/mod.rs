@@ -127,7 +127,7 @@ impl Dialer {
         let url = &parent.config.url;
         // A configured proxy may have a private address, like a target named in a rule, but never that of one of our
         // own listeners.
-        let any_address = EgressTarget::Cidr { cidr: IpNet::default(), port: url.port };
+        let any_address = EgressTarget::Cidr { cidr: IpNet::default(), port: url.port, udp: false };
         let resolved =
             self.resolve_addresses(url.host.as_str(), url.port, &any_address, caller, sources, &mut None).await;
         resolved.map_err(|failure| match failure.reason {

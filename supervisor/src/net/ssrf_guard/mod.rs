@@ -6,7 +6,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use ipnet::{IpNet, Ipv6Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 /// The kind of rule that authorized a dial, which determines the permitted address ranges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +57,7 @@ impl ForbiddenReason {
 pub struct AddressGuard {
     lab: Vec<IpNet>,
     nat64: Vec<Ipv6Net>,
+    nominal: Option<Ipv4Net>,
 }
 
 impl AddressGuard {
@@ -65,7 +66,21 @@ impl AddressGuard {
     /// `lab` lists exempt ranges and is empty in production. `nat64` lists the network's /96 NAT64 prefixes other than
     /// the well-known one.
     pub fn new(lab: Vec<IpNet>, nat64: Vec<Ipv6Net>) -> Self {
-        Self { lab, nat64 }
+        Self { lab, nat64, nominal: None }
+    }
+
+    /// Reserves the nominal workload addresses of loopback routes for rules that name a workload.
+    #[must_use]
+    pub fn with_nominal_subnet(self, nominal: Option<Ipv4Net>) -> Self {
+        Self { nominal, ..self }
+    }
+
+    fn is_nominal(&self, address: IpAddr) -> bool {
+        let v4 = match address {
+            IpAddr::V4(v4) => EmbeddedIpv4::V4(v4),
+            IpAddr::V6(v6) => self.embedded_v4(v6),
+        };
+        matches!((v4, self.nominal), (EmbeddedIpv4::V4(v4), Some(subnet)) if subnet.contains(&v4))
     }
 
     /// Returns whether `address` is in an exempt lab range.
@@ -80,6 +95,9 @@ impl AddressGuard {
 
     /// Like [`AddressGuard::allows`], but returns the reason for a denial.
     pub fn check(&self, address: IpAddr, kind: DestinationKind) -> Result<(), ForbiddenReason> {
+        if kind != DestinationKind::Workload && self.is_nominal(address) {
+            return Err(ForbiddenReason::OwnListener);
+        }
         if self.is_lab(address) {
             return Ok(());
         }

@@ -86,7 +86,7 @@ impl Pipe {
 
     /// Fills the empty pipe from the source. Returns the number of bytes moved, or 0 at EOF.
     pub(super) fn poll_fill(&mut self, cx: &mut Context<'_>, from: &Stream, to: &Stream) -> Poll<io::Result<usize>> {
-        let (Stream::Tcp(tcp) | Stream::Dialled(tcp, _), Some(fds)) = (from, &self.fds) else {
+        let (Stream::Tcp(tcp) | Stream::Dialled(tcp, ..), Some(fds)) = (from, &self.fds) else {
             return Poll::Ready(Err(io::ErrorKind::Unsupported.into()));
         };
         let is_framed = matches!(to, Stream::Guest(guest, _) if matches!(**guest, Channel::Framed(_)));

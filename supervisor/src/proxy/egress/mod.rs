@@ -7,6 +7,8 @@
 //!       \- dependency --------------/   only L7 rules: decide(connect), then HTTP inside, per request as above
 //!       \- unix: as proxy
 //!       \- icmp: per ping  decide(opaque) -> rate -> dial::ping
+//!       \- udp: one flow  decide(opaque) -> dial -> datagrams
+//!       \- dns: one SRV or TXT query  decide(connect) -> rate -> lookup
 //!         \ presence: held open; closes when the guest exits
 //!          \ trust: held open; delivers the pod's CAs, which issue the leaves for TLS interception
 //! ```
@@ -16,12 +18,14 @@
 //! A node-local app sends no hello. The socket it connects to implies the kind, `unix` or `dependency`.
 
 mod credential;
+mod dns;
 mod http;
 mod icmp;
 mod intercept;
 pub(crate) mod socks;
 mod trust;
 mod tunnel;
+mod udp;
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -188,6 +192,10 @@ impl Egress {
                 serve_proxy(self.register(accepted, "egress socket", app_socket), stream, HttpMode::Socket).await
             }
             HelloKind::Icmp => icmp::serve(self.register(accepted, "pings", app_socket), stream).await,
+            HelloKind::Udp => {
+                udp::serve(self.register(accepted, &format!("{target}/udp"), app_socket), stream, &target).await
+            }
+            HelloKind::Dns => dns::serve(self.register(accepted, "DNS query", app_socket), stream).await,
             _ => accepted.record.deny(Reason::Unsupported),
         }
     }

@@ -78,6 +78,11 @@ impl Ingress {
         CloseWatcher::new(&conn.endpoint, &self.policy).with_port(port).with_peer(peer)
     }
 
+    /// Returns the address that rules, audit records and apps see for either end of a connection to `port`.
+    fn nominal_addr(&self, port: &OpenPort, addr: SocketAddr) -> SocketAddr {
+        if port.spec.listen.is_some() { addr } else { self.dialer.addressing().to_nominal(addr) }
+    }
+
     /// Serves one connection from accept to close.
     ///
     /// The drain deadlines of the endpoint and the port are enforced here too, so that they also cancel steps such as
@@ -90,6 +95,7 @@ impl Ingress {
         peer_addr: SocketAddr,
     ) {
         let watched_port = port.clone();
+        let peer_addr = self.nominal_addr(&port, peer_addr);
         tokio::select! {
             biased;
             () = self.admit(&endpoint, port, tcp, peer_addr) => {}

@@ -48,8 +48,9 @@ pub(super) async fn proxy(
                 return stream.abort().await;
             }
         };
+    let to_nominal = |addr| ingress.nominal_addr(port, addr);
     if port.spec.proxy_v2
-        && let Err(reason) = send_proxy_header(&mut guest, &stream, peer_addr, &conn.caller).await
+        && let Err(reason) = send_proxy_header(&mut guest, &stream, peer_addr, &conn.caller, to_nominal).await
     {
         conn.record.fail(reason);
         return stream.abort().await;
@@ -69,8 +70,9 @@ async fn send_proxy_header(
     client: &Stream,
     peer_addr: SocketAddr,
     caller: &Caller,
+    to_nominal: impl Fn(SocketAddr) -> SocketAddr,
 ) -> Result<(), Reason> {
-    let header = build_proxy_header(client, peer_addr, caller).map_err(|error| {
+    let header = build_proxy_header(client, peer_addr, caller, to_nominal).map_err(|error| {
         tracing::warn!(%peer_addr, %error, "failed to build PROXY protocol header");
         Reason::Unsupported
     })?;
@@ -81,7 +83,12 @@ async fn send_proxy_header(
     })
 }
 
-fn build_proxy_header(client: &Stream, peer_addr: SocketAddr, caller: &Caller) -> io::Result<Vec<u8>> {
+fn build_proxy_header(
+    client: &Stream,
+    peer_addr: SocketAddr,
+    caller: &Caller,
+    to_nominal: impl Fn(SocketAddr) -> SocketAddr,
+) -> io::Result<Vec<u8>> {
     let (tcp, session) = match client {
         Stream::Tcp(tcp) => (tcp, None),
         Stream::TlsServer(tls) => {
@@ -102,5 +109,5 @@ fn build_proxy_header(client: &Stream, peer_addr: SocketAddr, caller: &Caller) -
         common_name: &common_name,
         spiffe_id: caller.identity.as_ref().and_then(|peer| peer.spiffe_id.as_ref()).map(|id| id.as_str()),
     });
-    proxy_v2::encode_header(peer_addr, tcp.local_addr()?, tls.as_ref()).map_err(io::Error::other)
+    proxy_v2::encode_header(peer_addr, to_nominal(tcp.local_addr()?), tls.as_ref()).map_err(io::Error::other)
 }

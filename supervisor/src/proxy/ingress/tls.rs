@@ -235,6 +235,7 @@ mod tests {
         Port {
             name: PortName::new("https").unwrap(),
             port: 8443,
+            listen: None,
             target: PortTarget::Tcp(80),
             mode,
             protocol: Protocol::Http,

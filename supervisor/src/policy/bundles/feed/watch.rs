@@ -1,17 +1,15 @@
 //! The polling loops for the bundle file and the bundle server.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
+
+use nova_daemon::file_watch::PollTimer;
 
 use super::{BundleFeed, FeedOutcome};
 use crate::config::{BundleSource, HttpSource};
 use crate::policy::bundles::http::{BundleClient, Fetched, jitter};
 use crate::policy::bundles::rejection::BundleLoadError;
 use crate::sync::lock;
-
-/// Interval at which the bundle and key files are polled with `stat(2)`. Renaming over a file replaces its inode, which
-/// an inotify watch on the file would miss.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 impl BundleFeed {
     /// Polls the files or the server until the future is dropped. Runs on the control runtime, and loads bundles on its
@@ -62,14 +60,13 @@ impl BundleFeed {
     }
 
     async fn poll_loop(self: Arc<Self>) {
-        let mut ticks = tokio::time::interval(POLL_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut timer = PollTimer::default();
         loop {
-            ticks.tick().await;
             let feed = Arc::clone(&self);
             if tokio::task::spawn_blocking(move || feed.poll(SystemTime::now())).await.is_err() {
                 tracing::error!("panic while loading a bundle: keeping the active policy; report this with the bundle");
             }
+            timer.wait().await;
         }
     }
 }

@@ -1,0 +1,41 @@
+//! Looks up SRV and TXT records for permits.
+
+use hickory_resolver::proto::rr::Record;
+use nova_engine::data::EgressTarget;
+
+use super::resolve::check_name;
+use super::{Dialer, UpstreamDialError};
+use crate::authz::Permit;
+use crate::endpoint::Endpoint;
+use crate::net::dns::LookupError;
+use crate::protocol::dns::Question;
+use crate::reason::Reason;
+
+impl Dialer {
+    /// Returns the records that `question` asks for, which may be none.
+    ///
+    /// Fails without sending a query unless the permit is for the question's name or host. The name checks and the
+    /// rate limit of address lookups apply.
+    pub(crate) async fn lookup_records(
+        &self,
+        permit: &Permit,
+        question: &Question,
+        caller: &Endpoint,
+    ) -> Result<Vec<Record>, UpstreamDialError> {
+        let host = permit.input().host().filter(|host| [&question.name, &question.host].contains(host));
+        let host = host.filter(|_| permit.input().is_lookup()).ok_or(UpstreamDialError::new(Reason::NoGrant))?;
+        let rules = permit.policy().data().targets.get(permit.input().workload());
+        let targets = rules.into_iter().flat_map(|rules| rules.values()).flatten();
+        let external = targets.filter(|target| matches!(target, EgressTarget::External { .. }));
+        let checks = external.filter(|target| target.covers_host(host)).map(|target| check_name(host.as_str(), target));
+        // Workloads have no such records, and their names must not reach a public DNS server.
+        let Some(checked) = checks.reduce(Result::or) else { return Ok(Vec::new()) };
+        checked?;
+        tokio::time::sleep(caller.charge_lookup().ok_or(UpstreamDialError::new(Reason::LimitNames))?).await;
+        match self.resolver.lookup_records(question.name.as_str(), question.record_type).await {
+            Ok(records) => Ok(records),
+            Err(LookupError::NoName | LookupError::NoAddress) => Ok(Vec::new()),
+            Err(error) => Err(UpstreamDialError::from_detail(Reason::ResolveFailed, error.as_str())),
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Opens UDP flows for permits.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::{CAPACITY_TIMEOUT, DESTINATION_LIMIT, Dialer, UpstreamDialError, destination};
+use crate::audit::Record;
+use crate::authz::Permit;
+use crate::endpoint::Endpoint;
+use crate::limits::circuit_breaker::DestinationPermit;
+use crate::net::udp::PeerSocket;
+use crate::reason::Reason;
+
+/// Audit detail: the destination must be reached through a parent proxy, which cannot carry UDP.
+const PROXY_NO_UDP: &str = "proxy_no_udp";
+
+/// A UDP socket, with its reservation against the endpoint's limit for the destination.
+pub(crate) type UdpUpstream = (PeerSocket, DestinationPermit);
+
+impl Dialer {
+    /// Like [`Dialer::connect_upstream`], for a permit of a UDP rule.
+    pub(crate) async fn connect_udp(
+        &self,
+        permit: &Permit,
+        caller: &Endpoint,
+        record: &mut Record,
+    ) -> Result<UdpUpstream, Reason> {
+        super::record_dial(record, async |canonical| self.dial_udp(permit, caller, canonical).await).await
+    }
+
+    async fn dial_udp(
+        &self,
+        permit: &Permit,
+        caller: &Endpoint,
+        canonical: &mut Option<Arc<str>>,
+    ) -> Result<(UdpUpstream, SocketAddr), UpstreamDialError> {
+        let (host, port) = destination(permit)?;
+        let target = permit.target().filter(|target| target.is_udp()).ok_or(UpstreamDialError::new(Reason::NoGrant))?;
+        if self.parents.next_hop(target, host).parent()?.is_some() {
+            return Err(UpstreamDialError::from_detail(Reason::UpstreamProxy, PROXY_NO_UDP));
+        }
+        let sources = self.source_addrs(caller);
+        let mut addresses = self.resolve_addresses(host, port, target, caller, sources, canonical).await?;
+        // No handshake shows which family works, so prefer the one that usually does.
+        addresses.sort_by_key(SocketAddr::is_ipv6);
+        let mut attempt = caller.circuit_breakers.begin_attempt(&format!("{} {host}:{port}", permit.rule())).await?;
+        let acquire = attempt.acquire_permit(caller.spec().limits.destination_connections());
+        let capacity = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
+        let capacity =
+            capacity.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, DESTINATION_LIMIT))?;
+        let mut failure = UpstreamDialError::new(Reason::ResolveFailed);
+        for addr in addresses {
+            let Some(from) = sources.for_destination(addr.ip()) else { continue };
+            match PeerSocket::connect(from, addr) {
+                Ok(socket) => {
+                    attempt.record_success();
+                    return Ok(((socket, capacity), addr));
+                }
+                Err(error) => failure = UpstreamDialError::from_connect_error(&error, addr),
+            }
+        }
+        Err(failure)
+    }
+}
