@@ -27,6 +27,8 @@ const MAX_DENIALS: usize = 200;
 pub(crate) enum AdminRequest {
     /// Reports whether the node can decide syscalls.
     Ready,
+    /// Checks the watched files at once, like `SIGHUP`. Responds without waiting for the result.
+    Reload,
     /// Returns counters and gauges.
     Metrics,
     /// Lists endpoints and their profiles.
@@ -131,6 +133,10 @@ impl AdminState {
     pub(crate) fn handle(&self, request: AdminRequest) -> Result<Value, AdminError> {
         match request {
             AdminRequest::Ready => to_json(&self.ready()),
+            AdminRequest::Reload => {
+                nova_daemon::file_watch::check_now();
+                Ok(Value::Bool(true))
+            }
             AdminRequest::Metrics => to_json(&self.components.collect_metrics()),
             AdminRequest::Profiles => {
                 to_json(&self.guests.list().iter().map(|guest| self.endpoint_profile(guest)).collect::<Vec<_>>())

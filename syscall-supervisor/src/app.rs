@@ -67,6 +67,9 @@ fn build_sandbox(config: &Config) -> Sandbox {
     if let Some(file) = &profiles.serials {
         sandbox.write(file);
     }
+    if let Some(dir) = &config.recordings {
+        sandbox.write_beneath(dir);
+    }
     sandbox.log(&config.audit.file);
     sandbox.listen(&config.socket);
     sandbox.listen_beneath(&config.guests.root);
@@ -85,7 +88,8 @@ pub(crate) fn check_files(config: &Config) -> Vec<String> {
         Err(error) => diagnostics.push(error.to_string()),
     }
     let audit_file = &config.audit.file;
-    for (key, path) in [("[guests] root", config.guests.root.as_path()), ("[audit] file", parent_dir(audit_file))] {
+    let dirs = [("[guests] root", config.guests.root.as_path()), ("[audit] file", parent_dir(audit_file))];
+    for (key, path) in dirs.into_iter().chain(config.recordings.as_deref().map(|dir| ("[recording] dir", dir))) {
         if !path.is_dir() {
             diagnostics.push(format!("{} is not a directory, but {key} requires one; create it", path.display()));
         }

@@ -17,6 +17,8 @@ pub struct Config {
     pub node: String,
     /// Whether syscalls outside the profile are recorded and allowed instead of denied.
     pub record: bool,
+    /// Directory for the recordings of single pods. If `None`, no pod can ask to be recorded.
+    pub recordings: Option<PathBuf>,
     /// How long a syscall outside the profile waits for operator approval. `None` denies it immediately.
     pub(crate) hold: Option<Duration>,
     /// The UID and GID to switch to after startup. Requires starting as root.
@@ -83,13 +85,16 @@ impl Config {
 
     fn parse(text: &str, path: &Path) -> Result<Self, Report> {
         let document = Document::new(text, path);
-        let sections = ["node", "endpoints", "profiles", "guests", "audit", "admin", "metrics", "sandbox"];
+        let sections = ["node", "endpoints", "profiles", "recording", "guests", "audit", "admin", "metrics", "sandbox"];
         document.deny_unknown_sections(&sections);
         let (node, sandbox) = parse_node(&document);
         let mut section = document.section("endpoints");
         let endpoints = section.file("file", "set it to the path of the endpoints file, such as \"endpoints.yaml\"");
         section.finish();
         let profiles = parse_profiles(&document);
+        let mut section = document.optional_section("recording");
+        let recordings = section.optional_file("dir");
+        section.finish();
         let guests = parse_guests(&document);
         let audit = parse_audit(&document);
         let socket = config::admin_socket(&document);
@@ -98,7 +103,20 @@ impl Config {
         let assemble = || {
             let (node, record, hold, run_as) = node?;
             let (endpoints, profiles, guests, audit, socket) = (endpoints?, profiles?, guests?, audit?, socket?);
-            Some(Self { node, record, hold, run_as, endpoints, profiles, guests, audit, socket, metrics, sandbox })
+            Some(Self {
+                node,
+                record,
+                recordings,
+                hold,
+                run_as,
+                endpoints,
+                profiles,
+                guests,
+                audit,
+                socket,
+                metrics,
+                sandbox,
+            })
         };
         assemble().ok_or_else(Report::default)
     }

@@ -8,7 +8,7 @@ use nova_profile::{Arch, SyscallDecision, SyscallReason};
 use nova_proto::syscalls::{LaunchPlan, PendingCall};
 
 use crate::approval::ApprovalQueue;
-use crate::endpoints::AppIdentity;
+use crate::endpoints::{AppIdentity, Endpoint};
 use crate::event::{AuditEvent, SyscallOutcome, Verdict};
 use crate::profiles::ProfileStore;
 
@@ -73,8 +73,8 @@ impl SyscallDecider {
         self.record_mode
     }
 
-    /// Returns the launch plan, including the seccomp filter, for a program of `app`.
-    pub(crate) fn launch_plan(&self, app: &AppIdentity, arch: u32) -> Result<LaunchPlan, LaunchError> {
+    /// Returns the launch plan, including the seccomp filter, for a program of `endpoint`.
+    pub(crate) fn launch_plan(&self, endpoint: &Endpoint, arch: u32) -> Result<LaunchPlan, LaunchError> {
         if self.is_log_unwritable() {
             let message = "the syscall supervisor's audit log is unwritable; free up disk space on the node".to_owned();
             return Err(LaunchError { reason: reason::LOG_UNWRITABLE, message });
@@ -83,9 +83,10 @@ impl SyscallDecider {
             let message = format!("unsupported guest architecture {arch:#x}; use x86-64 or aarch64");
             return Err(LaunchError { reason: reason::FOREIGN_ARCH, message });
         };
-        if self.record_mode {
+        if self.record_mode || endpoint.is_recorded {
             return Ok(nova_profile::plan_for_recording(arch));
         }
+        let app = &endpoint.app;
         let no_profile = || LaunchError { reason: reason::NO_PROFILE, message: missing_profile_message(app) };
         let approved = self.profiles.get(app).ok_or_else(no_profile)?;
         let hold = self.approvals.hold_timeout.unwrap_or_default().as_millis();
@@ -93,14 +94,17 @@ impl SyscallDecider {
     }
 
     /// Decides a syscall, denying it if the required audit log is unwritable.
-    pub(crate) fn decide(&self, app: &AppIdentity, call: &PendingCall) -> SyscallOutcome {
-        if self.is_log_unwritable() { denial(reason::LOG_UNWRITABLE) } else { self.evaluate(app, call) }
+    pub(crate) fn decide(&self, endpoint: &Endpoint, call: &PendingCall) -> SyscallOutcome {
+        if self.is_log_unwritable() {
+            return denial(reason::LOG_UNWRITABLE);
+        }
+        if endpoint.is_recorded { recorded(call) } else { self.evaluate(&endpoint.app, call) }
     }
 
     /// Evaluates a syscall regardless of the audit log's state.
     pub(crate) fn evaluate(&self, app: &AppIdentity, call: &PendingCall) -> SyscallOutcome {
         if self.record_mode {
-            return to_outcome(&nova_profile::decide_while_recording(call), Verdict::Recorded, "".into());
+            return recorded(call);
         }
         match self.profiles.get(app) {
             Some(approved) => to_outcome(&approved.profile.decide(call), Verdict::Allow, Arc::clone(&approved.sha256)),
@@ -141,6 +145,10 @@ impl SyscallDecider {
 /// Returns a denial that is not attributed to any profile.
 pub(crate) fn denial(reason: &'static str) -> SyscallOutcome {
     SyscallOutcome { errno: EPERM, verdict: Verdict::Deny, reason, profile: "".into() }
+}
+
+fn recorded(call: &PendingCall) -> SyscallOutcome {
+    to_outcome(&nova_profile::decide_while_recording(call), Verdict::Recorded, "".into())
 }
 
 fn to_outcome(decision: &SyscallDecision, allow_verdict: Verdict, profile: Arc<str>) -> SyscallOutcome {

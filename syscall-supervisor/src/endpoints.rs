@@ -44,6 +44,8 @@ pub(crate) struct Endpoint {
     pub(crate) generation: u64,
     /// The guest's transport and boot token.
     pub(crate) guest: Guest,
+    /// Whether this pod's syscalls are recorded instead of checked against a profile.
+    pub(crate) is_recorded: bool,
 }
 
 /// The contents of the endpoints file.
@@ -76,12 +78,13 @@ pub(crate) fn read(path: &Path, node: &str) -> Result<EndpointsFile, EndpointsEr
 }
 
 fn to_endpoint(file: &str, placement: Placement) -> Result<Endpoint, EndpointsError> {
-    let Placement { endpoint, backend, boot_token, .. } = placement;
+    let Placement { endpoint, backend, boot_token, spec, .. } = placement;
+    let is_recorded = spec.guest.is_some_and(|guest| guest.record_syscalls);
     let (workload, pod_uid) = (endpoint.workload, endpoint.pod_uid);
     let guest = backend.zip(boot_token).map(|(backend, boot_token)| Guest { backend, boot_token });
     let Some(guest) = guest else {
         return Err(EndpointsError::IncompleteGuest { file: file.to_owned(), workload: workload.id });
     };
     let app = AppIdentity { tenant: workload.tenant, workload: workload.id, image: endpoint.image };
-    Ok(Endpoint { app, pod_uid, generation: endpoint.generation, guest })
+    Ok(Endpoint { app, pod_uid, generation: endpoint.generation, guest, is_recorded })
 }

@@ -14,7 +14,7 @@ const MAX_ARGUMENT_BYTES: usize = 2048;
 pub(crate) enum Verdict {
     Allow,
     Deny,
-    /// Allowed only because the node is in record mode.
+    /// Allowed only because the node or the pod is in record mode.
     Recorded,
 }
 

@@ -285,18 +285,18 @@ impl EventStats {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use nova_model::{Backend, Guest};
     use nova_proto::ids::{BootToken, PodUid, TenantId, WorkloadId};
     use nova_proto::syscalls::ExecTarget;
 
     use super::*;
 
-    fn endpoint() -> Endpoint {
+    pub(crate) fn endpoint() -> Endpoint {
         let app =
             AppIdentity { tenant: TenantId::new("t").unwrap(), workload: WorkloadId::new("app").unwrap(), image: None };
         let guest = Guest { backend: Backend::Vsock { cid: 3 }, boot_token: BootToken([1; 16]) };
-        Endpoint { app, pod_uid: PodUid::new("pod").unwrap(), generation: 1, guest }
+        Endpoint { app, pod_uid: PodUid::new("pod").unwrap(), generation: 1, guest, is_recorded: false }
     }
 
     /// Runs `fill` and returns the log's size and its records as `(kind, count)`.

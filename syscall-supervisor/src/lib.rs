@@ -22,6 +22,7 @@ mod event;
 mod guests;
 mod journal;
 mod profiles;
+mod recording;
 mod tables;
 
 pub use cli::run;

@@ -45,8 +45,8 @@ pub use formats::{ImportedSeccomp, export_oci, export_spo, import};
 pub use printable::is_printable_char;
 pub use propose::{OUTAGE_REASONS, Proposal, ProposalOptions, propose};
 pub use seccomp::{Action, Condition, DefaultAction, Operator, Rule, Seccomp};
-pub use signed::{ApproverKeys, VerifiedProfile, sign, verify};
-pub use tables::{is_always_denied, significant_args};
+pub use signed::{ApproverKeys, VerifiedProfile, sign, sign_without_approvals, verify};
+pub use tables::{is_always_denied, is_baseline, significant_args};
 
 /// The profile format version that this build reads and writes.
 pub const VERSION: u32 = 1;

@@ -92,6 +92,26 @@ pub fn sign(
     let approvals: Vec<_> = given.iter().map(|(role, key_id)| format!("{}:{key_id}", role.as_str())).collect();
     let ancestors: Vec<String> =
         live.map(|live| live.ancestors.iter().chain([&live.sha256]).cloned().collect()).unwrap_or_default();
+    encode(profile, approvals, ancestors, key, key_id)
+}
+
+/// Signs a profile on the authority of the release key alone, for a node whose only user holds that key.
+///
+/// # Errors
+/// Fails if the profile is invalid.
+pub fn sign_without_approvals(profile: &Profile, key: &SigningKey, key_id: &str) -> Result<String, ProfileError> {
+    check::check(profile)?;
+    check_no_denied_syscalls(profile)?;
+    encode(profile, Vec::new(), Vec::new(), key, key_id)
+}
+
+fn encode(
+    profile: &Profile,
+    approvals: Vec<String>,
+    ancestors: Vec<String>,
+    key: &SigningKey,
+    key_id: &str,
+) -> Result<String, ProfileError> {
     let jws = detached::sign(JWS_TYPE, &payload(&profile.sha256(), &approvals, &ancestors), key, key_id);
     let jws = jws.map_err(|error| ProfileError::Signature(DOCUMENT_NAME, error))?;
     let file = SignedFile { profile: profile.clone(), approvals, from: ancestors, jws };

@@ -9,6 +9,11 @@ pub fn is_always_denied(call: &str) -> bool {
     is_guarded || ALWAYS_DENIED.iter().any(|denied| denied.name == call)
 }
 
+/// Returns whether a syscall is one of the ubiquitous ones that every proposed profile allows.
+pub fn is_baseline(call: &str) -> bool {
+    BASELINE_SYSCALLS.contains(&call)
+}
+
 /// Ubiquitous syscalls that grant no new access. They are allowed in the kernel during recording, and in every profile
 /// proposed from one.
 pub(super) const BASELINE_SYSCALLS: [&str; 105] = [

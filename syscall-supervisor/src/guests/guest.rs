@@ -24,6 +24,7 @@ use crate::decider::{LaunchError, SyscallDecider, denial, reason};
 use crate::endpoints::Endpoint;
 use crate::event::SyscallOutcome;
 use crate::journal::{EventKey, Journal};
+use crate::recording::Recording;
 
 /// Per-guest request rate, above which requests are delayed. A software build executes programs at about a tenth of
 /// this.
@@ -45,6 +46,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct GuestHandler {
     pub(crate) endpoint: Endpoint,
     pub(crate) journal: Journal,
+    recording: Option<Recording>,
     decider: Arc<SyscallDecider>,
     counters: Arc<SyscallCounters>,
     rate_limit: TokenBucket,
@@ -55,11 +57,12 @@ impl GuestHandler {
     pub(super) fn new(
         endpoint: Endpoint,
         journal: Journal,
+        recording: Option<Recording>,
         decider: Arc<SyscallDecider>,
         counters: Arc<SyscallCounters>,
     ) -> Self {
         let (rate_limit, connections) = Default::default();
-        Self { endpoint, journal, decider, counters, rate_limit, connections }
+        Self { endpoint, journal, recording, decider, counters, rate_limit, connections }
     }
 
     /// Returns whether the guest has an open connection.
@@ -161,7 +164,7 @@ impl GuestHandler {
                 SyscallRequest::Start { id, arch } => Some(self.handle_start(id, arch)),
                 SyscallRequest::Call(call) => {
                     let started = Instant::now();
-                    let outcome = self.decider.decide(&self.endpoint.app, &call);
+                    let outcome = self.decide(&call);
                     self.counters.observe_decision(started.elapsed());
                     if self.decider.should_hold(&call, &outcome) && held.len() < MAX_HELD_SYSCALLS {
                         held.spawn(Arc::clone(self).hold(call, outcome, responses.clone()).in_current_span());
@@ -183,6 +186,18 @@ impl GuestHandler {
         }
     }
 
+    /// Decides a syscall, and adds it to the pod's recording if there is one.
+    fn decide(&self, call: &PendingCall) -> SyscallOutcome {
+        let outcome = self.decider.decide(&self.endpoint, call);
+        let Some(recording) = &self.recording else { return outcome };
+        let written = match outcome.reason {
+            reason::LOG_UNWRITABLE => recording.mark_incomplete(outcome.reason),
+            _ => recording.add(call, &outcome),
+        };
+        let written = written.inspect_err(|error| tracing::debug!(%error, "failed to write the recording"));
+        written.map_or_else(|_| denial(reason::LOG_UNWRITABLE), |()| outcome)
+    }
+
     async fn hold(
         self: Arc<Self>,
         call: PendingCall,
@@ -198,7 +213,7 @@ impl GuestHandler {
     }
 
     fn handle_start(&self, id: u64, arch: u32) -> SyscallResponse {
-        match self.decider.launch_plan(&self.endpoint.app, arch) {
+        match self.decider.launch_plan(&self.endpoint, arch) {
             Ok(plan) => SyscallResponse::Plan { id, plan },
             Err(LaunchError { reason, message }) => {
                 self.journal.record(EventKey::new("start", denial(reason)), 1, |event| event);
@@ -209,6 +224,10 @@ impl GuestHandler {
 
     fn audit_guest_denials(&self, call: (u32, u32), timed_out: bool, count: u64) {
         let outcome = denial(if timed_out { reason::UNANSWERED } else { reason::REFUSED_IN_GUEST });
+        if let Some(recording) = self.recording.as_ref().filter(|_| timed_out) {
+            // These syscalls have already failed in the guest, and are audited below.
+            let _ = recording.mark_incomplete(reason::UNANSWERED);
+        }
         // The count is guest-controlled, so cap it to keep the totals from overflowing.
         let count = count.min(u32::MAX.into());
         self.counters.add(self.endpoint.app.workload.as_str(), call, &outcome, count);

@@ -30,6 +30,7 @@ use crate::decider::{self, SyscallDecider, reason};
 use crate::denials::DenialTotals;
 use crate::endpoints::{self, Endpoint, EndpointsFile};
 use crate::journal::Journal;
+use crate::recording::Recording;
 
 /// Maximum connections per guest queued for the hello. Further ones stay in the listen backlog, or are closed on
 /// `AF_VSOCK`, where all guests share the backlog.
@@ -49,6 +50,10 @@ enum ListenError {
     Bind { workload: WorkloadId, path: PathBuf, port: u32, error: io::Error },
     #[error("endpoint {0}: has no guest")]
     NoGuest(WorkloadId),
+    #[error("endpoint {0}: asks for record_syscalls; remove it, or allow it by setting [recording] dir")]
+    RecordingDisabled(WorkloadId),
+    #[error("endpoint {0}: failed to open its recording: {1}; make [recording] dir writable by the daemon's user")]
+    Recording(WorkloadId, io::Error),
 }
 
 /// The node's guests, kept in sync with the endpoints file.
@@ -186,9 +191,11 @@ impl GuestRegistry {
     }
 
     fn open(&self, endpoint: Endpoint) -> Result<GuestListener, ListenError> {
+        let recording = endpoint.is_recorded.then(|| self.open_recording(&endpoint)).transpose()?;
         let listener = self.bind_listener(&endpoint)?;
         let journal = Journal::new(&self.log, &self.config.node, &endpoint, self.config.audit.bytes_per_hour);
-        let guest = Arc::new(GuestHandler::new(endpoint, journal, self.decider.clone(), self.counters.clone()));
+        let guest =
+            Arc::new(GuestHandler::new(endpoint, journal, recording, self.decider.clone(), self.counters.clone()));
         let (accept_tx, accept_rx) = mpsc::channel(ACCEPT_QUEUE_LEN);
         let mut tasks = vec![tokio::spawn(Arc::clone(&guest).run(accept_rx)).abort_handle()];
         let socket = listener.as_ref().map(|listener| listener.path().to_owned());
@@ -198,6 +205,12 @@ impl GuestRegistry {
             tasks.push(tokio::spawn(accept_task).abort_handle());
         }
         Ok(GuestListener { guest, accept_tx, socket, tasks, past_denials: Arc::clone(&self.past_denials) })
+    }
+
+    fn open_recording(&self, endpoint: &Endpoint) -> Result<Recording, ListenError> {
+        let workload = || endpoint.app.workload.clone();
+        let dir = self.config.recordings.as_ref().ok_or_else(|| ListenError::RecordingDisabled(workload()))?;
+        Recording::open(dir, endpoint).map_err(|error| ListenError::Recording(workload(), error))
     }
 
     /// Binds the socket of a hybrid vsock guest. Returns `None` for `AF_VSOCK` guests, which share one listener.
@@ -267,11 +280,17 @@ impl Component for GuestRegistry {
                  is complete";
             return vec![warning.to_owned()];
         }
-        let missing_profile = |guest: &Arc<GuestHandler>| {
+        let warning = |guest: &Arc<GuestHandler>| {
             let app = &guest.endpoint.app;
+            if guest.endpoint.is_recorded {
+                return Some(format!(
+                    "workload {} is being recorded, so it may make unapproved syscalls",
+                    app.workload
+                ));
+            }
             self.decider.profiles.get(app).is_none().then(|| decider::missing_profile_message(app))
         };
-        let warnings: BTreeSet<String> = self.list().iter().filter_map(missing_profile).collect();
+        let warnings: BTreeSet<String> = self.list().iter().filter_map(warning).collect();
         warnings.into_iter().collect()
     }
 

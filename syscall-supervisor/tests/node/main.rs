@@ -292,3 +292,32 @@ fn warns_without_landlock() {
         assert!(combined_output(&ready).contains("Landlock is not available"), "{ready:?}");
     });
 }
+
+#[test]
+fn records_one_pod_beyond_log_budget() {
+    let (recording, audit) = ("dir = \"recordings\"", "bytes_per_hour = 65536");
+    let node = TestNode::new(NodeOptions { recording, audit, ..NodeOptions::default() });
+    node.record_pod_b();
+    node.wait_until_reported("workload b is being recorded");
+    let mut guest = node.connect_guest(POD_B);
+    guest.plan().unwrap();
+    for index in 0..1000 {
+        let target = ExecTarget { arguments: vec![format!("secret-{index}").into()], ..exec_target("/bin/app", 9) };
+        assert_eq!(guest.exec(target), 0);
+    }
+    assert_eq!((guest.syscall(SYSLOG), guest.syscall(MOUNT)), (0, EPERM));
+    let recording = std::fs::read_to_string(node.path("recordings/pod-b.jsonl")).unwrap();
+    let calls = recording.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["call"].clone());
+    assert_eq!(calls.collect::<Vec<_>>(), ["execve", "syslog", "mount"]);
+    assert!(!recording.contains("secret"), "{recording}");
+    node.wait_for_record(&["log_budget"]);
+    assert_eq!(node.connect_guest(POD_A).syscall(SYSLOG), EPERM, "other pods stay enforced");
+}
+
+#[test]
+fn refuses_to_record_without_setting() {
+    let node = TestNode::new(NodeOptions::default());
+    node.record_pod_b();
+    node.wait_until_reported("allow it by setting [recording] dir");
+    assert!(!node.path("guests/pod-b/v.sock_15010").exists());
+}

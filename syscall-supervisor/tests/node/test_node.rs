@@ -49,6 +49,7 @@ pub(crate) struct TestNode {
 pub(crate) struct NodeOptions {
     pub(crate) node: &'static str,
     pub(crate) profiles: &'static str,
+    pub(crate) recording: &'static str,
     pub(crate) audit: &'static str,
     pub(crate) log: Option<&'static str>,
     pub(crate) metrics_port: Option<u16>,
@@ -58,18 +59,18 @@ impl TestNode {
     /// Starts a supervisor with two endpoints and no profiles.
     pub(crate) fn new(options: NodeOptions) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        for subdir in ["profiles", "guests/pod-a", "guests/pod-b"] {
+        for subdir in ["profiles", "recordings", "guests/pod-a", "guests/pod-b"] {
             fs::create_dir_all(dir.path().join(subdir)).unwrap();
         }
         let release = Signer::new("release");
         fs::write(dir.path().join("keys.json"), release.public.to_json()).unwrap();
-        let NodeOptions { node, profiles, audit, log, metrics_port } = options;
+        let NodeOptions { node, profiles, recording, audit, log, metrics_port } = options;
         let metrics =
             metrics_port.map(|port| format!("[metrics]\nlisten = \"127.0.0.1:{port}\"\n")).unwrap_or_default();
         let config = format!(
             "[node]\nid = \"node-1\"\nmode = \"dev\"\n{node}\n[endpoints]\nfile = \"endpoints.yaml\"\n\
              [profiles]\ndir = \"profiles\"\nkeys = \"keys.json\"\nserials = \"serials.json\"\n{profiles}\n\
-             [guests]\nroot = \"guests\"\n[audit]\nfile = \"{}\"\n{audit}\n[admin]\nsocket = \"syscalls.sock\"\n{metrics}",
+             [recording]\n{recording}\n[guests]\nroot = \"guests\"\n[audit]\nfile = \"{}\"\n{audit}\n[admin]\nsocket = \"syscalls.sock\"\n{metrics}",
             log.unwrap_or("syscalls.jsonl")
         );
         fs::write(dir.path().join("syscalls.toml"), config).unwrap();
@@ -127,6 +128,12 @@ impl TestNode {
     /// Rewrites the endpoints file, appending `extra` to the backend of `pod-b`.
     pub(crate) fn write_endpoints(&self, extra: &str) {
         write_atomic(&self.path("endpoints.yaml"), endpoints_yaml(extra).as_bytes());
+    }
+
+    /// Rewrites the endpoints file so that `pod-b` asks to be recorded.
+    pub(crate) fn record_pod_b(&self) {
+        let text = endpoints_yaml("") + "    guest: {image: app, record_syscalls: true}\n";
+        write_atomic(&self.path("endpoints.yaml"), text.as_bytes());
     }
 
     /// Returns a signed profile for `workload` that allows `calls` and executing `/bin/app`.
