@@ -1,11 +1,12 @@
-//! Unsafe wrappers for TUN devices, scheduling, socket options and descriptor registration. The only other `unsafe` in
-//! this crate is in the shim's `sys` module.
-#![allow(unsafe_code, reason = "TUN ioctls, AsyncFd registration, scheduling and SO_PASSRIGHTS have no safe wrapper")]
+//! Unsafe wrappers for TUN devices, scheduling, mounts, signals, socket options and descriptor registration. The only
+//! other `unsafe` in this crate is in the shim's `sys` module.
+#![allow(unsafe_code, reason = "these system calls and AsyncFd registration have no safe wrapper")]
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
 use nix::libc::{self, c_char, c_int, c_short, socklen_t};
+use rustix::mount::MountAttrFlags;
 
 /// `SO_PASSRIGHTS`
 const PASS_RIGHTS: c_int = 83;
@@ -22,6 +23,11 @@ nix::ioctl_write_int_bad!(
     tun_set_owner,
     nix::request_code_write!(b'T', 204, size_of::<libc::c_int>())
 );
+nix::ioctl_write_int_bad!(
+    /// `TUNSETOFFLOAD`: sets the work that the kernel may leave to the reader.
+    tun_set_offload,
+    nix::request_code_write!(b'T', 208, size_of::<libc::c_uint>())
+);
 
 /// Gives this thread the lowest `SCHED_FIFO` priority, ahead of all normal threads. The priority survives `execve` but
 /// is not inherited by new threads or processes.
@@ -34,10 +40,10 @@ pub(crate) fn set_realtime_priority() -> io::Result<()> {
     if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Attaches `file`, an open `/dev/net/tun`, to a new TUN device without packet information. The device is removed when
-/// its last descriptor closes.
+/// Attaches `file`, an open `/dev/net/tun`, to a new TUN device with virtio-net headers and checksum offload. The device
+/// is removed when its last descriptor closes.
 pub(crate) fn attach_tun(file: &OwnedFd, name: &str, owner: Option<u32>) -> io::Result<()> {
-    let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_TUN_EXCL;
+    let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR | libc::IFF_TUN_EXCL;
     let mut request = libc::ifreq {
         ifr_name: [0; libc::IFNAMSIZ],
         ifr_ifru: libc::__c_anonymous_ifr_ifru {
@@ -53,6 +59,8 @@ pub(crate) fn attach_tun(file: &OwnedFd, name: &str, owner: Option<u32>) -> io::
     // SAFETY: the pointer refers to a writable, fully initialized `ifreq` that outlives the call. The length check
     // above keeps the name NUL-terminated.
     unsafe { tun_set_iff(file.as_raw_fd(), &raw mut request) }?;
+    // SAFETY: the ioctl takes an integer and accesses no user memory.
+    unsafe { tun_set_offload(file.as_raw_fd(), libc::TUN_F_CSUM.cast_signed()) }?;
     if let Some(owner) = owner {
         // SAFETY: the ioctl takes an integer and accesses no user memory.
         unsafe { tun_set_owner(file.as_raw_fd(), owner.cast_signed()) }?;
@@ -86,6 +94,28 @@ pub(crate) fn unacked_bytes(socket: BorrowedFd<'_>) -> u32 {
     // SAFETY: `bytes` is valid for writes of one `c_int`. It stays zero on failure.
     let _ = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
     bytes.unsigned_abs()
+}
+
+/// Sets `attributes` on a mount, and optionally on all mounts below it (`mount_setattr(2)`, Linux 5.12).
+pub(crate) fn set_mount_attributes(
+    mount: BorrowedFd<'_>,
+    attributes: MountAttrFlags,
+    is_recursive: bool,
+) -> io::Result<()> {
+    let request = libc::mount_attr { attr_set: attributes.bits().into(), attr_clr: 0, propagation: 0, userns_fd: 0 };
+    let (flags, size) =
+        (libc::AT_EMPTY_PATH | if is_recursive { libc::AT_RECURSIVE } else { 0 }, size_of_val(&request));
+    // SAFETY: the path is NUL-terminated, and `request` has the given size and outlives the call.
+    let ret = unsafe {
+        libc::syscall(libc::SYS_mount_setattr, mount.as_raw_fd(), c"".as_ptr(), flags, &raw const request, size)
+    };
+    if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Sends a signal by number. The safe wrappers do not accept real-time signals, which some images use to stop.
+pub(crate) fn send_signal(pid: nix::unistd::Pid, number: u8) -> io::Result<()> {
+    // SAFETY: the call takes only integers.
+    if unsafe { libc::kill(pid.as_raw(), number.into()) } == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Makes `fd` non-blocking and registers it with the current Tokio runtime.

@@ -3,7 +3,9 @@
 #![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod app_sockets;
+mod capture;
 mod common;
+mod container;
 mod egress_sockets;
 mod guest;
 mod init;

@@ -54,6 +54,9 @@ enum Action {
         #[arg(required = true, last = true)]
         command: Vec<OsString>,
     },
+    /// Make device nodes in the container's root unusable (an OCI hook)
+    #[command(hide = true)]
+    DisableDevices,
 }
 
 fn main() -> ExitCode {
@@ -65,10 +68,17 @@ fn main() -> ExitCode {
             eprintln!("nova-init: {error}");
             ExitCode::from(EXIT_EXEC_FAILED)
         }
+        Some(Action::DisableDevices) => match init::container::disable_devices() {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => {
+                eprintln!("nova-init: failed to set nodev on the container's root: {error}");
+                ExitCode::from(EXIT_SETUP_FAILED)
+            }
+        },
         None => match init::run(&cli.config) {
             Ok(code) => ExitCode::from(u8::try_from(code).unwrap_or(u8::MAX)),
             Err(error) => {
-                eprintln!("nova-init: {error}");
+                eprintln!("nova-init: error: {error}");
                 ExitCode::from(EXIT_SETUP_FAILED)
             }
         },

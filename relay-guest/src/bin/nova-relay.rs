@@ -37,11 +37,13 @@ fn run() -> Result<(), Box<dyn std::error::Error>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
-        let relay = Relay::start(config, inherited)?;
+        let mut relay = Relay::start(config, inherited)?;
         std::io::stdout().write_all(b"ready\n")?;
         tokio::select! {
-            () = relay.serve() => Err("a relay task exited unexpectedly".into()),
-            _ = terminate.recv() => Ok(()),
+            () = relay.serve() => return Err("a relay task exited unexpectedly".into()),
+            _ = terminate.recv() => {}
         }
+        relay.shut_down().await;
+        Ok(())
     })
 }

@@ -34,6 +34,9 @@ enum Action {
         /// This is the guest's `relay_uid` when nova-init runs the forwarder.
         #[arg(long, default_value_t = 0)]
         forwarder_uid: u32,
+        /// Require the forwarder to be outside this PID namespace
+        #[arg(long)]
+        forwarder_outside: bool,
         /// The program and its arguments
         #[arg(required = true, last = true)]
         command: Vec<OsString>,
@@ -46,8 +49,8 @@ enum Action {
 
 fn main() -> ExitCode {
     match Cli::parse().command {
-        Action::Exec { socket, forwarder_uid, command } => {
-            let Err(error) = exec::exec(&ExecOptions { socket, forwarder_uid }, &command);
+        Action::Exec { socket, forwarder_uid, forwarder_outside, command } => {
+            let Err(error) = exec::exec(&ExecOptions { socket, forwarder_uid, forwarder_outside }, &command);
             eprintln!("nova-shim: {error}");
             ExitCode::from(error.exit_code())
         }
@@ -66,7 +69,7 @@ fn main() -> ExitCode {
 
 fn forward() -> Result<(), Box<dyn std::error::Error>> {
     harden_process()?;
-    if !cfg!(target_feature = "crt-static") {
+    if !cfg!(any(static_shim, target_feature = "crt-static")) {
         tracing::warn!(
             "nova-shim is dynamically linked: control of the environment of `nova-shim exec` or of its \
              container's libraries allows running code before the filter is installed; build it statically as \

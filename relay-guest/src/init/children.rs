@@ -10,28 +10,36 @@ use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill, killpg};
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, geteuid};
+use rustix::process::{WaitOptions, wait};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{Signal as SignalStream, SignalKind, signal};
+use tokio::sync::broadcast;
+use tokio::sync::broadcast::error::RecvError;
 use tokio::time::timeout;
 
 use super::config::GuestConfig;
 use super::environment::environment;
 use super::trust::TrustFiles;
 use crate::relay::handover::RelayFds;
+use crate::relay::router::FLUSH_TIMEOUT;
 use crate::shim::config::ForwardConfig;
 
 /// Added to the signal number to form the exit code of a killed process, as shells do.
-const SIGNAL_BASE: i32 = 128;
+pub(super) const SIGNAL_BASE: u8 = 128;
+/// Exit code when the relay or the forwarder exits first (`EX_SOFTWARE` in sysexits.h).
+pub(super) const EXIT_SERVICE_DIED: u8 = 70;
+/// Time allowed for the relay and the forwarder to exit. The relay first delivers the app's captured data.
+const SERVICE_STOP_TIMEOUT: Duration = FLUSH_TIMEOUT.saturating_add(Duration::from_secs(2));
+/// Number of exits that a receiver can fall behind. It exceeds the number of children of a guest with a container.
+const MAX_QUEUED_EXITS: usize = 1024;
 
 /// Name of `nova-relay` in messages.
-pub(crate) const RELAY: &str = "the relay";
+const RELAY: &str = "the relay";
 /// Name of `nova-shim forward` in messages.
-pub(crate) const FORWARDER: &str = "the syscall forwarder";
+const FORWARDER: &str = "the syscall forwarder";
 
 /// An error starting a child process.
 #[derive(Debug, thiserror::Error)]
@@ -51,17 +59,66 @@ pub(crate) struct Children {
     signals: SignalStream,
     /// Exit code by PID, or `None` while the process is running.
     watched: HashMap<Pid, Option<i32>>,
+    /// The relay and the forwarder, with their names.
+    services: Vec<(Pid, &'static str)>,
+    exits: broadcast::Sender<(Pid, u8)>,
+}
+
+/// The exits of all children from the moment at which this value was created or cloned. They arrive only while a method
+/// of [`Children`] is waiting.
+#[derive(Debug)]
+pub(super) struct Exits(broadcast::Receiver<(Pid, u8)>);
+
+impl Exits {
+    /// Waits for `pid` to exit and returns its exit code.
+    pub(super) async fn wait_for(mut self, pid: Pid) -> u8 {
+        loop {
+            match self.0.recv().await {
+                Ok((exited, code)) if exited == pid => return code,
+                Err(RecvError::Closed) => return u8::MAX,
+                Ok(_) | Err(RecvError::Lagged(_)) => {}
+            }
+        }
+    }
+}
+
+impl Clone for Exits {
+    fn clone(&self) -> Self {
+        Self(self.0.resubscribe())
+    }
 }
 
 impl Children {
     /// Installs the `SIGCHLD` handler. Must be called before the first child is spawned.
     pub(crate) fn new() -> io::Result<Self> {
-        Ok(Self { signals: signal(SignalKind::child())?, watched: HashMap::new() })
+        let exits = broadcast::Sender::new(MAX_QUEUED_EXITS);
+        Ok(Self { signals: signal(SignalKind::child())?, watched: HashMap::new(), services: Vec::new(), exits })
+    }
+
+    pub(super) fn exits(&self) -> Exits {
+        Exits(self.exits.subscribe())
+    }
+
+    /// Returns the PIDs of the relay and the forwarder.
+    pub(super) fn services(&self) -> impl Iterator<Item = Pid> {
+        self.services.iter().map(|(pid, _)| *pid)
+    }
+
+    /// Returns the name of a watched process, for messages.
+    pub(super) fn name(&self, pid: Pid) -> &'static str {
+        self.services.iter().find(|(service, _)| *service == pid).map_or("the app", |(_, name)| name)
+    }
+
+    /// Stops the relay and the forwarder.
+    pub(super) async fn stop_services(&mut self) {
+        for (pid, _) in std::mem::take(&mut self.services) {
+            self.stop(pid, SERVICE_STOP_TIMEOUT).await;
+        }
     }
 
     /// Starts the relay, sends it its configuration and the descriptors opened as root, and waits until it has bound
     /// all its ports.
-    pub(crate) async fn start_relay(&mut self, config: &GuestConfig, handover: RelayFds) -> Result<Pid, StartError> {
+    pub(crate) async fn start_relay(&mut self, config: &GuestConfig, handover: RelayFds) -> Result<(), StartError> {
         let spawn_error = |source| StartError::Spawn { name: RELAY, source };
         let text = serde_json::to_vec(&config.for_relay()).map_err(|error| spawn_error(error.into()))?;
         let groups = group_options(config, config.relay_uid);
@@ -71,15 +128,16 @@ impl Children {
         command.env_clear().stdin(OwnedFd::from(relay_end)).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(spawn_error)?;
         let pid = self.watch(child.id());
+        self.services.push((pid, RELAY));
         // `command` holds a copy of the relay's end. Close it so that sending to a dead relay fails instead of
         // blocking.
         drop(command);
         handover.send(init_end, &text).map_err(spawn_error)?;
-        wait_until_ready(RELAY, child.stdout.take(), config.ready_timeout()).await.map(|()| pid)
+        wait_until_ready(RELAY, child.stdout.take(), config.ready_timeout()).await
     }
 
     /// Starts the syscall forwarder and waits until it accepts connections from `nova-shim exec`.
-    pub(crate) async fn start_forwarder(&mut self, config: &GuestConfig) -> Result<Pid, StartError> {
+    pub(crate) async fn start_forwarder(&mut self, config: &GuestConfig) -> Result<(), StartError> {
         let spawn_error = |source| StartError::Spawn { name: FORWARDER, source };
         let defaults = ForwardConfig::new(config.boot_token, config.link.clone());
         let text = serde_json::to_vec(&ForwardConfig { host_port: config.syscall_port, ..defaults });
@@ -89,8 +147,9 @@ impl Children {
         command.env_clear().stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(spawn_error)?;
         let pid = self.watch(child.id());
+        self.services.push((pid, FORWARDER));
         write_stdin(&mut child, &text).map_err(spawn_error)?;
-        wait_until_ready(FORWARDER, child.stdout.take(), config.ready_timeout()).await.map(|()| pid)
+        wait_until_ready(FORWARDER, child.stdout.take(), config.ready_timeout()).await
     }
 
     /// Starts the app without waiting for it to become ready.
@@ -176,16 +235,16 @@ impl Children {
     }
 
     fn reap(&mut self) {
-        loop {
-            let (pid, code) = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-                Ok(WaitStatus::Exited(pid, code)) => (pid, code),
-                Ok(WaitStatus::Signaled(pid, signal, _)) => (pid, SIGNAL_BASE + signal as i32),
-                Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => return,
-                Ok(_) | Err(_) => continue,
-            };
+        // Unlike nix, rustix can report a process that a real-time signal has killed.
+        while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
+            let signaled = status.terminating_signal().map(|signal| i32::from(SIGNAL_BASE) + signal);
+            let Some(code) = status.exit_status().or(signaled) else { continue };
+            let pid = Pid::from_raw(pid.as_raw_pid());
             if let Some(watched) = self.watched.get_mut(&pid) {
                 *watched = Some(code);
             }
+            // Fails if there is no receiver.
+            let _ = self.exits.send((pid, u8::try_from(code).unwrap_or(u8::MAX)));
         }
     }
 }

@@ -13,16 +13,16 @@ use super::trust::TrustFiles;
 use crate::files::create_world_readable;
 
 /// Default `PATH` of the app.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Variable holding the path of the egress proxy socket. Dependency sockets are in the same directory.
-const EGRESS_SOCKET_VAR: &str = "NOVA_EGRESS_SOCKET";
+pub(super) const EGRESS_SOCKET_VAR: &str = "NOVA_EGRESS_SOCKET";
 /// Variable from which every JVM reads options.
-const JAVA_OPTIONS_VAR: &str = "JAVA_TOOL_OPTIONS";
+pub(super) const JAVA_OPTIONS_VAR: &str = "JAVA_TOOL_OPTIONS";
 const PASSWD_PATH: &str = "/etc/passwd";
 
 /// Renders the hosts file. The guest has no resolver, so the proxy resolves all other names.
-fn render_hosts(config: &GuestConfig) -> String {
+pub(super) fn render_hosts(config: &GuestConfig) -> String {
     let mut text = format!("127.0.0.1 localhost\n{} {}\n", config.workload_ip, config.workload);
     for dependency in &config.dependencies {
         let _ = writeln!(text, "{} {}", dependency.guest_ip, dependency.host);

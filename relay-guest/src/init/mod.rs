@@ -1,7 +1,7 @@
 //! nova-init: prepares the guest, starts the relay and then the app, and runs as long as both do.
 //!
 //! It can also run as a service in a guest whose programs are started by something else. It then starts no app and
-//! mounts nothing.
+//! mounts nothing. With a [`container`], the OCI runtime takes the place of the app.
 //!
 //! ```text
 //! read config -> (microVM: mounts, modules) -> lo, workload IP, no IPv6 -> hosts, egress sockets, tun0
@@ -22,31 +22,31 @@
 
 mod children;
 pub mod config;
+pub mod container;
 mod container_env;
 pub mod environment;
 mod mounts;
 pub mod net;
-pub mod ping;
 pub mod privileges;
 mod push;
+mod root_dir;
 mod sockets;
 pub mod source;
 mod stop;
 pub mod trust;
+mod tun;
 
 use std::convert::Infallible;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
-use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::sys::prctl;
-use nix::unistd::{Pid, getegid};
 use nova_proto::link::RELAY_READY;
 use tokio::sync::oneshot;
 
-use self::children::{Children, FORWARDER, RELAY, StartError};
+use self::children::{Children, EXIT_SERVICE_DIED, StartError};
 use self::config::{GuestConfig, GuestConfigError};
 use self::mounts::MachineError;
 use self::net::NetError;
@@ -56,16 +56,12 @@ use self::source::{ConfigSource, PushAddress};
 use self::stop::ShutdownRequests;
 use crate::relay::handover::RelayFds;
 
-/// Exit code when the relay or the forwarder exits first (`EX_SOFTWARE` in sysexits.h).
-const EXIT_SERVICE_DIED: i32 = 70;
 /// Exit code of a service that was asked to stop.
 const EXIT_STOPPED: i32 = 0;
 /// Time allowed for the app to exit after SIGTERM.
 const APP_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The sysctl that controls executable memfds. A value of 2 forbids them regardless of flags.
 const MEMFD_NOEXEC_PATH: &str = "/proc/sys/vm/memfd_noexec";
-/// Time allowed for the relay and the forwarder to exit. They have no work left once the app is gone.
-const SERVICE_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An error that prevents the guest from running.
 #[derive(Debug, thiserror::Error)]
@@ -111,11 +107,13 @@ pub fn run(source: &ConfigSource) -> Result<i32, InitError> {
     };
     // If PID 1 exits, the kernel panics and its output buries our message.
     let power_off = active_config.map_or(std::process::id() == 1, |config| should_power_off(&config, &result));
+    // The node agent reads the outcome from these lines.
+    match &result {
+        Ok(code) if power_off || std::process::id() == 1 => eprintln!("nova-init: guest exited with code {code}"),
+        Err(error) if power_off => eprintln!("nova-init: error: {error}"),
+        _ => {}
+    }
     if power_off {
-        match &result {
-            Ok(code) => eprintln!("nova-init: guest exited with code {code}"),
-            Err(error) => eprintln!("nova-init: {error}"),
-        }
         mounts::power_off()?;
     }
     result
@@ -153,41 +151,42 @@ async fn run_guest(config: &GuestConfig, ready: oneshot::Sender<()>) -> Result<i
         // Adopt orphaned processes, as PID 1 would.
         prctl::set_child_subreaper(true).map_err(io::Error::from)?;
     }
-    net::prepare(config.workload_ip, config.for_relay().lowest_privileged_port()).await?;
-    if let Some(path) = &config.hosts_file {
-        environment::write_hosts(path, config).map_err(|source| InitError::Hosts { path: path.clone(), source })?;
+    if let Some(container) = &config.container {
+        return Ok(container::run(config, container, async |children| start_services(config, children).await).await?);
     }
-    let relay_fds = RelayFds { sockets: sockets::bind_all(config)?, tun: ping_device(config).await? };
     let mut children = Children::new()?;
     let mut stop = ShutdownRequests::new()?;
-    let result = supervise(config, relay_fds, &mut children, &mut stop, ready).await;
+    let result = supervise(config, &mut children, &mut stop, ready).await;
     if !config.is_guest_init {
         children.kill_orphans().await;
     }
     result
 }
 
-async fn ping_device(config: &GuestConfig) -> Result<Option<OwnedFd>, NetError> {
-    if !config.icmp {
-        return Ok(None);
+/// Sets up the network, then starts the relay and the forwarder.
+async fn start_services(config: &GuestConfig, children: &mut Children) -> Result<(), InitError> {
+    net::prepare(config).await?;
+    if let Some(path) = &config.hosts_file {
+        environment::write_hosts(path, config).map_err(|source| InitError::Hosts { path: path.clone(), source })?;
     }
-    // The app's GID equals its UID. Without `app_uid`, it inherits ours.
-    let group = config.app_uid.unwrap_or_else(|| getegid().as_raw());
-    ping::prepare(config.workload_ip, config.relay_uid, group).await.map(Some)
+    let relay_fds = RelayFds { sockets: sockets::bind_all(config)?, tun: tun::prepare(config).await? };
+    children.start_relay(config, relay_fds).await?;
+    if config.is_guest_init || config.container.is_some() {
+        eprintln!("{RELAY_READY}");
+    }
+    if config.syscalls {
+        start_forwarder(config, children).await?;
+    }
+    Ok(())
 }
 
 async fn supervise(
     config: &GuestConfig,
-    relay_fds: RelayFds,
     children: &mut Children,
     stop: &mut ShutdownRequests,
     ready: oneshot::Sender<()>,
 ) -> Result<i32, InitError> {
-    let relay = children.start_relay(config, relay_fds).await?;
-    if config.is_guest_init {
-        eprintln!("{RELAY_READY}");
-    }
-    let forwarder = if config.syscalls { Some(start_forwarder(config, children).await?) } else { None };
+    start_services(config, children).await?;
     let (trust, refresher) = trust::prepare(config).await.map_err(InitError::Trust)?;
     let app = if config.is_service() {
         None
@@ -200,33 +199,31 @@ async fn supervise(
     let code = tokio::select! {
         never = refresh_trust(refresher) => match never {},
         (pid, code) = children.wait_any() => {
-            let service = if pid == relay { RELAY } else { FORWARDER };
+            let service = children.name(pid);
             match app {
                 Some(app) if pid == app => code,
                 _ => {
                     eprintln!("nova-init: {service} exited with code {code}: shutting down the guest; start a new one");
                     // In service mode, containers are still running and one could impersonate the relay, so skip the
                     // graceful shutdown and kill the rest.
-                    let Some(app) = app else { return Ok(EXIT_SERVICE_DIED) };
+                    let Some(app) = app else { return Ok(EXIT_SERVICE_DIED.into()) };
                     // Kill without a grace period: the app could otherwise bind the relay's port and receive the boot
                     // token from the supervisor.
                     children.kill(app).await;
-                    EXIT_SERVICE_DIED
+                    EXIT_SERVICE_DIED.into()
                 }
             }
         }
         () = stop.recv() => match app {
-            Some(app) => children.stop(app, APP_STOP_TIMEOUT).await.unwrap_or(EXIT_SERVICE_DIED),
+            Some(app) => children.stop(app, APP_STOP_TIMEOUT).await.unwrap_or(EXIT_SERVICE_DIED.into()),
             None => EXIT_STOPPED,
         },
     };
-    for service in [Some(relay), forwarder].into_iter().flatten() {
-        children.stop(service, SERVICE_STOP_TIMEOUT).await;
-    }
+    children.stop_services().await;
     Ok(code)
 }
 
-async fn start_forwarder(config: &GuestConfig, children: &mut Children) -> Result<Pid, StartError> {
+async fn start_forwarder(config: &GuestConfig, children: &mut Children) -> Result<(), StartError> {
     // Landlock is the backstop if a syscall's arguments change after the decision, but it does not cover memfds. The
     // sysctl is machine-wide, so it is only set when `nova-init` is the VM's init.
     if config.is_guest_init

@@ -33,6 +33,9 @@ pub enum MachineError {
 
 /// Mounts the filesystems, loads the kernel modules and sets the hostname.
 pub(crate) fn prepare(config: &GuestConfig) -> Result<(), MachineError> {
+    if config.container.is_some() {
+        leave_initramfs().map_err(|source| MachineError::Mount { target: "/", source })?;
+    }
     let image_dirs = ImageDirs::scan(Path::new(RUN), config);
     for mount in MOUNTS {
         mount.apply().map_err(|source| MachineError::Mount { target: mount.target, source })?;
@@ -93,6 +96,17 @@ impl Mount {
             Err(error) => Err(error.into()),
         }
     }
+}
+
+/// Makes a bind mount of the initramfs the root, because `pivot_root(2)` fails if the root is the initramfs itself.
+fn leave_initramfs() -> io::Result<()> {
+    const NONE: Option<&str> = None;
+    const NEW_ROOT: &str = "/.root";
+    fs::create_dir_all(NEW_ROOT)?;
+    mount(Some("/"), NEW_ROOT, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
+    std::env::set_current_dir(NEW_ROOT)?;
+    mount(Some("."), "/", NONE, MsFlags::MS_MOVE, NONE)?;
+    std::os::unix::fs::chroot(".")
 }
 
 fn load_module(path: &Path) -> io::Result<()> {

@@ -10,11 +10,12 @@ use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType, Lin
 use rtnetlink::packet_route::route::{RouteScope, RouteType};
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder, new_connection};
 
+use super::config::GuestConfig;
 use crate::relay::config::CALLER_IP;
 
-/// Sysctls that disable IPv6 on existing and future interfaces.
-const DISABLE_IPV6_SYSCTLS: [&str; 2] =
-    ["/proc/sys/net/ipv6/conf/all/disable_ipv6", "/proc/sys/net/ipv6/conf/default/disable_ipv6"];
+/// Sysctls that disable IPv6 on all interfaces, and only on future ones.
+const DISABLE_IPV6: &str = "/proc/sys/net/ipv6/conf/all/disable_ipv6";
+const DISABLE_FUTURE_IPV6: &str = "/proc/sys/net/ipv6/conf/default/disable_ipv6";
 const UNPRIVILEGED_PORT_START: &str = "/proc/sys/net/ipv4/ip_unprivileged_port_start";
 const TCP_TW_REUSE: &str = "/proc/sys/net/ipv4/tcp_tw_reuse";
 /// `RT_TABLE_LOCAL`
@@ -35,26 +36,27 @@ pub enum NetError {
     #[error("the guest has no loopback interface")]
     NoLoopback,
     #[error(
-        "failed to create the TUN device for ping: {0}; enable TUN in the guest kernel (CONFIG_TUN, or the \
-         tun module in `modules`), or set icmp to false"
+        "failed to create the TUN device for ping and capture: {0}; enable TUN in the guest kernel (CONFIG_TUN, or \
+         the tun module in `modules`) and allow access to /dev/net/tun, or set capture and icmp to false"
     )]
     Tun(#[source] io::Error),
     #[error("cannot write {path}: {source}")]
     Sysctl { path: &'static str, source: io::Error },
 }
 
-/// Brings up `lo` with the workload address and disables IPv6.
+/// Brings up `lo` with the workload address, disables IPv6 and lets unprivileged processes bind the declared ports.
 ///
-/// `lowest_port` is the lowest port below 1024 that unprivileged processes in the guest must be able to bind.
-pub async fn prepare(workload_ip: Ipv4Addr, lowest_port: Option<u16>) -> Result<(), NetError> {
-    with_netlink(async |handle| configure_loopback(handle, workload_ip).await).await?;
+/// With capture, `lo` keeps `::1` and any port may be bound, as under Docker.
+pub async fn prepare(config: &GuestConfig) -> Result<(), NetError> {
+    with_netlink(async |handle| configure_loopback(handle, config.workload_ip).await).await?;
     // The sysctls do not exist on a kernel without IPv6.
-    for path in DISABLE_IPV6_SYSCTLS.into_iter().filter(|path| Path::new(path).exists()) {
-        write_sysctl(path, "1")?;
+    if Path::new(DISABLE_IPV6).exists() {
+        write_sysctl(if config.capture { DISABLE_FUTURE_IPV6 } else { DISABLE_IPV6 }, "1")?;
     }
     // By default only loopback addresses reuse ports in TIME_WAIT, which would cap the relay at 470 connections per
     // second.
     write_sysctl(TCP_TW_REUSE, "1")?;
+    let lowest_port = if config.capture { Some(0) } else { config.for_relay().lowest_privileged_port() };
     if let Some(port) = lowest_port {
         write_sysctl(UNPRIVILEGED_PORT_START, &port.to_string())?;
     }

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// Connections reserved for each direction, capped at a quarter of the total.
 const RESERVED: usize = 64;
@@ -15,6 +15,16 @@ pub(crate) struct ConnectionBudget {
     total: Arc<Semaphore>,
     outbound: Arc<Semaphore>,
     inbound: Arc<Semaphore>,
+    max: u32,
+    /// Has one receiver for each [`FlushGuard`].
+    unflushed: watch::Sender<()>,
+}
+
+/// Marks a connection that may still have data of the app for the host. Shutdown waits until it is dropped.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct FlushGuard {
+    _receiver: watch::Receiver<()>,
 }
 
 /// A permit for one connection, released on drop.
@@ -32,7 +42,23 @@ impl ConnectionBudget {
             total: Arc::new(Semaphore::new(max)),
             outbound: Arc::new(Semaphore::new(direction)),
             inbound: Arc::new(Semaphore::new(direction)),
+            max: u32::try_from(max).unwrap_or(u32::MAX),
+            unflushed: watch::Sender::new(()),
         }
+    }
+
+    pub(crate) fn flush_guard(&self) -> FlushGuard {
+        FlushGuard { _receiver: self.unflushed.subscribe() }
+    }
+
+    /// Waits until no [`FlushGuard`] exists.
+    pub(crate) async fn flushed(&self) {
+        self.unflushed.closed().await;
+    }
+
+    /// Waits until all connections have closed. Meanwhile, new ones get no permit.
+    pub(crate) async fn idle(&self) {
+        let _ = self.total.acquire_many(self.max).await;
     }
 
     /// Acquires a permit for a connection from the app to the host.

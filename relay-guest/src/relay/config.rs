@@ -2,7 +2,7 @@
 //! file that the app could read.
 
 use std::io::Read;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 
 use nova_proto::ids::BootToken;
@@ -20,6 +20,8 @@ const MAX_CONFIG_SIZE: u64 = 1 << 20;
 /// Source address of inbound connections as the app sees them: the IPv4 dummy address (RFC 7600). Apps grant privileges
 /// to loopback, to their own address and to private ranges, and this is none of them.
 pub(crate) const CALLER_IP: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
+/// Preferred port of the listener for captured connections. It is outside the ephemeral range, where apps also listen.
+const CAPTURE_PORT: u16 = 15_006;
 
 /// Configuration of the relay, derived by `nova-init` from the guest configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,8 +55,11 @@ pub struct RelayConfig {
     /// Egress sockets, in the order in which `nova-init` passes their descriptors.
     #[serde(default)]
     pub egress_sockets: Vec<EgressSocket>,
-    /// Source address of the app's pings. Set if `nova-init` passes a TUN device.
-    pub ping_from: Option<Ipv4Addr>,
+    /// Source address of the app's packets. Set if `nova-init` passes a TUN device.
+    pub tun_source: Option<Ipv4Addr>,
+    /// Whether the TUN device carries TCP and UDP as well as pings.
+    #[serde(default)]
+    pub capture: bool,
     /// The workload address. Set if `nova-init` has configured both it and `CALLER_IP`; otherwise the app is dialed
     /// over loopback.
     pub workload_ip: Option<Ipv4Addr>,
@@ -129,6 +134,13 @@ impl RelayConfig {
     /// Returns the dependencies that share a port with the app, which then cannot bind that port on all addresses.
     pub(crate) fn conflicting_dependencies(&self) -> impl Iterator<Item = &Dependency> {
         self.dependencies.iter().filter(|dependency| self.ingress.contains(&IngressTarget::Tcp(dependency.port)))
+    }
+
+    /// Returns the address of the listener for captured connections. The app cannot bind its port on all addresses, so
+    /// the app's declared ports are avoided.
+    pub(crate) fn capture_addr(&self) -> SocketAddrV4 {
+        let port = (CAPTURE_PORT..u16::MAX).find(|port| !self.ingress.contains(&IngressTarget::Tcp(*port)));
+        SocketAddrV4::new(CALLER_IP, port.unwrap_or(CAPTURE_PORT))
     }
 
     /// Returns the lowest port below 1024 that the relay or the app listens on.

@@ -22,6 +22,7 @@ use nova_proto::framed::Channel;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::timeout;
 
+use super::budget::FlushGuard;
 use super::stream::Stream;
 
 /// Read size, chosen so that a full record with its header is 64 KiB.
@@ -36,11 +37,18 @@ thread_local! {
 }
 
 /// Copies until both directions reach EOF or one side fails, then closes or resets both sides.
-pub(crate) async fn copy(mut app: Stream, mut link: Channel<Stream>) {
+///
+/// Drops `unflushed` when nothing more will be written to the link.
+pub(crate) async fn copy(mut app: Stream, mut link: Channel<Stream>, unflushed: FlushGuard) {
     let (mut up, mut down) = (Pipe::default(), Pipe::default());
-    let mut result = run(&mut app, &mut link, &mut up, &mut down, Pipe::is_delivered).await;
+    let mut result = run(&mut app, &mut link, &mut up, &mut down, |up, _| up.is_delivered()).await;
+    drop(unflushed);
     if result.is_ok() {
-        let lingered = timeout(LINGER_TIMEOUT, run(&mut app, &mut link, &mut up, &mut down, |pipe| pipe.done)).await;
+        result = run(&mut app, &mut link, &mut up, &mut down, |_, down| down.is_delivered()).await;
+    }
+    if result.is_ok() {
+        let both_done = |up: &Pipe, down: &Pipe| up.done && down.done;
+        let lingered = timeout(LINGER_TIMEOUT, run(&mut app, &mut link, &mut up, &mut down, both_done)).await;
         result = lingered.unwrap_or(Ok(()));
     }
     if !matches!(result, Err((Side::App, _))) {
@@ -64,18 +72,18 @@ pub(crate) async fn copy(mut app: Stream, mut link: Channel<Stream>) {
     }
 }
 
-/// Copies in both directions until `is_finished` holds for both, or a read fails.
+/// Copies in both directions until `is_finished` holds for `up` and `down`, or a read fails.
 async fn run(
     app: &mut Stream,
     link: &mut Channel<Stream>,
     up: &mut Pipe,
     down: &mut Pipe,
-    is_finished: impl Fn(&Pipe) -> bool,
+    is_finished: impl Fn(&Pipe, &Pipe) -> bool,
 ) -> Result<(), (Side, io::Error)> {
     poll_fn(|cx| {
         let sent = up.poll(cx, app, link).map_err(|error| (Side::App, error))?;
         let received = down.poll(cx, link, app).map_err(|error| (Side::Link, error))?;
-        let is_done = is_finished(up) && is_finished(down);
+        let is_done = is_finished(up, down);
         if is_done || (sent.is_ready() && received.is_ready()) { Poll::Ready(Ok(())) } else { Poll::Pending }
     })
     .await

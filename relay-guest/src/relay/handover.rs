@@ -30,7 +30,7 @@ const MAX_CONFIG_BYTES: usize = 1 << 20;
 pub struct RelayFds {
     /// One listener per entry of the configuration's `egress_sockets`.
     pub sockets: Vec<UnixListener>,
-    /// The TUN device for the app's pings, if `ping_from` is configured.
+    /// The TUN device for pings and capture, if `tun_source` is configured.
     pub tun: Option<OwnedFd>,
 }
 
@@ -47,7 +47,7 @@ impl RelayFds {
 
     /// Assigns received descriptors to their roles. Fails if their number does not match the configuration.
     pub fn from_fds(config: &RelayConfig, descriptors: Vec<OwnedFd>) -> io::Result<Self> {
-        let expected = config.egress_sockets.len() + usize::from(config.ping_from.is_some());
+        let expected = config.egress_sockets.len() + usize::from(config.tun_source.is_some());
         let received = descriptors.len();
         if received != expected {
             let detail =

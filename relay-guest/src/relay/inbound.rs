@@ -107,7 +107,7 @@ async fn serve_connection(mut stream: Stream, targets: Arc<IngressTargets>, budg
     let status = app.as_ref().map_or_else(|status| *status, |_| HelloStatus::Ok);
     let status_sent = timeout(STATUS_TIMEOUT, stream.write_all(&[status as u8])).await;
     if let (Ok((app, _permit)), Ok(Ok(()))) = (app, status_sent) {
-        copy(app, Channel::new(stream, hello.framed)).await;
+        copy(app, Channel::new(stream, hello.framed), budget.flush_guard()).await;
     }
 }
 

@@ -1,32 +1,41 @@
 //! The in-guest relay, which forwards connections between the app and the supervisor.
 
 mod budget;
+pub mod capture;
 pub mod config;
 mod copy;
 pub mod handover;
 mod inbound;
 pub(crate) mod link;
 mod outbound;
-pub mod ping;
+pub mod packet;
+mod ping;
+pub(crate) mod router;
 pub(crate) mod slots;
 pub(crate) mod stream;
+pub(crate) mod tun;
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
+use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 
+use futures_util::future::OptionFuture;
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nova_proto::hello::HelloKind;
 use tokio::task::JoinSet;
 
 use self::budget::ConnectionBudget;
+use self::capture::Capture;
 use self::config::RelayConfig;
 use self::handover::RelayFds;
 use self::inbound::IngressTargets;
-use self::outbound::{Listener, Purpose};
+use self::outbound::{Listener, Purpose, listen_tcp};
+use self::router::PacketRouter;
 use self::slots::SupervisorSlots;
+use self::tun::Tun;
 use crate::config::{Dependency, EgressSocket};
 
 /// Descriptors reserved for listeners, presence connections and the Tokio runtime.
@@ -55,9 +64,10 @@ pub fn harden_process() -> Result<(), RelayError> {
 }
 
 /// A running relay with all of its listeners bound.
-#[derive(Debug)]
 pub struct Relay {
     tasks: JoinSet<()>,
+    router: Option<PacketRouter>,
+    budget: ConnectionBudget,
 }
 
 impl Relay {
@@ -77,8 +87,6 @@ impl Relay {
         }
         let mut listeners = bind_app_ports(&config)?;
         listeners.extend(egress_sockets(&config, handover.sockets)?);
-        let tun = handover.tun.map(crate::sys::register).transpose();
-        let tun = tun.map_err(|source| RelayError::Handover { name: ping::DEVICE.to_owned(), source })?;
         let port = config.guest_port;
         let listener = config.link.listen(port).map_err(|source| RelayError::Link { port, source })?;
 
@@ -87,19 +95,47 @@ impl Relay {
         for (listener, purpose) in listeners {
             tasks.spawn(outbound::serve(listener, purpose, Arc::clone(&slots), budget.clone()));
         }
-        if let Some((tun, source_ip)) = tun.zip(config.ping_from) {
-            tasks.spawn(ping::serve(tun, source_ip, Arc::clone(&slots)));
-        }
+        let start = |(tun, source)| start_router(&config, tun, source, &slots, budget.clone(), &mut tasks);
+        let router = handover.tun.zip(config.tun_source).map(start).transpose()?;
         for index in 0..slots.count() {
             tasks.spawn(Arc::clone(&slots).maintain_presence(index));
         }
-        Ok(Self { tasks })
+        Ok(Self { tasks, router, budget })
     }
 
     /// Runs until a task exits, which none normally does. Dropping the relay closes all connections.
-    pub async fn serve(mut self) {
-        let _ = self.tasks.join_next().await;
+    pub async fn serve(&mut self) {
+        tokio::select! {
+            _ = self.tasks.join_next() => {}
+            Some(()) = OptionFuture::from(self.router.as_mut().map(PacketRouter::run)) => {}
+        }
     }
+
+    /// Closes all connections. With capture, first delivers the data that the app sent before it exited.
+    pub async fn shut_down(mut self) {
+        if let Some(router) = &mut self.router {
+            router.drain(&self.budget).await;
+        }
+    }
+}
+
+/// Adopts the TUN device, and starts relaying pings in `tasks`.
+fn start_router(
+    config: &RelayConfig,
+    tun: OwnedFd,
+    workload_ip: Ipv4Addr,
+    slots: &Arc<SupervisorSlots>,
+    budget: ConnectionBudget,
+    tasks: &mut JoinSet<()>,
+) -> Result<PacketRouter, RelayError> {
+    let tun = Arc::new(Tun::new(tun).map_err(|source| RelayError::Handover { name: tun::DEVICE.to_owned(), source })?);
+    let address = config.capture_addr();
+    let capture = config.capture.then(|| Capture::start(address, Arc::clone(&tun), Arc::clone(slots), budget));
+    let bind_error = |source| RelayError::Bind { address, purpose: "captured connections".into(), source };
+    let capture = capture.transpose().map_err(bind_error)?;
+    let (pings, ping_relay) = ping::relay(Arc::clone(&tun), workload_ip, Arc::clone(slots));
+    tasks.spawn(ping_relay);
+    Ok(PacketRouter::new(tun, workload_ip, pings, capture))
 }
 
 fn bind_app_ports(config: &RelayConfig) -> Result<Vec<(Listener, Purpose)>, RelayError> {
@@ -107,8 +143,8 @@ fn bind_app_ports(config: &RelayConfig) -> Result<Vec<(Listener, Purpose)>, Rela
     let dependency = |dependency: &Dependency| (dependency.listen_addr(), HelloKind::Dependency, dependency.target());
     let bind = |(address, kind, target): (SocketAddrV4, HelloKind, String)| {
         let purpose = if target.is_empty() { "the app's proxy".into() } else { format!("dependency {target}") };
-        let listener = Listener::tcp(address).map_err(|source| RelayError::Bind { address, purpose, source })?;
-        Ok((listener, Purpose { kind, target }))
+        let listener = listen_tcp(address).map_err(|source| RelayError::Bind { address, purpose, source })?;
+        Ok((Listener::Tcp(listener), Purpose { kind, target }))
     };
     std::iter::once(proxy).chain(config.dependencies.iter().map(dependency)).map(bind).collect()
 }

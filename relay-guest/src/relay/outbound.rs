@@ -13,7 +13,7 @@ use nova_proto::hello::HelloKind;
 use tokio::net::{TcpListener, TcpSocket, UnixListener};
 use tokio::task::JoinSet;
 
-use super::budget::{ConnectionBudget, ConnectionPermit};
+use super::budget::{ConnectionBudget, ConnectionPermit, FlushGuard};
 use super::copy::copy;
 use super::link::BACKLOG;
 use super::slots::SupervisorSlots;
@@ -38,16 +38,16 @@ pub(crate) enum Listener {
     Unix(UnixListener),
 }
 
-impl Listener {
-    /// Listens on `address` with a large backlog. The default of 128 overflows in a burst, and each overflow delays the
-    /// app by a second.
-    pub(crate) fn tcp(address: SocketAddrV4) -> io::Result<Self> {
-        let socket = TcpSocket::new_v4()?;
-        socket.set_reuseaddr(true)?;
-        socket.bind(address.into())?;
-        socket.listen(BACKLOG.unsigned_abs()).map(Self::Tcp)
-    }
+/// Listens on `address` with a large backlog. The default of 128 overflows in a burst, and each overflow delays the app
+/// by a second.
+pub(super) fn listen_tcp(address: SocketAddrV4) -> io::Result<TcpListener> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address.into())?;
+    socket.listen(BACKLOG.unsigned_abs())
+}
 
+impl Listener {
     /// Adopts a socket bound by `nova-init`.
     pub(crate) fn unix(socket: StdUnixListener) -> io::Result<Self> {
         disable_fd_passing(socket.as_fd());
@@ -73,7 +73,8 @@ pub(crate) async fn serve(listener: Listener, purpose: Purpose, slots: Arc<Super
             accepted = listener.accept() => match accepted {
                 Ok(app) => {
                     let permit = budget.outbound().await;
-                    connections.spawn(serve_connection(app, Arc::clone(&purpose), Arc::clone(&slots), permit));
+                    let (purpose, slots) = (Arc::clone(&purpose), Arc::clone(&slots));
+                    connections.spawn(serve_connection(app, purpose, slots, permit, budget.flush_guard()));
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot accept from the app");
@@ -85,14 +86,20 @@ pub(crate) async fn serve(listener: Listener, purpose: Purpose, slots: Arc<Super
     }
 }
 
-async fn serve_connection(app: Stream, purpose: Arc<Purpose>, slots: Arc<SupervisorSlots>, _permit: ConnectionPermit) {
+async fn serve_connection(
+    app: Stream,
+    purpose: Arc<Purpose>,
+    slots: Arc<SupervisorSlots>,
+    _permit: ConnectionPermit,
+    unflushed: FlushGuard,
+) {
     match slots.open(purpose.kind, &purpose.target).await {
         Ok((stream, _guard)) => {
             if let Stream::Tcp(tcp) = &app {
                 // Both ends forward data as they read it, so Nagle's algorithm would only add latency.
                 let _ = tcp.set_nodelay(true);
             }
-            copy(app, Channel::new(stream, slots.framed())).await;
+            copy(app, Channel::new(stream, slots.framed()), unflushed).await;
         }
         Err(error) => {
             tracing::debug!(%error, "closed app connection: supervisor is unreachable");

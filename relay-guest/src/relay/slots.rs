@@ -42,7 +42,7 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from
 
 /// The supervisor instances of the node, one per slot.
 #[derive(Debug)]
-pub struct SupervisorSlots {
+pub(crate) struct SupervisorSlots {
     link: HostLink,
     token: BootToken,
     framed: bool,
@@ -67,7 +67,7 @@ impl Slot {
 
 /// Counts a connection toward its instance's load until dropped.
 #[derive(Debug)]
-pub struct LoadGuard(Arc<AtomicUsize>);
+pub(crate) struct LoadGuard(Arc<AtomicUsize>);
 
 impl LoadGuard {
     fn new(slot: &Slot) -> Self {
@@ -98,22 +98,22 @@ impl LogThrottle {
 
 impl SupervisorSlots {
     /// Creates a slot for each of `ports`, without connecting.
-    pub fn new(link: HostLink, token: BootToken, framed: bool, ports: &[u32]) -> Self {
+    pub(crate) fn new(link: HostLink, token: BootToken, framed: bool, ports: &[u32]) -> Self {
         let slot = |port: &u32| Slot { port: *port, alive: AtomicBool::new(false), open: Arc::default() };
         Self { link, token, framed, slots: ports.iter().map(slot).collect(), round_robin: AtomicUsize::new(0) }
     }
 
-    pub fn framed(&self) -> bool {
+    pub(crate) fn framed(&self) -> bool {
         self.framed
     }
 
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.slots.len()
     }
 
     /// Connects to an instance and sends the hello, preferring live instances with few connections. The connection
     /// counts toward the instance's load until the guard is dropped.
-    pub async fn open(&self, kind: HelloKind, target: &str) -> io::Result<(Stream, LoadGuard)> {
+    pub(crate) async fn open(&self, kind: HelloKind, target: &str) -> io::Result<(Stream, LoadGuard)> {
         let hello = self.hello(kind, target)?;
         self.race(&self.by_preference(), &hello).await
     }

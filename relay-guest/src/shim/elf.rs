@@ -16,7 +16,7 @@ const PT_INTERP: u32 = 3;
 const MAX_READ_SIZE: u64 = 64 * 1024;
 
 /// Returns the `PT_INTERP` path, or `None` if the file is static or not a valid ELF file.
-pub(super) fn loader(file: &File) -> Option<Vec<u8>> {
+pub(crate) fn loader(file: &File) -> Option<Vec<u8>> {
     let header = read_at(file, 0, EHDR_SIZE).filter(|header| header.starts_with(ELF64_MAGIC))?;
     let (offset, phdr_count) = (u64::from_ne_bytes(field(&header, 32)?), u16::from_ne_bytes(field(&header, 56)?));
     let table = read_at(file, offset, u64::from(phdr_count) * u64::from(PHDR_SIZE))?;

@@ -43,6 +43,9 @@ pub struct ExecOptions {
     pub socket: String,
     /// Expected UID of the forwarder. It must be checked because any process can bind an unused abstract name.
     pub forwarder_uid: u32,
+    /// Whether the forwarder must be outside this PID namespace. Root in a container can assume any UID, but cannot
+    /// leave the namespace.
+    pub forwarder_outside: bool,
 }
 
 /// An error starting the program.
@@ -59,9 +62,11 @@ pub enum ExecError {
          stop that process"
     )]
     UntrustedForwarder { found: u32, expected: u32 },
+    #[error("the forwarder's socket is held by process {0} of this container: restart the guest")]
+    ForwarderInContainer(i32),
     #[error("the node refused to start the program: {0}")]
     NoPlan(String),
-    #[error("cannot start {program:?}: {source}; if the node denied it, see its denial log for the reason")]
+    #[error("cannot start {program:?}: {source}\nIf the node denied it, its denial log has the reason.")]
     Start { program: CString, source: io::Error },
 }
 
@@ -130,6 +135,10 @@ fn connect(options: &ExecOptions) -> Result<UnixStream, ExecError> {
     let peer = getsockopt(&forwarder, PeerCredentials).map_err(setup_error("get the forwarder's credentials"))?;
     if peer.uid() != options.forwarder_uid {
         return Err(ExecError::UntrustedForwarder { found: peer.uid(), expected: options.forwarder_uid });
+    }
+    // The kernel reports PID 0 for a process that is not visible in this namespace.
+    if options.forwarder_outside && peer.pid() != 0 {
+        return Err(ExecError::ForwarderInContainer(peer.pid()));
     }
     forwarder.set_read_timeout(Some(READ_TIMEOUT)).map_err(setup_error("set a read timeout"))?;
     Ok(forwarder)

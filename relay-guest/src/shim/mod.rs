@@ -18,7 +18,7 @@
 mod calls;
 pub mod config;
 mod digest;
-mod elf;
+pub(crate) mod elf;
 pub mod exec;
 pub mod forward;
 mod memory;

@@ -120,7 +120,8 @@ impl Guest {
             }],
             max_connections: 900,
             egress_sockets: Vec::new(),
-            ping_from: None,
+            tun_source: None,
+            capture: false,
             workload_ip: None,
         };
         configure(&mut config);

@@ -10,7 +10,7 @@ mod fixture;
 mod guest;
 mod hard_links;
 mod hostile_clients;
-mod node;
+pub(crate) mod node;
 mod signals;
 mod sys;
 

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::unistd::geteuid;
+use nova_proto::container::ContainerConfig;
 use nova_proto::ids::BootToken;
 use nova_proto::link::SYSCALL_PORT;
 use serde::{Deserialize, Serialize};
@@ -19,8 +20,8 @@ use crate::config::{ConfigError, Dependency, EgressSocket, HostLink, IngressTarg
 use crate::relay::config::{RelayConfig, default_max_connections, default_socket_dir};
 pub(crate) use validate::are_nested;
 
-/// Maximum size of the configuration, in bytes.
-const MAX_CONFIG_SIZE: u64 = 1 << 20;
+/// Maximum size of the configuration, in bytes. A container's arguments and environment can take several MiB.
+const MAX_CONFIG_SIZE: u64 = 16 << 20;
 /// File name of the egress proxy socket.
 const PROXY_SOCKET: &str = "egress.sock";
 
@@ -74,6 +75,9 @@ pub struct GuestConfig {
     /// Whether the app may send pings. Requires TUN support in the guest kernel.
     #[serde(default)]
     pub icmp: bool,
+    /// Whether the relay captures the app's TCP, UDP and DNS traffic. Requires TUN support in the guest kernel.
+    #[serde(default)]
+    pub capture: bool,
     /// Hosts file to overwrite, if any.
     pub hosts_file: Option<PathBuf>,
     /// Kernel modules, loaded in this order.
@@ -86,9 +90,12 @@ pub struct GuestConfig {
     pub relay_uid: Option<u32>,
     /// UID and GID of the app.
     pub app_uid: Option<u32>,
-    /// The app's command line. If empty, `nova-init` runs in service mode and another program starts the containers.
+    /// The app's command line. Without it or a `container`, `nova-init` runs in service mode and another program starts
+    /// the containers.
     #[serde(default)]
     pub command: Vec<String>,
+    /// The container to run instead of a `command`.
+    pub container: Option<ContainerConfig>,
     /// Action when the relay exits in service mode. By default a VM powers off and a process guest exits.
     pub on_exit: Option<ExitAction>,
     /// Extra environment variables for the app. These override the built-in ones.
@@ -170,7 +177,7 @@ impl GuestConfig {
 
     /// Returns whether `nova-init` runs in service mode, without an app of its own.
     pub fn is_service(&self) -> bool {
-        self.command.is_empty()
+        self.command.is_empty() && self.container.is_none()
     }
 
     /// Returns whether `nova-init` is in service mode and powers off the machine when the relay exits.
@@ -190,7 +197,8 @@ impl GuestConfig {
 
     /// Returns the group that gives the relay access to the app's sockets, if there are any.
     pub(crate) fn socket_group(&self) -> Option<u32> {
-        self.socket_gid.or(self.app_uid).filter(|_| self.has_sockets())
+        let container_group = self.relay_uid.filter(|_| self.container.is_some());
+        self.socket_gid.or(self.app_uid).or(container_group).filter(|_| self.has_sockets())
     }
 
     pub(crate) fn ready_timeout(&self) -> Duration {
@@ -228,7 +236,8 @@ impl GuestConfig {
             dependencies: self.dependencies.clone(),
             max_connections: self.max_connections,
             egress_sockets: self.egress_sockets(),
-            ping_from: self.icmp.then_some(self.workload_ip),
+            tun_source: (self.icmp || self.capture).then_some(self.workload_ip),
+            capture: self.capture,
             workload_ip: Some(self.workload_ip),
         }
     }

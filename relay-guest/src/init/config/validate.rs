@@ -21,7 +21,7 @@ impl GuestConfig {
         errors.require(is_host_name(&self.workload), || format!("workload {:?} is not a host name", self.workload));
         self.check_service(&mut errors);
         for (field, uid, is_used) in
-            [("relay_uid", self.relay_uid, true), ("app_uid", self.app_uid, !self.is_service())]
+            [("relay_uid", self.relay_uid, true), ("app_uid", self.app_uid, !self.command.is_empty())]
         {
             errors.require(uid != Some(0), || format!("{field} is 0: use an unprivileged user"));
             errors.require(!(needs_users && is_used && uid.is_none()), || {
@@ -56,6 +56,10 @@ impl GuestConfig {
     fn check_service(&self, errors: &mut Diagnostics) {
         errors.require(!(self.is_guest_init && self.is_service()), || {
             "command is empty: set it, or set is_guest_init to false to run nova-init in service mode".into()
+        });
+        let has_bare_app = !self.command.is_empty() || !self.env.is_empty() || self.app_uid.is_some();
+        errors.require(self.container.is_none() || !has_bare_app, || {
+            "command, env and app_uid do not apply to a container: set them in container.process".into()
         });
         errors.require(self.on_exit.is_none() || self.is_service(), || {
             "on_exit only applies in service mode, but this guest has a command: remove one of them".into()

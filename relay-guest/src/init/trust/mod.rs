@@ -13,6 +13,7 @@
 //! If the supervisor intercepts nothing when the app starts, no files are written and no variables are set. In a
 //! microVM the directory is a separate mount that is read-only except during updates.
 
+mod container;
 mod dir;
 mod store;
 mod subscription;
@@ -28,6 +29,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use tokio::time::{Instant, timeout_at};
 
+pub(super) use self::container::ContainerTrust;
 use self::dir::TrustDir;
 use self::subscription::{CaSubscription, CaUpdate};
 use super::config::GuestConfig;
@@ -87,7 +89,7 @@ pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<TrustFiles>, Op
     let Some(dir) = &config.trust_dir else { return Ok((None, None)) };
     let mut refresher =
         TrustRefresher { subscription: CaSubscription::start(config), latest: BTreeMap::new(), trust_dir: None };
-    let initial = refresher.initial_updates(config.host_ports.len()).await;
+    let initial = refresher.initial_updates(config.host_ports.len(), FIRST_UPDATE_TIMEOUT).await;
     if initial.is_empty() {
         eprintln!(
             "nova-init: timed out fetching the interception CA from the supervisor; starting the app without \
@@ -143,10 +145,10 @@ impl TrustRefresher {
         std::future::pending().await
     }
 
-    /// Collects the first update from each of `instances`, until the timeout.
-    async fn initial_updates(&mut self, instances: usize) -> Vec<CaUpdate> {
+    /// Collects the first update from each of `instances`, waiting at most `limit` for the first.
+    async fn initial_updates(&mut self, instances: usize, limit: Duration) -> Vec<CaUpdate> {
         let mut initial = Vec::new();
-        let mut deadline = Instant::now() + FIRST_UPDATE_TIMEOUT;
+        let mut deadline = Instant::now() + limit;
         while initial.len() < instances {
             let Ok(Some(update)) = timeout_at(deadline, self.subscription.next()).await else { break };
             deadline = deadline.min(Instant::now() + OTHER_INSTANCES_TIMEOUT);
@@ -168,6 +170,11 @@ fn log_update_error(error: &io::Error) {
 }
 
 impl TrustFiles {
+    /// Returns the files in `dir`, if they have been installed.
+    pub(super) fn find(dir: &Path) -> Option<Self> {
+        dir.join("bundle.pem").exists().then(|| Self { dir: dir.to_owned() })
+    }
+
     /// Adds the variables that name the trust files, except those that are set already.
     pub(crate) fn add_to(&self, variables: &mut BTreeMap<String, String>) {
         let file = |name| self.dir.join(name).display().to_string();
@@ -198,10 +205,15 @@ fn read_certificates(path: &Path) -> Option<Vec<u8>> {
     fs::metadata(path).ok().filter(fs::Metadata::is_file)?;
     let mut text = Vec::new();
     File::open(path).ok()?.take(MAX_ROOTS_SIZE).read_to_end(&mut text).ok()?;
-    let text = String::from_utf8_lossy(&text);
+    Some(certificates(&text).concat().into_bytes())
+}
+
+/// Returns each valid certificate in `pem`, followed by a line feed.
+fn certificates(pem: &[u8]) -> Vec<String> {
+    let text = String::from_utf8_lossy(pem);
     let sections = text.split_inclusive(PEM_END).filter_map(|part| part.rfind(PEM_BEGIN).map(|start| &part[start..]));
     let certificates = sections.filter(|section| CertificateDer::from_pem_slice(section.as_bytes()).is_ok());
-    Some(certificates.flat_map(|certificate| [certificate, "\n"]).collect::<String>().into_bytes())
+    certificates.map(|certificate| format!("{certificate}\n")).collect()
 }
 
 #[cfg(test)]

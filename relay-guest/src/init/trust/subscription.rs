@@ -139,7 +139,7 @@ mod tests {
         let subscription = CaSubscription { updates, _tasks: JoinSet::new() };
         let mut refresher = TrustRefresher { subscription, latest: [].into(), trust_dir: None };
         let start = Instant::now();
-        assert_eq!(refresher.initial_updates(2).await.len(), 1);
+        assert_eq!(refresher.initial_updates(2, Duration::from_secs(5)).await.len(), 1);
         assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
     }
 }

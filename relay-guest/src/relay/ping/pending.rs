@@ -46,8 +46,8 @@ impl Ping {
 
 #[cfg(test)]
 mod tests {
-    use super::super::packet::tests::ECHO;
     use super::*;
+    use crate::relay::packet::tests::ECHO;
 
     #[test]
     fn returns_each_payload_once() {

@@ -1,0 +1,139 @@
+//! The console server: authenticates the host's sessions, serves those that exec, and passes the others on.
+
+use std::cell::Cell;
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use nova_proto::container::{Message, WindowSize};
+use nova_proto::hello::{Hello, HelloKind, HelloStatus};
+use nova_proto::ids::BootToken;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::timeout;
+
+use super::error::{ProcessError, failed_to};
+use super::runtime::{Runtime, Started};
+use super::session::Session;
+use crate::relay::link::LinkListener;
+use crate::relay::stream::Stream;
+
+/// Timeout for reading a hello and responding to it.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of exec sessions.
+const MAX_EXECS: u32 = 64;
+/// Maximum number of connections. It exceeds [`MAX_EXECS`], so that signals can always be sent.
+const MAX_CONNECTIONS: usize = 128;
+/// Time for exec sessions to deliver their exit codes after the container has ended.
+const EXEC_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An input to the container's lifecycle.
+#[derive(Debug)]
+pub(super) enum Event {
+    /// The root is mounted and egress works.
+    Ready,
+    /// The guest could not be set up, or one of its services exited.
+    Failed(ProcessError),
+    /// The host asks to start the container.
+    Start(Session, WindowSize),
+    /// The host signals the main process.
+    Signal(u8),
+    /// The guest is asked to stop.
+    Stop,
+}
+
+/// The console server.
+pub(super) struct Console<'a> {
+    runtime: &'a Runtime<'a>,
+    events: mpsc::Sender<Event>,
+    has_main_session: Cell<bool>,
+    execs: Semaphore,
+    is_running: Cell<bool>,
+}
+
+impl<'a> Console<'a> {
+    pub(super) fn new(runtime: &'a Runtime<'a>, events: mpsc::Sender<Event>) -> Self {
+        let execs = Semaphore::new(MAX_EXECS as usize);
+        Self { runtime, events, has_main_session: Cell::new(false), execs, is_running: Cell::new(false) }
+    }
+
+    pub(super) async fn serve(&self, listener: LinkListener) -> Infallible {
+        let mut connections = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                stream = listener.accept_with_retry(), if connections.len() < MAX_CONNECTIONS => {
+                    connections.push(self.serve_connection(stream));
+                }
+                // An error only ends its own connection.
+                Some(_) = connections.next() => {}
+            }
+        }
+    }
+
+    /// Stops the container as if the host had asked to.
+    pub(super) async fn request_stop(&self) {
+        // Fails if the container has already ended.
+        let _ = self.events.send(Event::Stop).await;
+    }
+
+    /// Starts accepting exec sessions.
+    pub(super) fn open_execs(&self) {
+        self.is_running.set(true);
+    }
+
+    /// Stops accepting exec sessions, and waits briefly for the current ones to end.
+    pub(super) async fn drain_execs(&self) {
+        self.is_running.set(false);
+        let _ = timeout(EXEC_DRAIN_TIMEOUT, self.execs.acquire_many(MAX_EXECS)).await;
+    }
+
+    async fn serve_connection(&self, mut stream: Stream) -> io::Result<()> {
+        timeout(HELLO_TIMEOUT, self.authenticate(&mut stream)).await??;
+        let mut session = Session::new(stream);
+        let event = match session.receive().await? {
+            Message::Start(size) if !self.has_main_session.replace(true) => Event::Start(session, size),
+            Message::Signal(number) => Event::Signal(number),
+            Message::Exec(size, process) => return self.serve_exec(session, size, &process).await,
+            _ => {
+                session.finish(Err(ProcessError::new("expected Exec, Signal or this boot's first Start"))).await;
+                return Ok(());
+            }
+        };
+        self.events.send(event).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    async fn authenticate(&self, stream: &mut Stream) -> io::Result<()> {
+        let hello = Hello::read(stream).await?;
+        let has_token = BootToken(self.runtime.container.console_token).matches(&hello.token);
+        let is_valid = has_token && hello.kind == HelloKind::Console && !hello.framed;
+        stream.write_u8(if is_valid { HelloStatus::Ok } else { HelloStatus::Denied } as u8).await?;
+        if is_valid { Ok(()) } else { Err(io::ErrorKind::PermissionDenied.into()) }
+    }
+
+    /// Serves an exec session. If the host disconnects, the process is dropped and thereby killed.
+    async fn serve_exec(&self, mut session: Session, size: WindowSize, process: &[u8]) -> io::Result<()> {
+        let permit = self.execs.try_acquire();
+        let started = match permit {
+            _ if !self.is_running.get() => Err(ProcessError::new("the container is not running")),
+            Err(_) => Err(ProcessError::new(format!("the container already has {MAX_EXECS} exec sessions: end one"))),
+            Ok(_) => self.exec(size, process).await,
+        };
+        let outcome = match started {
+            Ok((process, stdin)) => {
+                session.attach(&process, stdin, async |_| {}).await?;
+                Ok(process.wait().await)
+            }
+            Err(error) => Err(error),
+        };
+        session.finish(outcome).await;
+        Ok(())
+    }
+
+    async fn exec(&self, size: WindowSize, process: &[u8]) -> Result<Started, ProcessError> {
+        // The error's text could quote the environment.
+        let process = serde_json::from_slice(process).map_err(|_| "invalid JSON");
+        self.runtime.exec(process.map_err(failed_to("parse the exec request"))?, size).await
+    }
+}

@@ -1,0 +1,225 @@
+//! Assembles the container's root: the overlay, the generated files in `/etc`, and all mounts except `/proc`, `/sys` and
+//! `/dev`.
+//!
+//! The mounts are made here instead of by the runtime, so that `nova-init` sees the same files as the container and can
+//! check where the image's symlinks lead each target.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::chown;
+use std::path::{Path, PathBuf};
+
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nova_proto::container::{ContainerConfig, Mount, MountSource, RootFs, Storage};
+use rustix::mount::{MountAttrFlags, MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
+
+use super::error::{ProcessError, failed_to};
+use super::volume;
+use crate::files::create_world_readable;
+use crate::init::config::GuestConfig;
+use crate::init::environment::render_hosts;
+use crate::init::root_dir::RootDir;
+use crate::relay::capture::RESOLVER;
+use crate::shim::elf;
+use crate::sys::set_mount_attributes;
+
+/// A tmpfs that only root can enter. It holds all mounts and the runtime's state.
+pub(super) const STATE_DIR: &str = "/run/nova/container";
+/// The container's root, as seen by `nova-init`.
+pub(super) const ROOT: &str = "/run/nova/container/root";
+/// Path of `nova-shim` in the container. A mount point directly under `/` cannot be renamed or hidden.
+pub(super) const SHIM: &str = "/.nova-shim";
+/// Paths that the image can neither redirect with a symlink nor cover with a volume.
+const RESERVED: [&str; 4] = ["/proc", "/sys", "/dev", SHIM];
+const IPV6_HOSTS: &str = "::1 localhost ip6-localhost ip6-loopback\n";
+
+/// Mounts the container's root at [`ROOT`]. Blocks while volumes are initialized.
+pub(super) fn prepare(config: &GuestConfig, container: &ContainerConfig) -> Result<(), ProcessError> {
+    mount_new("tmpfs", "tmpfs", Path::new(STATE_DIR), MsFlags::empty(), "mode=0700")
+        .map_err(failed_to(format_args!("mount {STATE_DIR}")))?;
+    let root = mount_overlay(&container.root, config.is_guest_init)?;
+    write_etc(&root, config).map_err(failed_to("write the container's /etc/hosts, hostname and resolv.conf"))?;
+    for path in RESERVED {
+        // Fails on directories, which may stay.
+        let _ = root.remove(Path::new(path));
+    }
+    // The runtime mounts a tmpfs there anyway.
+    let is_shm = |mount: &Mount| mount.source == MountSource::Tmpfs && mount.target == Path::new("/dev/shm");
+    let mounts = container.mounts.iter().filter(|mount| !is_shm(mount) || mount.read_only);
+    // Volumes receive the image's files, so all sources are prepared before any mount hides those.
+    let mut sources = Vec::new();
+    for (index, mount) in mounts.enumerate() {
+        let source = open_source(mount, &Path::new(STATE_DIR).join(format!("mount{index}")), &root);
+        sources.push((source.map_err(mount_error(&mount.target))?, mount.target.as_path(), mount.read_only));
+    }
+    for (dir, is_read_only) in guest_dirs(config).map_err(failed_to("prepare the socket directory"))? {
+        let source = create_world_readable(dir).and_then(|()| File::open(dir));
+        sources.push((source.map_err(mount_error(dir))?, dir, is_read_only));
+    }
+    for (source, target, is_read_only) in sources {
+        mount_in_root(&root, &source, target, is_read_only).map_err(mount_error(target))?;
+    }
+    if config.syscalls {
+        mount_shim(&root, &config.shim).map_err(failed_to(format_args!("use {}", config.shim.display())))?;
+    }
+    if config.syscalls && config.is_guest_init {
+        seal_runtime(&container.runtime).map_err(failed_to(format_args!("use {}", container.runtime.display())))?;
+    }
+    Ok(())
+}
+
+/// Flushes and unmounts the disks and shares of a microVM.
+pub(super) fn unmount() {
+    nix::unistd::sync();
+    // Fails if nothing was mounted. The data is safe either way.
+    let _ = umount2(STATE_DIR, MntFlags::MNT_DETACH);
+}
+
+/// Sets `nodev` on the container's root again. Runs as the runtime's `createContainer` hook, in the container's mount
+/// namespace: crun remounts the root without its flags, and no device cgroup protects a process guest.
+pub fn disable_devices() -> io::Result<()> {
+    // crun fails the start if it cannot write the container's state to the hook.
+    io::copy(&mut io::stdin(), &mut io::sink())?;
+    let mount = File::open(ROOT)?;
+    set_mount_attributes(mount.as_fd(), MountAttrFlags::MOUNT_ATTR_NODEV, false)
+}
+
+/// Returns a detached copy of the mounts at and below `source`, with `attributes` set on all of them.
+pub(super) fn clone_mounts(source: &File, attributes: MountAttrFlags) -> io::Result<OwnedFd> {
+    let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
+    let tree = open_tree(source, "", flags | OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE)?;
+    set_mount_attributes(tree.as_fd(), attributes, true)?;
+    Ok(tree)
+}
+
+fn mount_overlay(layers: &RootFs, is_vm: bool) -> Result<RootDir, ProcessError> {
+    let (image, writable) = (Path::new(STATE_DIR).join("image"), Path::new(STATE_DIR).join("writable"));
+    match &layers.image {
+        Storage::Disk(serial) => mount_disk(serial, "squashfs", &image, MsFlags::MS_RDONLY, ""),
+        storage => mount_storage(storage, &image),
+    }
+    .map_err(failed_to("mount the image"))?;
+    mount_storage(&layers.writable, &writable)
+        .and_then(|()| ["upper", "work"].iter().try_for_each(|name| fs::create_dir_all(writable.join(name))))
+        .map_err(failed_to("mount the writable layer"))?;
+    // A user namespace cannot set the default `trusted.*` attributes.
+    let xattrs = if is_vm { "" } else { ",userxattr" };
+    let (image, writable) = (image.display(), writable.display());
+    let options = format!("lowerdir={image},upperdir={writable}/upper,workdir={writable}/work,index=off{xattrs}");
+    mount_new("overlay", "overlay", Path::new(ROOT), MsFlags::empty(), &options)
+        .and_then(|()| RootDir::new(Path::new(ROOT)))
+        .map_err(|error| {
+            let hint = "the writable layer must be on a local file system such as ext4, XFS or Btrfs";
+            failed_to("mount the container's root with overlayfs")(format!("{error}; {hint}"))
+        })
+}
+
+fn write_etc(root: &RootDir, config: &GuestConfig) -> io::Result<()> {
+    let resolver = if config.capture { format!("nameserver {RESOLVER}\noptions ndots:0\n") } else { String::new() };
+    root.replace(Path::new("/etc/resolv.conf"), resolver.as_bytes())?;
+    root.replace(Path::new("/etc/hostname"), format!("{}\n", config.workload).as_bytes())?;
+    root.replace(Path::new("/etc/hosts"), (render_hosts(config) + IPV6_HOSTS).as_bytes())
+}
+
+/// Mounts the storage of `mount` at `dir`, and opens the part that the container gets.
+fn open_source(mount: &Mount, dir: &Path, image: &RootDir) -> io::Result<File> {
+    match &mount.source {
+        MountSource::Volume(storage) => {
+            mount_storage(storage, dir)?;
+            File::open(volume::prepare(dir, image, &mount.target)?)
+        }
+        MountSource::Bind { storage, file } => {
+            mount_storage(storage, dir)?;
+            RootDir::new(dir)?.open(Path::new(file.as_deref().unwrap_or("/")))
+        }
+        MountSource::Tmpfs => {
+            mount_new("tmpfs", "tmpfs", dir, MsFlags::MS_NOSUID, "mode=1777")?;
+            File::open(dir)
+        }
+    }
+}
+
+/// Returns the guest's directories that appear in the container under the same path, and whether each is read-only.
+fn guest_dirs(config: &GuestConfig) -> io::Result<Vec<(&Path, bool)>> {
+    let mut dirs: Vec<_> = config.trust_dir.iter().chain(&config.egress_dir).map(|dir| (dir.as_path(), true)).collect();
+    if config.has_sockets() {
+        chown(&config.socket_dir, None, config.socket_group())?;
+        dirs.push((&config.socket_dir, false));
+    }
+    Ok(dirs)
+}
+
+fn mount_in_root(root: &RootDir, source: &File, target: &Path, is_read_only: bool) -> io::Result<()> {
+    let mount_point = if source.metadata()?.is_dir() { root.create_dir(target)? } else { root.create_file(target)? };
+    let resolved = root.path_of(&mount_point)?;
+    if resolved.parent().is_none() || RESERVED.iter().any(|reserved| resolved.starts_with(reserved)) {
+        return Err(io::Error::other(format!("{} is reserved; choose another target", resolved.display())));
+    }
+    if source.metadata()?.is_dir() != mount_point.metadata()?.is_dir() {
+        return Err(io::Error::other("only one of the source and the target is a directory"));
+    }
+    bind(source, &mount_point, is_read_only)
+}
+
+/// Covers the runtime with a read-only copy on ramfs. From tmpfs, even a read-only one, crun re-executes itself from a
+/// memfd, which `vm.memfd_noexec` forbids under syscall supervision.
+fn seal_runtime(runtime: &Path) -> io::Result<()> {
+    let dir = Path::new(STATE_DIR).join("sealed");
+    mount_new("ramfs", "ramfs", &dir, MsFlags::empty(), "mode=0700")?;
+    fs::copy(runtime, dir.join("runtime"))?;
+    bind(&File::open(dir.join("runtime"))?, &File::open(runtime)?, true)
+}
+
+fn mount_shim(root: &RootDir, path: &Path) -> io::Result<()> {
+    let shim = File::open(path)?;
+    if elf::loader(&shim).is_some() {
+        return Err(io::Error::other(
+            "nova-shim is dynamically linked, so the image's libraries would run before the syscall filter is \
+             installed; install a statically linked nova-shim",
+        ));
+    }
+    bind(&shim, &root.create_file(Path::new(SHIM))?, true)
+}
+
+fn mount_storage(storage: &Storage, target: &Path) -> io::Result<()> {
+    match storage {
+        // The disk is a sparse file, so its inode tables already read as zeros.
+        Storage::Disk(serial) => mount_disk(serial, "ext4", target, MsFlags::empty(), "noinit_itable"),
+        Storage::Share(tag) => mount_new("virtiofs", tag, target, MsFlags::empty(), ""),
+        Storage::Directory(path) => {
+            if Path::new(STATE_DIR).starts_with(path.canonicalize()?) {
+                return Err(io::Error::other(format!("{} contains the guest's own files", path.display())));
+            }
+            fs::create_dir(target)?;
+            bind(&File::open(path)?, &File::open(target)?, false)
+        }
+    }
+}
+
+fn mount_disk(serial: &str, fs_type: &str, target: &Path, flags: MsFlags, options: &str) -> io::Result<()> {
+    let has_serial = |disk: &PathBuf| fs::read_to_string(disk.join("serial")).is_ok_and(|text| text.trim() == serial);
+    let disk = fs::read_dir("/sys/block")?.flatten().map(|entry| entry.path()).find(has_serial);
+    let name = disk.as_deref().and_then(Path::file_name).ok_or_else(|| {
+        io::Error::other(format!("no disk has the serial number {serial:?}; the guest kernel needs virtio_blk"))
+    })?;
+    mount_new(fs_type, &format!("/dev/{}", name.display()), target, flags, options)
+}
+
+/// Mounts a file system. Like [`bind`], it sets `nodev`: an image can contain device nodes for the guest's or the host's
+/// disks and memory.
+fn mount_new(fs_type: &str, source: &str, target: &Path, flags: MsFlags, options: &str) -> io::Result<()> {
+    fs::create_dir_all(target)?;
+    Ok(mount(Some(source), target, Some(fs_type), flags | MsFlags::MS_NODEV, Some(options))?)
+}
+
+fn bind(source: &File, target: &File, is_read_only: bool) -> io::Result<()> {
+    let mut attributes = MountAttrFlags::MOUNT_ATTR_NODEV;
+    attributes.set(MountAttrFlags::MOUNT_ATTR_RDONLY, is_read_only);
+    let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+    Ok(move_mount(clone_mounts(source, attributes)?, "", target, "", flags)?)
+}
+
+fn mount_error(target: &Path) -> impl FnOnce(io::Error) -> ProcessError {
+    failed_to(format!("mount {target:?} in the container"))
+}

@@ -1,0 +1,173 @@
+//! Builds the runtime's `config.json` (OCI runtime specification 1.0), with Docker's defaults.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use nix::sys::resource::{Resource, getrlimit};
+use nix::unistd::geteuid;
+use nova_proto::container::{ContainerConfig, Process, WindowSize};
+use serde_json::{Value, json};
+
+use super::error::{ProcessError, failed_to};
+use super::rootfs::{ROOT, SHIM};
+use super::user::User;
+use super::{cgroup, seccomp};
+use crate::init::config::GuestConfig;
+use crate::init::environment::{EGRESS_SOCKET_VAR, JAVA_OPTIONS_VAR, PATH};
+use crate::init::root_dir::RootDir;
+use crate::init::trust::TrustFiles;
+
+/// Docker's default capabilities, except `CAP_MKNOD` and `CAP_NET_RAW`, which would expose the guest's devices and the
+/// relay's traffic, and [`CHROOT`].
+const CAPABILITIES: [&str; 11] = [
+    "CAP_AUDIT_WRITE",
+    "CAP_CHOWN",
+    "CAP_DAC_OVERRIDE",
+    "CAP_FOWNER",
+    "CAP_FSETID",
+    "CAP_KILL",
+    "CAP_NET_BIND_SERVICE",
+    "CAP_SETFCAP",
+    "CAP_SETGID",
+    "CAP_SETPCAP",
+    "CAP_SETUID",
+];
+/// Withheld under syscall supervision, because a new root would change the meaning of approved paths.
+const CHROOT: &str = "CAP_SYS_CHROOT";
+const MASKED_PATHS: [&str; 12] = [
+    "/proc/acpi",
+    "/proc/asound",
+    "/proc/interrupts",
+    "/proc/kcore",
+    "/proc/keys",
+    "/proc/latency_stats",
+    "/proc/sched_debug",
+    "/proc/scsi",
+    "/proc/timer_list",
+    "/proc/timer_stats",
+    "/sys/devices/virtual/powercap",
+    "/sys/firmware",
+];
+const READ_ONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
+/// Upper bound on `RLIMIT_NOFILE`. Some programs allocate memory for, or close, every possible descriptor.
+const MAX_OPEN_FILES: u64 = 1 << 20;
+
+/// Returns the configuration of a container whose main process is `process`, a result of [`process`].
+pub(super) fn container(
+    config: &GuestConfig,
+    container: &ContainerConfig,
+    process: &Value,
+) -> Result<Value, ProcessError> {
+    let namespaces = ["pid", "mount", "ipc", "uts", "cgroup"].map(|kind| json!({"type": kind}));
+    let mut linux = json!({
+        "namespaces": namespaces,
+        "maskedPaths": MASKED_PATHS,
+        "readonlyPaths": READ_ONLY_PATHS,
+        "seccomp": seccomp::profile(),
+    });
+    if config.is_guest_init {
+        linux["cgroupsPath"] = cgroup::PATH.into();
+        linux["resources"] = cgroup::resources(container.millicpus).map_err(failed_to("read /proc/meminfo"))?;
+    }
+    let init = std::env::current_exe().map_err(failed_to("find nova-init"))?;
+    Ok(json!({
+        "ociVersion": "1.0.2",
+        "root": {"path": ROOT, "readonly": container.read_only},
+        "hostname": config.workload,
+        "process": process,
+        "mounts": kernel_mounts(config),
+        "hooks": {"createContainer": [{"path": init, "args": ["nova-init", "disable-devices"]}]},
+        "linux": linux,
+    }))
+}
+
+/// Returns the configuration of a process, after resolving its user and creating its working directory.
+pub(super) fn process(
+    config: &GuestConfig,
+    container: &ContainerConfig,
+    process: &Process,
+    size: WindowSize,
+) -> Result<Value, ProcessError> {
+    if process.args.is_empty() {
+        return Err(ProcessError::new("the command is empty: specify one"));
+    }
+    let root = RootDir::new(Path::new(ROOT)).map_err(failed_to("open the container's root"))?;
+    let read = |path| String::from_utf8_lossy(&root.read(Path::new(path)).unwrap_or_default()).into_owned();
+    let user = process.user.as_deref().unwrap_or_default();
+    let user = User::resolve(user, &read("/etc/passwd"), &read("/etc/group")).map_err(ProcessError::new)?;
+    if user.uid == 0 && !container.allow_root {
+        return Err(ProcessError::new(
+            "the process would run as root, which this node does not allow: set another user, or start nova-agent \
+             with --allow-root-images",
+        ));
+    }
+    let workdir = Path::new("/").join(process.workdir.as_deref().unwrap_or_default());
+    root.create_dir(&workdir).map_err(failed_to(format_args!("create the working directory {workdir:?}")))?;
+    let groups: Vec<u32> = user.groups.iter().copied().chain(config.socket_group()).collect();
+    let bounding: Vec<&str> = CAPABILITIES.into_iter().chain((!config.syscalls).then_some(CHROOT)).collect();
+    let held = if user.uid == 0 { &bounding[..] } else { &[] };
+    let (_, open_files) = getrlimit(Resource::RLIMIT_NOFILE).map_err(failed_to("read the open file limit"))?;
+    let open_files = open_files.min(MAX_OPEN_FILES);
+    Ok(json!({
+        "args": command(config, process),
+        "env": environment(config, process, &user),
+        "cwd": workdir,
+        "user": {"uid": user.uid, "gid": user.gid, "additionalGids": groups},
+        "terminal": process.tty,
+        "consoleSize": {"height": size.rows, "width": size.columns},
+        "capabilities": {"bounding": bounding, "effective": held, "permitted": held},
+        // Otherwise a setuid program in the image would bypass the restriction.
+        "noNewPrivileges": !container.allow_root,
+        "rlimits": [{"type": "RLIMIT_NOFILE", "soft": open_files, "hard": open_files}],
+    }))
+}
+
+fn kernel_mounts(config: &GuestConfig) -> Vec<Value> {
+    let mount = |kind: &str, target: &str, options: &str| {
+        let options: Vec<&str> = options.split(',').collect();
+        json!({"type": kind, "source": kind, "destination": target, "options": options})
+    };
+    // The `tty` group does not exist in a user namespace with a single ID.
+    let tty_group = if config.relay_uid.is_some() { ",gid=5" } else { "" };
+    let mut mounts = vec![
+        mount("proc", "/proc", "nosuid,noexec,nodev"),
+        mount("sysfs", "/sys", "nosuid,noexec,nodev,ro"),
+        mount("tmpfs", "/dev", "nosuid,mode=755,size=65536k"),
+        mount("devpts", "/dev/pts", &format!("nosuid,noexec,newinstance,ptmxmode=0666,mode=0620{tty_group}")),
+        mount("tmpfs", "/dev/shm", "nosuid,noexec,nodev,mode=1777"),
+        mount("mqueue", "/dev/mqueue", "nosuid,noexec,nodev"),
+    ];
+    // Language runtimes size their heaps and thread pools by the limits in it.
+    mounts.extend(config.is_guest_init.then(|| mount("cgroup", "/sys/fs/cgroup", "nosuid,noexec,nodev,ro")));
+    mounts
+}
+
+/// Returns the command line, wrapped in `nova-shim exec` if syscall supervision is enabled.
+fn command(config: &GuestConfig, process: &Process) -> Vec<String> {
+    let forwarder = config.relay_uid.unwrap_or_else(|| geteuid().as_raw()).to_string();
+    let shim = [SHIM, "exec", "--forwarder-uid", &forwarder, "--forwarder-outside", "--"].map(str::to_owned);
+    shim.into_iter().filter(|_| config.syscalls).chain(process.args.iter().cloned()).collect()
+}
+
+fn environment(config: &GuestConfig, process: &Process, user: &User) -> Vec<String> {
+    let (workload_ip, socket) = (config.workload_ip.to_string(), config.proxy_socket());
+    let defaults = [
+        ("PATH", Some(PATH)),
+        ("HOME", Some(&user.home)),
+        ("HOSTNAME", Some(&config.workload)),
+        ("TERM", process.tty.then_some("xterm")),
+        ("NOVA_WORKLOAD_IP", Some(&workload_ip)),
+        (EGRESS_SOCKET_VAR, socket.as_deref().and_then(Path::to_str)),
+    ];
+    let defaults = defaults.into_iter().filter_map(|(name, value)| Some((name, value?)));
+    let configured = process.env.iter().filter_map(|variable| variable.split_once('='));
+    let mut variables: BTreeMap<_, _> =
+        defaults.chain(configured).map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+    if let Some(trust) = config.trust_dir.as_deref().and_then(TrustFiles::find) {
+        trust.add_to(&mut variables);
+        // The JVM uses the last value of a property, so the configured options win.
+        let java: Vec<_> = [trust.java_options()].into_iter().chain(variables.remove(JAVA_OPTIONS_VAR)).collect();
+        variables.insert(JAVA_OPTIONS_VAR.to_owned(), java.join(" "));
+    }
+    variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
+}

@@ -1,0 +1,64 @@
+//! State that the tasks of captured flows share.
+
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use nova_proto::framed::Channel;
+use nova_proto::hello::HelloKind;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use super::names::{NameTable, is_synthetic};
+use crate::relay::budget::ConnectionBudget;
+use crate::relay::slots::{LoadGuard, SupervisorSlots};
+use crate::relay::stream::Stream;
+use crate::relay::tun::Tun;
+
+pub(super) struct Context {
+    pub tun: Arc<Tun>,
+    pub slots: Arc<SupervisorSlots>,
+    pub budget: ConnectionBudget,
+    pub names: Mutex<NameTable>,
+}
+
+impl Context {
+    /// Returns the host to request from the supervisor, or `None` for a synthetic address without a name.
+    pub(super) fn host_of(&self, address: Ipv4Addr) -> Option<Arc<str>> {
+        if is_synthetic(address) {
+            lock(&self.names).name_of(address, Instant::now())
+        } else {
+            Some(address.to_string().into())
+        }
+    }
+
+    /// Connects to the supervisor.
+    pub(super) async fn open(&self, kind: HelloKind, target: &str) -> io::Result<(Channel<Stream>, LoadGuard)> {
+        let (stream, guard) = self.slots.open(kind, target).await?;
+        Ok((Channel::new(stream, self.slots.framed()), guard))
+    }
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Reads a datagram or DNS message that is prefixed with its length.
+pub(super) async fn read_message(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Vec<u8>> {
+    let mut message = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut message).await?;
+    Ok(message)
+}
+
+/// Appends `message` to `buffer`, prefixed with its length. A longer message than 65,535 bytes is skipped.
+pub(super) fn push_message(buffer: &mut Vec<u8>, message: &[u8]) {
+    if let Ok(length) = u16::try_from(message.len()) {
+        buffer.extend_from_slice(&length.to_be_bytes());
+        buffer.extend_from_slice(message);
+    }
+}
+
+pub(super) async fn write_and_flush(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+    stream.write_all(bytes).await?;
+    stream.flush().await
+}

@@ -1,0 +1,84 @@
+//! The DNS server on port 53 of every captured address, over UDP and TCP.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use nova_proto::hello::HelloKind;
+use tokio::io::AsyncWrite;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::context::{Context, lock, push_message, read_message, write_and_flush};
+use super::dns::{self, Resolution, Transport};
+use crate::relay::packet::{self, AddressPair};
+
+pub(super) const PORT: u16 = 53;
+/// Maximum number of UDP queries waiting for the supervisor. Further ones get SERVFAIL.
+const MAX_FORWARDED: usize = 64;
+/// Timeout for the supervisor's response.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for each query on a TCP connection, from waiting for it to sending the response.
+const TCP_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Answers a UDP query. If it needs the supervisor, a task in `forwarded` does so.
+pub(super) fn serve_datagram(
+    context: &Arc<Context>,
+    forwarded: &mut JoinSet<()>,
+    addresses: AddressPair,
+    query: &[u8],
+) {
+    let respond = move |context: &Context, response: &[u8]| {
+        context.tun.write(&packet::datagram(addresses.reversed(), response));
+    };
+    match resolve(context, query, Transport::Udp) {
+        None => {}
+        Some(Resolution::Respond(response)) => respond(context, &response),
+        Some(Resolution::Forward(_, response)) if forwarded.len() >= MAX_FORWARDED => {
+            respond(context, &response.complete(None));
+        }
+        Some(Resolution::Forward(query, response)) => {
+            let context = Arc::clone(context);
+            forwarded.spawn(async move {
+                let permit = timeout(FORWARD_TIMEOUT, context.budget.outbound()).await;
+                let upstream = if permit.is_ok() { forward(&context, &query).await } else { None };
+                respond(&context, &response.complete(upstream.as_deref()));
+            });
+        }
+    }
+}
+
+/// Answers queries on a TCP connection until it closes or is idle (RFC 7766).
+pub(super) async fn serve_stream(context: &Context, mut app: TcpStream) {
+    while let Ok(Ok(())) = timeout(TCP_QUERY_TIMEOUT, serve_query(context, &mut app)).await {}
+}
+
+async fn serve_query(context: &Context, app: &mut TcpStream) -> io::Result<()> {
+    let query = read_message(app).await?;
+    let response = match resolve(context, &query, Transport::Tcp).ok_or(io::ErrorKind::InvalidData)? {
+        Resolution::Respond(response) => response,
+        Resolution::Forward(query, response) => response.complete(forward(context, &query).await.as_deref()),
+    };
+    write_message(app, &response).await
+}
+
+fn resolve(context: &Context, query: &[u8], transport: Transport) -> Option<Resolution> {
+    dns::resolve(query, transport, &mut lock(&context.names), Instant::now())
+}
+
+/// Returns the supervisor's response to `query`.
+async fn forward(context: &Context, query: &[u8]) -> Option<Vec<u8>> {
+    let exchange = async {
+        let (mut link, _guard) = context.open(HelloKind::Dns, "").await?;
+        write_message(&mut link, query).await?;
+        read_message(&mut link).await
+    };
+    timeout(FORWARD_TIMEOUT, exchange).await.ok()?.ok()
+}
+
+async fn write_message(stream: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result<()> {
+    let mut bytes = Vec::new();
+    push_message(&mut bytes, message);
+    write_and_flush(stream, &bytes).await
+}
