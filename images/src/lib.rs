@@ -3,6 +3,7 @@
 //! ```text
 //! base:  /init = nova-init   /nova/{nova-relay,nova-shim,nova-lab}   /nova/modules/*.ko   /bin/busybox + links
 //!        /usr/bin/curl + its libraries   /etc/{passwd,group,nsswitch.conf,resolv.conf}
+//! lean:  /init   /nova/{nova-relay,nova-shim,crun,roots.pem}   /nova/modules/*.ko   (for guests that run an OCI image)
 //! pod:   /nova/guest.json (0600)
 //! ```
 //!
@@ -10,11 +11,13 @@
 
 pub mod cpio;
 mod elf;
+pub mod flatten;
 mod modules;
+pub mod store;
 
 use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -28,6 +31,16 @@ pub const APP_UID: u32 = 64002;
 const MODULE_DIR: &str = "nova/modules";
 /// Guest programs copied into the image if present. The first two are required.
 const PROGRAMS: [&str; 4] = ["nova-init", "nova-relay", "nova-shim", "nova-lab"];
+
+/// Modules that a container's file systems need.
+const CONTAINER_MODULES: [&str; 5] = ["virtio_blk", "squashfs", "overlay", "fuse", "virtiofs"];
+/// Locations of the host's CA bundle, by distribution.
+const CA_BUNDLES: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
 
 /// An error building the guest image.
 #[derive(Debug, thiserror::Error)]
@@ -79,7 +92,7 @@ impl ImageSpec {
     pub fn build(&self, file: &Path) -> Result<BaseImage, ImageError> {
         let mut archive = cpio::Archive::default();
         add_skeleton(&mut archive);
-        self.add_programs(&mut archive)?;
+        self.add_programs(&mut archive, &PROGRAMS)?;
         self.add_busybox(&mut archive)?;
         if let Some(curl) = &self.curl {
             add_program(&mut archive, curl, "usr/bin/curl")?;
@@ -97,8 +110,43 @@ impl ImageSpec {
         Ok(BaseImage { file: file.to_path_buf(), modules: loaded })
     }
 
-    fn add_programs(&self, archive: &mut cpio::Archive) -> Result<(), ImageError> {
-        for (index, program) in PROGRAMS.iter().enumerate() {
+    /// Returns the lean image, for guests that run an OCI image with `crun`. It is kept in `cache_dir`, and built again
+    /// only if an input has changed. The caller serializes calls.
+    ///
+    /// # Errors
+    /// Fails if a required program or kernel module is missing.
+    pub fn build_lean(&self, crun: &Path, cache_dir: &Path) -> Result<BaseImage, ImageError> {
+        let programs = &PROGRAMS[..3];
+        let roots = CA_BUNDLES.iter().map(Path::new).find(|path| path.exists());
+        // `ld.so.cache` changes with every library update.
+        let others = [crun, &self.modules, Path::new("/etc/ld.so.cache"), Path::new("/proc/self/exe")];
+        let inputs =
+            programs.iter().map(|name| self.bin_dir.join(name)).chain(others.into_iter().chain(roots).map(Into::into));
+        let version = |path: PathBuf| path.metadata().ok().map(|meta| (meta.ino(), meta.ctime(), meta.ctime_nsec()));
+        let key = format!("{:?} {:?}", self.machine, inputs.map(version).collect::<Vec<_>>());
+        let (file, index) = (cache_dir.join("lean.cpio"), cache_dir.join("lean.json"));
+        let cached = fs::read(&index).ok().and_then(|json| serde_json::from_slice::<(String, _)>(&json).ok());
+        if let Some((_, modules)) = cached.filter(|(cached, _)| *cached == key && file.exists()) {
+            return Ok(BaseImage { file, modules });
+        }
+        let _ = fs::remove_file(&index);
+        let mut archive = cpio::Archive::default();
+        add_skeleton(&mut archive);
+        self.add_programs(&mut archive, programs)?;
+        add_program(&mut archive, crun, "nova/crun")?;
+        if let Some(roots) = roots {
+            archive.file("nova/roots.pem", 0o644, read(roots)?);
+        }
+        let names = [self.machine.modules(), &CONTAINER_MODULES].concat();
+        let modules = add_modules(&mut archive, &self.modules, &names, MODULE_DIR)?;
+        let mut out = create(&file, 0o644)?;
+        archive.write(&mut out).and_then(|()| out.into_inner()?.sync_all()).map_err(io_error(&file))?;
+        fs::write(&index, serde_json::json!([key, modules]).to_string()).map_err(io_error(&index))?;
+        Ok(BaseImage { file, modules })
+    }
+
+    fn add_programs(&self, archive: &mut cpio::Archive, programs: &[&str]) -> Result<(), ImageError> {
+        for (index, program) in programs.iter().enumerate() {
             let path = self.bin_dir.join(program);
             if path.exists() {
                 let dest = if *program == "nova-init" { "init".to_owned() } else { format!("nova/{program}") };
@@ -286,7 +334,6 @@ mod tests {
 
     #[test]
     fn appends_private_pod_segment() {
-        use std::os::unix::fs::MetadataExt;
         let dir = tempfile::tempdir().unwrap();
         let base = BaseImage { file: dir.path().join("base"), modules: Vec::new() };
         fs::write(&base.file, [0; 512]).unwrap();

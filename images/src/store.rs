@@ -1,0 +1,393 @@
+//! The local store of OCI images.
+//!
+//! | Path | Contents |
+//! |---|---|
+//! | `<hex>/config.json`, `<hex>/root.sqfs` | An image, named by the digest of its configuration |
+//! | `<hex>/unpacked/` | Its root as a directory, once per user ID mapping |
+//! | `names.json` | The image that each name refers to |
+//! | `tmp/` | Images under construction, each locked by its builder |
+//! | `trash/` | Removed images |
+//!
+//! Everything appears and disappears by one rename, so readers take no lock and a crash leaves no partial image.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::{self, BufWriter, ErrorKind, Read, Seek, Write};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use nova_proto::ids::ImageDigest;
+use serde::{Deserialize, Deserializer, Serialize};
+use tempfile::{NamedTempFile, TempDir};
+
+use crate::flatten::Tree;
+
+const CONFIG: &str = "config.json";
+const ROOT: &str = "root.sqfs";
+const NAMES: &str = "names.json";
+/// Lets VMMs, which run as other users, open a root whose ID they were given.
+const TRAVERSABLE: u32 = 0o711;
+const PRIVATE: u32 = 0o700;
+
+/// A directory of flattened images, addressed by digest.
+#[derive(Debug, Clone)]
+pub struct ImageStore {
+    dir: PathBuf,
+}
+
+/// An image in the store.
+#[derive(Debug, Clone)]
+pub struct Image {
+    /// Digest of the image's configuration, which Docker calls the image ID.
+    pub id: ImageDigest,
+    /// The flattened root file system, as SquashFS. World-readable.
+    pub root: PathBuf,
+    /// The defaults for containers.
+    pub config: ImageConfig,
+}
+
+/// The `config` object of an OCI image configuration, with Docker's extensions.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct ImageConfig {
+    #[serde(deserialize_with = "nullable")]
+    pub entrypoint: Vec<String>,
+    #[serde(deserialize_with = "nullable")]
+    pub cmd: Vec<String>,
+    /// Variables as `NAME=value`.
+    #[serde(deserialize_with = "nullable")]
+    pub env: Vec<String>,
+    #[serde(deserialize_with = "non_empty")]
+    pub user: Option<String>,
+    #[serde(deserialize_with = "non_empty", rename = "WorkingDir")]
+    pub workdir: Option<String>,
+    #[serde(deserialize_with = "non_empty")]
+    pub stop_signal: Option<String>,
+    /// Ports as `80/tcp`, `53/udp` or `80`.
+    #[serde(deserialize_with = "keys")]
+    pub exposed_ports: Vec<String>,
+    #[serde(deserialize_with = "keys")]
+    pub volumes: Vec<String>,
+    pub healthcheck: Option<ImageHealthcheck>,
+}
+
+/// Docker's `HEALTHCHECK`. Zero selects the default.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct ImageHealthcheck {
+    /// `[NONE]`, `[CMD, ARG...]` or `[CMD-SHELL, COMMAND]`.
+    #[serde(deserialize_with = "nullable")]
+    pub test: Vec<String>,
+    #[serde(rename = "Interval")]
+    pub interval_ns: u64,
+    #[serde(rename = "Timeout")]
+    pub timeout_ns: u64,
+    #[serde(rename = "StartPeriod")]
+    pub start_period_ns: u64,
+    pub retries: u32,
+}
+
+/// The target of a name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NamedImage {
+    pub id: ImageDigest,
+    /// Identifies the version of the file that the image was imported from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stamp: Option<String>,
+}
+
+/// A private directory in which an image is built. It is deleted on drop, or after a crash by the next builder.
+#[derive(Debug)]
+pub struct Staging {
+    dir: TempDir,
+    _lock: File,
+}
+
+impl ImageStore {
+    pub fn new(dir: &Path) -> Self {
+        Self { dir: dir.to_owned() }
+    }
+
+    /// Returns the image with this name or ID (`sha256:<hex>`).
+    pub fn find(&self, name: &str) -> io::Result<Option<Image>> {
+        let id = match ImageDigest::new(name) {
+            Ok(id) => Some(id),
+            Err(_) => self.names()?.remove(&normalize(name)).map(|named| named.id),
+        };
+        let Some(id) = id else { return Ok(None) };
+        let dir = self.image_dir(&id);
+        let Some(json) = if_exists(fs::read(dir.join(CONFIG)))? else { return Ok(None) };
+        Ok(Some(Image { id, root: dir.join(ROOT), config: ImageConfig::parse(&json)? }))
+    }
+
+    /// Returns the IDs of all images.
+    pub fn ids(&self) -> io::Result<Vec<ImageDigest>> {
+        let entries = if_exists(fs::read_dir(&self.dir))?.into_iter().flatten().collect::<io::Result<Vec<_>>>()?;
+        let id = |entry: &fs::DirEntry| ImageDigest::new(format!("sha256:{}", entry.file_name().display())).ok();
+        Ok(entries.iter().filter_map(id).collect())
+    }
+
+    /// Returns all names, [normalized](normalize).
+    pub fn names(&self) -> io::Result<BTreeMap<String, NamedImage>> {
+        let path = self.dir.join(NAMES);
+        let Some(json) = if_exists(fs::read(&path))? else { return Ok(BTreeMap::new()) };
+        let damaged = |error| io::Error::other(format!("failed to parse {}: {error}; delete it", path.display()));
+        serde_json::from_slice(&json).map_err(damaged)
+    }
+
+    /// Atomically changes the names.
+    pub fn edit_names(&self, edit: impl FnOnce(&mut BTreeMap<String, NamedImage>)) -> io::Result<()> {
+        let _lock = self.lock()?;
+        let mut names = self.names()?;
+        edit(&mut names);
+        let mut file = NamedTempFile::new_in(self.dir.join("tmp"))?;
+        file.write_all(&serde_json::to_vec_pretty(&names)?)?;
+        file.as_file().sync_data()?;
+        file.persist(self.dir.join(NAMES)).map(drop).map_err(|error| error.error)
+    }
+
+    /// Creates a staging directory, and deletes those whose builders have died.
+    pub fn stage(&self) -> io::Result<Staging> {
+        let _lock = self.lock()?;
+        for entry in fs::read_dir(self.dir.join("tmp"))? {
+            let path = entry?.path();
+            if File::open(&path).is_ok_and(|entry| entry.try_lock().is_ok()) {
+                // The next builder tries again.
+                let _ = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path));
+            }
+        }
+        let dir = TempDir::new_in(self.dir.join("tmp"))?;
+        Ok(Staging { _lock: lock_dir(dir.path())?, dir })
+    }
+
+    /// Adds an image. The caller has verified that `id` is the digest of `config`, and `tree` against its diff IDs.
+    pub fn add(
+        &self,
+        staging: &Staging,
+        id: &ImageDigest,
+        config: &[u8],
+        tree: Tree<impl Read + Seek>,
+    ) -> io::Result<()> {
+        ImageConfig::parse(config)?;
+        let dir = staging.path().join("image");
+        create_dir(&dir, TRAVERSABLE)?;
+        fs::write(dir.join(CONFIG), config)?;
+        write_squashfs(tree, &dir.join(ROOT))?;
+        for (name, mode) in [(CONFIG, 0o600), (ROOT, 0o644), (".", TRAVERSABLE)] {
+            let file = File::open(dir.join(name))?;
+            file.set_permissions(Permissions::from_mode(mode))?;
+            file.sync_all()?;
+        }
+        match fs::rename(&dir, self.image_dir(id)) {
+            // A concurrent builder has added the same image.
+            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(()),
+            renamed => renamed.and_then(|()| File::open(&self.dir)?.sync_all()),
+        }
+    }
+
+    /// Removes an image and its names. `remove_tree` must be able to delete files of subordinate user IDs.
+    pub fn remove(&self, id: &ImageDigest, remove_tree: impl Fn(&Path) -> io::Result<()>) -> io::Result<()> {
+        let (lock, trash) = (self.lock()?, self.dir.join("trash"));
+        let empty_trash = || fs::read_dir(&trash)?.try_for_each(|entry| remove_tree(&entry?.path()));
+        empty_trash()?;
+        if_exists(fs::rename(self.image_dir(id), trash.join("image")))?;
+        empty_trash()?;
+        drop(lock);
+        // Last, because a full disk has no room for the new list.
+        self.edit_names(|names| names.retain(|_, named| named.id != *id))
+    }
+
+    /// Returns the image's root as a directory, unpacking it on first use. The caller must be root in its user
+    /// namespace. Files whose owner is not mapped there belong to root and lose their setuid and setgid bits.
+    pub fn unpacked(&self, image: &Image) -> io::Result<PathBuf> {
+        // Keeps other users of the host away from the image's setuid programs and world-writable directories.
+        let parent = self.image_dir(&image.id).join("unpacked");
+        create_dir(&parent, PRIVATE)?;
+        let maps = fs::read_to_string("/proc/self/uid_map")? + &fs::read_to_string("/proc/self/gid_map")?;
+        let root = parent.join(maps.split_whitespace().collect::<Vec<_>>().join("-"));
+        let lock = lock_dir(&parent)?;
+        if !root.exists() {
+            let partial = root.with_extension("partial");
+            if_exists(fs::remove_dir_all(&partial))?;
+            unpack_squashfs(&image.root, &partial).inspect_err(|_| _ = fs::remove_dir_all(&partial))?;
+            rustix::fs::syncfs(&lock)?;
+            fs::rename(&partial, &root)?;
+        }
+        Ok(root)
+    }
+
+    fn image_dir(&self, id: &ImageDigest) -> PathBuf {
+        self.dir.join(id.as_str().trim_start_matches("sha256:"))
+    }
+
+    /// Creates the store if necessary, and waits for exclusive access.
+    fn lock(&self) -> io::Result<File> {
+        create_dir(&self.dir, TRAVERSABLE)?;
+        create_dir(&self.dir.join("tmp"), PRIVATE)?;
+        create_dir(&self.dir.join("trash"), PRIVATE)?;
+        lock_dir(&self.dir)
+    }
+}
+
+impl Staging {
+    pub fn path(&self) -> &Path {
+        self.dir.path()
+    }
+}
+
+impl ImageConfig {
+    /// Parses a whole image configuration.
+    pub fn parse(json: &[u8]) -> io::Result<Self> {
+        #[derive(Deserialize)]
+        struct Document {
+            config: Option<ImageConfig>,
+        }
+        let invalid = |error| io::Error::other(format!("invalid image configuration: {error}"));
+        Ok(serde_json::from_slice::<Document>(json).map_err(invalid)?.config.unwrap_or_default())
+    }
+}
+
+/// Returns the short form of a name, as Docker shows it: `docker.io/library/redis` becomes `redis:latest`. Names of
+/// local sources, which contain an absolute path, are unchanged.
+pub fn normalize(name: &str) -> String {
+    if name.contains(":/") {
+        return name.to_owned();
+    }
+    let has_registry =
+        |name: &str| name.split_once('/').is_some_and(|(it, _)| it.contains(['.', ':']) || it == "localhost");
+    let on_hub = ["docker.io/", "index.docker.io/"].iter().find_map(|registry| name.strip_prefix(registry));
+    let name = on_hub.filter(|rest| !has_registry(rest)).unwrap_or(name);
+    let name = name.strip_prefix("library/").filter(|rest| !rest.contains('/')).unwrap_or(name);
+    let has_version = name.rsplit('/').next().is_some_and(|last| last.contains(':'));
+    if has_version { name.to_owned() } else { format!("{name}:latest") }
+}
+
+fn write_squashfs(tree: Tree<impl Read + Seek>, path: &Path) -> io::Result<()> {
+    // Version 4.5 ignores `-root-uid` for tar input, and makes its caller the owner of the root directory.
+    let mut command = as_root("mksquashfs");
+    command.arg("-").arg(path).args(["-tar", "-comp", "lz4", "-mem", "256M", "-quiet", "-no-progress"]);
+    command.args(["-exit-on-error", "-root-mode", "755", "-root-uid", "0", "-root-gid", "0"]);
+    // It would change the files' timestamps, which invalidates Python's bytecode caches.
+    command.env_remove("SOURCE_DATE_EPOCH");
+    let (input, output) = io::pipe()?;
+    command.stdin(input);
+    let (converted, written) = std::thread::scope(|scope| {
+        let converter = scope.spawn(|| run_tool("mksquashfs", command, |_| false));
+        let written = tree.write(BufWriter::with_capacity(1 << 16, output));
+        (converter.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), written)
+    });
+    // Each side fails when the other does. Report the cause.
+    match written {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error),
+        written => converted.and(written),
+    }
+}
+
+/// Returns a command that runs as root of a user namespace, if that is necessary and possible.
+fn as_root(program: &str) -> Command {
+    let unshare = || {
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", program]);
+        command
+    };
+    let works = || unshare().arg("-version").output().is_ok_and(|output| output.status.success());
+    if !rustix::process::geteuid().is_root() && works() { unshare() } else { Command::new(program) }
+}
+
+/// Extraction cannot leave `dir`, because [`Tree`] has no duplicate names and no entries below symbolic links.
+fn unpack_squashfs(image: &Path, dir: &Path) -> io::Result<()> {
+    let mut command = Command::new("unsquashfs");
+    command.args(["-quiet", "-no-progress", "-dest"]).arg(dir).arg(image).stdin(Stdio::null());
+    let is_unmapped = |line: &str| line.contains("failed to change uid and gid") && line.ends_with("Invalid argument");
+    run_tool("unsquashfs", command, |line| {
+        is_unmapped(line) || (line.starts_with("write_xattr") && !line.contains("No space left"))
+    })
+}
+
+/// Runs a program of squashfs-tools. It may fail with status 2 (non-fatal errors) if all its messages are harmless.
+fn run_tool(name: &str, mut command: Command, is_harmless: impl Fn(&str) -> bool) -> io::Result<()> {
+    let missing =
+        |error| io::Error::other(format!("failed to run {name}: {error}; install squashfs-tools 4.5 or later"));
+    let output = command.output().map_err(missing)?;
+    let messages = String::from_utf8_lossy(&output.stderr);
+    let error = messages.lines().find(|line| !line.is_empty() && !is_harmless(line));
+    match (output.status.code(), error) {
+        (Some(0), _) | (Some(2), None) => Ok(()),
+        (_, error) => {
+            let kind = if messages.contains("No space left") { ErrorKind::StorageFull } else { ErrorKind::Other };
+            Err(io::Error::new(kind, format!("{name} failed ({}): {}", output.status, error.unwrap_or_default())))
+        }
+    }
+}
+
+/// Creates a directory if necessary, and sets its mode regardless of the umask.
+fn create_dir(dir: &Path, mode: u32) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(mode).create(dir)?;
+    fs::set_permissions(dir, Permissions::from_mode(mode))
+}
+
+fn lock_dir(dir: &Path) -> io::Result<File> {
+    let file = File::open(dir)?;
+    file.lock().map(|()| file)
+}
+
+fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Go writes empty lists and maps as `null`.
+fn nullable<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(input: D) -> Result<T, D::Error> {
+    Ok(Option::deserialize(input)?.unwrap_or_default())
+}
+
+fn non_empty<'de, D: Deserializer<'de>>(input: D) -> Result<Option<String>, D::Error> {
+    Ok(Option::<String>::deserialize(input)?.filter(|text| !text.is_empty()))
+}
+
+fn keys<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<String>, D::Error> {
+    Ok(nullable::<_, BTreeMap<String, serde::de::IgnoredAny>>(input)?.into_keys().collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn normalizes_names_like_docker() {
+        for (name, short) in [
+            ("redis", "redis:latest"),
+            ("docker.io/library/redis:7", "redis:7"),
+            ("index.docker.io/acme/app", "acme/app:latest"),
+            ("library/a/b", "library/a/b:latest"),
+            ("localhost:5000/library/app", "localhost:5000/library/app:latest"),
+            ("docker.io/ghcr.io/app:1", "docker.io/ghcr.io/app:1"),
+            ("redis@sha256:00", "redis@sha256:00"),
+            ("oci:/srv/web", "oci:/srv/web"),
+        ] {
+            assert_eq!(normalize(name), short);
+        }
+    }
+
+    #[test]
+    fn parses_docker_config() -> io::Result<()> {
+        let config = ImageConfig::parse(
+            br#"{"config": {"Entrypoint": null, "Cmd": ["sh"], "User": "", "WorkingDir": "/app", "Volumes": null,
+                "ExposedPorts": {"80/tcp": {}}, "Healthcheck": {"Test": ["NONE"], "Interval": 5}, "Labels": {}}}"#,
+        )?;
+        let healthcheck = ImageHealthcheck { test: vec!["NONE".into()], interval_ns: 5, ..Default::default() };
+        let expected = ImageConfig {
+            cmd: vec!["sh".into()],
+            workdir: Some("/app".into()),
+            exposed_ports: vec!["80/tcp".into()],
+            healthcheck: Some(healthcheck),
+            ..Default::default()
+        };
+        assert_eq!(config, expected);
+        assert_eq!(ImageConfig::parse(br#"{"config": null}"#)?, ImageConfig::default());
+        Ok(())
+    }
+}
