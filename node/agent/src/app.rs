@@ -20,7 +20,7 @@ use crate::cli::{GuestKind, RouteMode, RunOptions};
 use crate::dedicated::{self, DedicatedInstance, SecretSources};
 use crate::delivery::SocketDelivery;
 use crate::guest::config::LinkPorts;
-use crate::guest::{GuestRuntime, Microvm, ProcessGuests};
+use crate::guest::{GuestRuntime, ImageHost, Microvm, ProcessGuests};
 use crate::history::{History, now_ms};
 use crate::load::{load, print_diagnostics};
 use crate::net::flows::FlowManager;
@@ -49,6 +49,7 @@ pub async fn run(mut options: RunOptions) -> anyhow::Result<()> {
     isolation::check(&options)?;
     // Restrict sockets created by children to owner and group. The setgid directory assigns the supervisor's group.
     umask(Mode::from_bits_truncate(0o007));
+    nova_daemon::process::check_files_on_hangup()?;
     // Start watching before the first read, so that no change is missed.
     let mut watcher = FileWatcher::default();
     watcher.next(|| file_watch::versions(options.placements.clone())).await;
@@ -191,13 +192,22 @@ fn build_node(
     let syscalls = options.syscalls.as_deref().map(|config| open(config, options.syscalls_optional));
     let syscalls = syscalls.transpose()?;
     let table = Arc::new(EndpointTable::new(now_ms()));
+    let self_exe = std::env::current_exe().context("failed to locate the agent executable")?;
+    let bin_dir = options.guest_bin_dir.clone().unwrap_or_else(|| self_exe.with_file_name(""));
+    let process = ProcessGuests { self_exe, bin_dir, hide: options.hidden_dirs() };
+    let open_images =
+        |dir| ImageHost::open(dir, &options.images, GuestRuntime::Process(process.clone()), options.private_dirs());
     Ok(Node {
         supervisors: build_supervisors(options, supervisors, &table, flows.as_ref())?,
         table,
-        guests: build_guests(options)?,
-        routes: match options.routes {
-            RouteMode::Managed => Routes::Managed,
-            RouteMode::External => Routes::External(options.supervisor_netns.clone()),
+        guests: build_guests(options, process.clone())?,
+        images: options.images.state_dir.as_deref().map(open_images).transpose()?,
+        routes: match options
+            .routes
+            .map_or_else(|| options.supervisors.has_external_routes(), |mode| mode == RouteMode::External)
+        {
+            true => Routes::External(options.supervisor_netns.clone()),
+            false => Routes::Managed,
         },
         flows,
         ipam: Ipam::open(Duration::from_millis(options.ip_cooldown_ms), &options.run_dir.join("state/addresses"))
@@ -256,10 +266,7 @@ fn sources(options: &RunOptions) -> SecretSources {
     SecretSources { spire: options.spire_socket.clone(), credentials: options.credentials_dir.clone() }
 }
 
-fn build_guests(options: &RunOptions) -> anyhow::Result<GuestRuntime> {
-    let self_exe = std::env::current_exe().context("failed to locate the agent executable")?;
-    let missing_bin_dir = "set --guest-bin-dir to the directory containing nova-init and nova-relay";
-    let bin_dir = || options.guest_bin_dir.clone().context(missing_bin_dir);
+fn build_guests(options: &RunOptions, process: ProcessGuests) -> anyhow::Result<GuestRuntime> {
     Ok(match options.guests {
         GuestKind::None => GuestRuntime::None,
         GuestKind::Kata if options.syscalls.is_some() => {
@@ -270,21 +277,23 @@ fn build_guests(options: &RunOptions) -> anyhow::Result<GuestRuntime> {
         }
         GuestKind::Kata => GuestRuntime::Kata(options.kata.build()?),
         GuestKind::Process => {
-            let bin_dir = bin_dir()?;
+            let bin_dir = &process.bin_dir;
             let shim = options.syscalls.is_some().then_some("nova-shim");
             for program in ["nova-init", "nova-relay"].into_iter().chain(shim) {
                 if !bin_dir.join(program).exists() {
-                    bail!("{} is missing: build the guest programs", bin_dir.join(program).display());
+                    bail!(
+                        "{} is missing: build the guest programs, or set --guest-bin-dir",
+                        bin_dir.join(program).display()
+                    );
                 }
             }
-            let agent_dirs = [options.guest_root.clone(), options.run_dir.clone()];
-            let hide = agent_dirs.into_iter().chain(options.hide.iter().cloned()).collect();
-            GuestRuntime::Process(ProcessGuests { self_exe, bin_dir, hide })
+            GuestRuntime::Process(process)
         }
         GuestKind::Microvm => {
-            let image = options.microvm.image(bin_dir()?)?;
-            let backend = options.microvm.backend(self_exe)?;
-            GuestRuntime::Microvm(Box::new(Microvm::prepare(backend, &image, &options.run_dir)?))
+            let image = options.microvm.image(process.bin_dir)?;
+            let (backend, runs_images) =
+                (options.microvm.backend(process.self_exe)?, options.images.state_dir.is_some());
+            GuestRuntime::Microvm(Box::new(Microvm::prepare(backend, image, &options.run_dir, runs_images)?))
         }
     })
 }

@@ -49,6 +49,8 @@ pub enum Step {
     Removed,
     FlowsRemoved,
     RouteRemoved,
+    /// The app ended by itself. [`Event::detail`] holds its exit code.
+    Exited,
     /// The guest and its helper processes exited.
     GuestStopped,
     /// The pod's IP entered cooldown.

@@ -16,7 +16,8 @@
 //! | `dedicated` | SVIDs and credentials for dedicated supervisors |
 //! | `pods`, `ipam`, `history` | Per-pod tasks, address allocation with cooldown, event log |
 //! | `routes`, `flows` | Kernel routes and Open vSwitch flows for workload addresses |
-//! | `guest`, `mux` | Guests and the emulated vsock muxer |
+//! | `guest`, `mux` | Guests, the OCI images that they run, and the emulated vsock muxer |
+//! | `console` | The monitor: a container's standard streams, log and status |
 //! | `launch`, `children` | Sandboxing of child processes, and adopting them after a restart |
 //! | `supervisors` | Supervisors managed by the agent |
 //! | `delivery` | Selection of the container Unix socket that supervisors deliver to |
@@ -33,6 +34,7 @@ pub mod capability;
 pub mod children;
 pub mod cli;
 pub mod conform;
+pub mod console;
 mod controller;
 pub mod dedicated;
 mod delivery;

@@ -11,7 +11,7 @@ use nova_agent::admin::{AdminRequest, display};
 use nova_agent::cli::{Cli, Command};
 use nova_agent::launch::{Launch, kill_user_processes};
 use nova_agent::mux::Mux;
-use nova_agent::{app, conform, load};
+use nova_agent::{app, conform, console, load};
 use nova_alloc::{AccountingAllocator, enable_wipe_on_free};
 use nova_daemon::logging;
 use nova_daemon::terminal::print;
@@ -41,8 +41,12 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
             logging::init()?;
             runtime()?.block_on(Mux { socket, guest, host_ports: host_port }.run())?;
         }
+        Command::Monitor { config } => {
+            logging::init()?;
+            runtime()?.block_on(console::run(&config))?;
+        }
         Command::Conform(options) => return runtime()?.block_on(conform::run(&options)),
-        Command::Check { placements } => return check(&placements),
+        Command::Check { file, placements } => return check(&file.or(placements).unwrap_or_default()),
         Command::Status { json, agent } => print_status(&agent.run_dir, json)?,
         Command::Wait { phase, pod, timeout, agent } => {
             let timeout_ms = timeout.saturating_mul(1000);

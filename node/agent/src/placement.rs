@@ -2,7 +2,7 @@
 
 use nova_daemon::report::InvalidFieldError;
 use nova_model::spec::{PodSpec, SocketPolicySpec, SpecError, Validator};
-use nova_model::{Backend, Endpoint, Launch, PortTarget, SocketSelection};
+use nova_model::{Backend, Endpoint, Launch, PortTarget, RestartPolicy, SocketSelection};
 use nova_proto::ids::{BootToken, WorkloadId};
 use nova_proto::uds::{self, Origin};
 use serde::{Deserialize, Serialize};
@@ -69,6 +69,11 @@ impl Placement {
         self.guest.is_container
     }
 
+    /// Returns whether the pod runs an image in the container sandbox.
+    pub(crate) fn shares_kernel(&self) -> bool {
+        self.guest.image.as_ref().is_some_and(|image| image.shares_kernel)
+    }
+
     /// Returns the requested host socket, if any, as `(policy name, request)`. The policy name is empty if the request
     /// comes from the pod itself.
     pub(crate) fn requested_socket(&self) -> Option<(String, String)> {
@@ -120,7 +125,9 @@ impl Placement {
         let request = self.requested_socket().map(|(_, request)| request);
         let socket = self.is_container().then_some((request, &self.socket.volumes));
         let link = (self.dedicated, &self.socket_file, self.half_close, socket, self.ingress_targets());
-        (&workload.id, &workload.tenant, ip, image, dependencies, &self.guest, link)
+        let mut guest = Launch { restart: RestartPolicy::No, ..self.guest.clone() };
+        guest.image.iter_mut().for_each(|image| image.attach = false);
+        (&workload.id, &workload.tenant, ip, image, dependencies, guest, link)
     }
 }
 

@@ -103,7 +103,9 @@ fn parent_dir(path: &Path) -> &Path {
 
 /// Canonicalizes `path` and verifies that only root or the agent's user can modify any of its components.
 fn secure_path(path: &Path) -> Result<PathBuf, SocketError> {
-    let trusted_uids = [0, nix::unistd::geteuid().as_raw()];
+    // In a user namespace, the host's root appears as the overflow UID.
+    let host_root = fs::metadata("/").map_or(0, |meta| meta.uid());
+    let trusted_uids = [0, host_root, nix::unistd::geteuid().as_raw()];
     let dir = fs::canonicalize(parent_dir(path)).map_err(io_error("resolve the directory of", path))?;
     check_dir(&dir, |meta| meta.mode() & 0o022 == 0)?;
     for ancestor in dir.ancestors() {

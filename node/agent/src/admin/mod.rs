@@ -74,6 +74,9 @@ pub struct NodeStatus {
     pub pid: u32,
     /// Guest backend: `microvm`, `process`, `kata` or `none`.
     pub guests: String,
+    /// The accelerator of microVMs: `kvm` or `tcg`.
+    #[serde(default)]
+    pub accel: Option<String>,
     /// Epoch of the endpoint table.
     pub epoch: u64,
     /// Revision of the endpoint table.

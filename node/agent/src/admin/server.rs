@@ -85,7 +85,7 @@ async fn handle_request(request: AdminRequest, agent: &Agent) -> AdminResponse {
 }
 
 fn has_started(phase: Phase) -> bool {
-    matches!(phase, Phase::Pending | Phase::Ready | Phase::Running | Phase::Failed)
+    matches!(phase, Phase::Pending | Phase::Ready | Phase::Running | Phase::Exited | Phase::Restarting | Phase::Failed)
 }
 
 /// Waits until the next generation of a pod has started.
@@ -158,6 +158,7 @@ pub(crate) fn node_status(agent: &Agent) -> NodeStatus {
     NodeStatus {
         pid: std::process::id(),
         guests: node.guests.name().to_owned(),
+        accel: node.guests.accel().map(str::to_owned),
         epoch,
         revision,
         slots: slots.collect(),

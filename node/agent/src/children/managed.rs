@@ -106,6 +106,15 @@ impl ManagedProcess {
         self.pid
     }
 
+    pub(crate) fn log(&self) -> &Path {
+        &self.log
+    }
+
+    /// Returns whether the process is known to have exited with status 0.
+    pub(crate) fn has_succeeded(&self) -> bool {
+        self.exit_rx.borrow().as_deref() == Some(&std::process::ExitStatus::default().to_string())
+    }
+
     /// Returns a description of the exit, or `None` while the process is running.
     pub(crate) fn exit_message(&self) -> Option<String> {
         let exit_status = self.exit_rx.borrow().clone()?;

@@ -2,7 +2,7 @@
 //!
 //! | Path under `<run dir>/state` | Contents |
 //! |---|---|
-//! | `pods/<pod>.json` | Placement, generation, boot token, boot configuration and processes |
+//! | `pods/<pod>.json` | Placement, generation, boot token, boot configuration, processes and outcome |
 //! | `addresses/<address>.json` | Owner of an address, or the end of its cooldown |
 //! | `supervisors/<name>.json` | A supervisor's processes (only with `--keep`) |
 //! | `processes/` | A marker file for each process that outlives the agent |
@@ -49,6 +49,20 @@ pub struct PodRecord {
     pub boot: Option<BootRecord>,
     /// The guest's processes.
     pub processes: Vec<ProcessRecord>,
+    /// The end of the last boot, until the next one.
+    pub ended: Option<EndRecord>,
+    /// Number of restarts by the restart policy.
+    pub restart_count: u32,
+}
+
+/// Persistent state of a boot that has ended. Its values stay untyped here, like the placement.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct EndRecord {
+    pub placement: Value,
+    pub outcome: Value,
+    pub failure: Value,
+    /// Whether a drain ended it.
+    pub was_drained: bool,
 }
 
 impl PodRecord {

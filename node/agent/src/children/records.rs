@@ -47,6 +47,10 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> RecordStore<T> {
         self.dir.is_some()
     }
 
+    pub(crate) fn get(&self, name: &str) -> Option<T> {
+        lock(&self.records).get(name).cloned()
+    }
+
     /// Updates a record, creating it if needed, and writes it to disk before returning.
     pub fn update(&self, name: &str, change: impl FnOnce(&mut T)) {
         let Some(dir) = &self.dir else { return };

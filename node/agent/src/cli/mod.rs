@@ -11,7 +11,7 @@ use crate::children::ChildOptions;
 use crate::conform::ConformOptions;
 use crate::controller::ControllerOptions;
 use crate::dedicated::DedicatedInstance;
-use crate::guest::KataOptions;
+use crate::guest::{ImageOptions, KataOptions};
 use crate::net::flows::SwitchOptions;
 use crate::pods::Phase;
 use crate::supervisors::SupervisorOptions;
@@ -84,7 +84,11 @@ pub enum Command {
     /// Validate a placements file and print all errors
     Check {
         /// Path of the placements file
-        placements: PathBuf,
+        #[arg(required_unless_present = "placements")]
+        file: Option<PathBuf>,
+        /// The same path, as `run` takes it
+        #[arg(long, value_name = "FILE", conflicts_with = "file")]
+        placements: Option<PathBuf>,
     },
     /// Check a node agent's conformance by acting as its supervisor
     ///
@@ -107,6 +111,12 @@ pub enum Command {
     Vacate {
         /// UID to vacate
         user: u32,
+    },
+    /// Hold a container's console and record its output (internal)
+    #[command(hide = true)]
+    Monitor {
+        /// Path of the monitor's configuration
+        config: PathBuf,
     },
     /// Start a child process of the agent (internal)
     #[command(hide = true)]
@@ -140,7 +150,7 @@ pub enum GuestKind {
 /// The component that adds routes for workload addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RouteMode {
-    /// The supervisor's route helper
+    /// The supervisor's route helper, if any routes are needed
     Managed,
     /// This agent
     External,
@@ -161,9 +171,9 @@ pub struct RunOptions {
     /// Directory for the admin socket, logs and images
     #[arg(long, default_value = "/run/nova-agent")]
     pub run_dir: PathBuf,
-    /// Additional directory to hide from process guests (repeatable)
+    /// Directory to hide from process guests and host mounts (repeatable)
     ///
-    /// The guest root and the run directory are always hidden.
+    /// The guest root, the run directory and the state directory are always hidden.
     #[arg(long)]
     pub hide: Vec<PathBuf>,
     /// Guest runtime
@@ -175,6 +185,8 @@ pub struct RunOptions {
     #[arg(long, value_name = "DIR")]
     pub uds_root: Option<PathBuf>,
     /// Directory containing nova-init, nova-relay, nova-shim and nova-lab
+    ///
+    /// Defaults to the agent's own directory.
     #[arg(long)]
     pub guest_bin_dir: Option<PathBuf>,
     /// Configuration file of the node's syscall supervisor
@@ -215,9 +227,9 @@ pub struct RunOptions {
     pub guest_port: u32,
     /// Component that adds local routes for workload addresses
     ///
-    /// Must match `routes` in the supervisor's configuration.
-    #[arg(long, value_enum, default_value = "managed")]
-    pub routes: RouteMode,
+    /// Defaults to the `[routes] mode` of the first supervisor configuration, or to `managed` without one.
+    #[arg(long, value_enum)]
+    pub routes: Option<RouteMode>,
     /// Network namespace of the supervisor, such as /run/netns/node
     ///
     /// Used with `--routes external` and `--ovs-bridge`. Defaults to the agent's namespace.
@@ -236,6 +248,8 @@ pub struct RunOptions {
     #[command(flatten)]
     pub controller_options: ControllerOptions,
     #[command(flatten)]
+    pub images: ImageOptions,
+    #[command(flatten)]
     pub kata: KataOptions,
     #[command(flatten)]
     pub switch: SwitchOptions,
@@ -248,9 +262,26 @@ impl RunOptions {
     pub(crate) fn make_absolute(&mut self) -> std::io::Result<()> {
         let paths = [&mut self.control_socket, &mut self.guest_root, &mut self.run_dir];
         let optional = [&mut self.placements, &mut self.guest_bin_dir, &mut self.syscalls, &mut self.uds_root];
-        for path in paths.into_iter().chain(optional.into_iter().flatten()).chain(&mut self.hide) {
+        let images = [&mut self.images.state_dir, &mut self.images.crun, &mut self.images.virtiofsd];
+        for path in paths.into_iter().chain(optional.into_iter().chain(images).flatten()).chain(&mut self.hide) {
             *path = std::path::absolute(&*path)?;
         }
         self.supervisors.make_absolute()
+    }
+
+    /// Returns the directories that process guests do not see.
+    pub(crate) fn hidden_dirs(&self) -> Vec<PathBuf> {
+        [&self.guest_root, &self.run_dir].into_iter().chain(&self.images.state_dir).chain(&self.hide).cloned().collect()
+    }
+
+    /// Returns the directories that host mounts must not expose. A file is hidden with its directory, because a cover
+    /// does not outlast the file's replacement.
+    pub(crate) fn private_dirs(&self) -> Vec<PathBuf> {
+        let dedicated = self.dedicated.iter().map(|instance| &instance.socket);
+        let sockets =
+            dedicated.chain([&self.control_socket]).chain(&self.spire_socket).filter_map(|path| path.parent());
+        let dirs = [&self.credentials_dir, &self.supervisors.dedicated_dir, &self.uds_root].into_iter().flatten();
+        let others = sockets.chain(dirs.map(PathBuf::as_path)).filter_map(|dir| std::path::absolute(dir).ok());
+        self.hidden_dirs().into_iter().chain(others).collect()
     }
 }

@@ -27,7 +27,9 @@ pub(super) fn report(pod: &PodStatus, slots: &[SlotEndpointStatus], is_late: boo
     let (state, problem) = match pod.phase {
         // Generation 0 has never started.
         Phase::Stopped if pod.generation > 0 => (PodState::Stopped, None),
-        Phase::Stopped | Phase::WaitingForIp | Phase::Starting => (PodState::Creating, None),
+        Phase::Exited if pod.exit_code == Some(0) => (PodState::Stopped, None),
+        Phase::Exited => (PodState::Failed, Some((FailureReason::GuestEnded, pod.reason.clone()))),
+        Phase::Stopped | Phase::WaitingForIp | Phase::Starting | Phase::Restarting => (PodState::Creating, None),
         Phase::Pending | Phase::Ready => match startup_failure(slots, is_late) {
             Some(problem) => (PodState::Failed, Some(problem)),
             None => (PodState::Creating, None),

@@ -53,7 +53,7 @@ fn pod_spec(pod: PodAssignment) -> PodSpec {
     } = spec.unwrap_or_default();
     let (image, memory_mib) = (present(image), present(memory_mib.into()));
     let dependency =
-        |Dependency { host, port, guest_ip }| DependencySpec { host, port: port.into(), guest_ip: Some(guest_ip) };
+        |Dependency { host, port, guest_ip }| DependencySpec { host, port: port.into(), guest_ip: present(guest_ip) };
     PodSpec {
         workload_id,
         tenant,
@@ -67,7 +67,15 @@ fn pod_spec(pod: PodAssignment) -> PodSpec {
         credentials,
         isolation: present(isolation),
         // An assignment must name its runtime class, so an empty one is not treated as absent.
-        guest: Some(GuestSpec { image, command, memory_mib, env, runtime_class: Some(runtime_class), identity_front }),
+        guest: Some(GuestSpec {
+            image,
+            command,
+            memory_mib,
+            env,
+            runtime_class: Some(runtime_class),
+            identity_front,
+            ..GuestSpec::default()
+        }),
         image: present(image_digest),
         uds_socket: present(uds_socket),
         volumes: volumes.into_iter().map(|Volume { name, csi }| VolumeSpec { name, csi }).collect(),
@@ -165,10 +173,10 @@ mod tests {
     fn applies_all_checks() {
         type Change = fn(&mut ContainerSpec);
         let cases: [(Change, &str); 7] = [
-            (|spec| spec.image = "nginx".into(), "guest.image: guest.image is not supported"),
+            (|spec| spec.image = "a\n".into(), "guest.image: "),
             (|spec| spec.runtime_class.clear(), "guest.runtime_class: "),
-            (|spec| spec.command = vec![String::new(); 257], "guest.command: command has 257 items"),
-            (|spec| spec.command[1] = "x".repeat(4097), "guest.command[1]: command is 4097 bytes long"),
+            (|spec| spec.command = vec![String::new(); 4097], "guest.command: command has 4097 items"),
+            (|spec| spec.command[1] = "x".repeat(200_000), "guest.command[1]: command is 200000 bytes long"),
             (|spec| spec.env = (0..1025).map(|n| (format!("V{n}"), String::new())).collect(), "guest.env: env has"),
             (|spec| spec.ports[0].target_unix = "a".into(), "ports[0]: a port cannot have both"),
             (

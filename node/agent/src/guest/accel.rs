@@ -24,7 +24,7 @@ pub enum Accel {
 
 impl Accel {
     /// Resolves [`Accel::Auto`] to an accelerator that boots `kernel`. Fails if the kernel is unreadable.
-    pub(crate) fn resolve(self, qemu: &Path, kernel: &Path) -> Result<Self, GuestError> {
+    pub fn resolve(self, qemu: &Path, kernel: &Path) -> Result<Self, GuestError> {
         if let Err(error) = std::fs::File::open(kernel) {
             let message =
                 format!("cannot read the guest kernel {} ({error}): specify one with --kernel", kernel.display());
@@ -40,7 +40,8 @@ impl Accel {
     pub(super) fn qemu_args(self) -> [&'static str; 4] {
         match self {
             Self::Kvm => ["-accel", "kvm", "-cpu", "host"],
-            Self::Tcg | Self::Auto => ["-accel", "tcg", "-cpu", "max"],
+            // The translation cache otherwise grows to 1 GiB per guest.
+            Self::Tcg | Self::Auto => ["-accel", "tcg,tb-size=128", "-cpu", "max"],
         }
     }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use nova_images::{APP_UID, RELAY_UID};
 use nova_model::PortTarget;
+use nova_proto::container::ContainerConfig;
 use serde::Serialize;
 
 use crate::placement::Placement;
@@ -21,6 +22,8 @@ pub(super) const READY_TIMEOUT_S: u32 = 10;
 const EMULATED_READY_TIMEOUT_S: u32 = 300;
 /// Port of the relay's HTTP proxy on the guest's loopback.
 const PROXY_PORT: u16 = 3128;
+/// The same for containers, where 3128 may be the app's own port.
+const CONTAINER_PROXY_PORT: u16 = 15003;
 
 /// The contents of `guest.json`.
 #[derive(Debug, Clone, Serialize)]
@@ -70,6 +73,12 @@ pub(crate) struct GuestConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub syscall_port: Option<u32>,
     pub shim: String,
+    /// Whether the relay captures the app's TCP, UDP and DNS traffic.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub capture: bool,
+    /// The container to run instead of `command`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub container: Option<ContainerConfig>,
 }
 
 /// The transport between guest and host.
@@ -163,7 +172,15 @@ impl GuestConfig {
             syscalls: ports.syscalls.is_some() && placement.endpoint.image.is_some(),
             syscall_port: ports.syscalls,
             shim: format!("{}/nova-shim", guest_env.bin_dir),
+            capture: false,
+            container: None,
         }
+    }
+
+    /// Replaces the bare app with a container.
+    pub(crate) fn with_container(self, container: ContainerConfig) -> Self {
+        let (command, env, container) = (Vec::new(), BTreeMap::new(), Some(container));
+        Self { command, env, container, app_uid: None, capture: true, proxy_port: CONTAINER_PROXY_PORT, ..self }
     }
 }
 

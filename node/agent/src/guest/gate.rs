@@ -7,21 +7,18 @@
 //!
 //! The only state is the socket's name, so a restarted agent can finish the job.
 
-use std::fs::{self, File};
-use std::io::{self, Read};
 use std::path::PathBuf;
 use std::time::Duration;
+use std::{fs, io};
 
 use nova_proto::link::RELAY_READY;
 
-use super::PodDirs;
+use super::{PodDirs, is_relay_ready};
 use crate::children::ManagedProcess;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// After this long the guest's driver has almost certainly started, and the console line was lost or garbled.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Only the kernel and nova-init write to the console before [`RELAY_READY`].
-const MAX_CONSOLE_BYTES: u64 = 1 << 20;
 
 /// The public and hidden names of a pod's hybrid socket, and the console log that signals when to publish it.
 pub(super) struct SocketGate {
@@ -60,7 +57,7 @@ impl SocketGate {
 
     async fn wait_and_open(&self) -> io::Result<()> {
         let deadline = tokio::time::Instant::now() + READY_TIMEOUT;
-        while !self.is_guest_ready()? {
+        while !is_relay_ready(&self.console)? {
             if tokio::time::Instant::now() >= deadline {
                 tracing::warn!(
                     console = %self.console.display(),
@@ -72,12 +69,6 @@ impl SocketGate {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         fs::rename(&self.hidden, &self.socket)
-    }
-
-    fn is_guest_ready(&self) -> io::Result<bool> {
-        let mut console = Vec::new();
-        File::open(&self.console)?.take(MAX_CONSOLE_BYTES).read_to_end(&mut console)?;
-        Ok(String::from_utf8_lossy(&console).contains(RELAY_READY))
     }
 }
 

@@ -14,10 +14,14 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use nova_images::{BaseImage, ImageSpec, Machine};
+use tokio::sync::{Mutex, OnceCell};
 
 use super::config::{GuestEnvironment, Link};
 use super::gate::SocketGate;
-use super::{Accel, BootSpec, Guest, GuestError, config_bytes, io_error, wait_for_socket};
+use super::image::DeviceSource;
+use super::{
+    Accel, BootSpec, Guest, GuestError, config_bytes, io_error, off_thread, serial, virtiofs, wait_for_socket,
+};
 use crate::children::ManagedProcess;
 use crate::launch::Launch;
 
@@ -27,6 +31,10 @@ const DEVICE_GUEST_CID: u32 = 3;
 const VHOST_VSOCK: &str = "/dev/vhost-vsock";
 /// Guest memory in MiB if the placement does not specify it.
 const DEFAULT_MEMORY_MIB: u32 = 256;
+/// A lower bound on the memory that the guest kernel reserves.
+const KERNEL_MIB: u64 = 48;
+/// The `microvm` machine has 24 virtio-mmio slots, but a guest hangs at boot if all are used (QEMU 7.2).
+const MAX_DEVICES: usize = 23;
 
 /// The vsock implementation used by microVMs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,19 +59,37 @@ pub struct MicrovmOptions {
     pub accel: Accel,
 }
 
-/// The microVM backend. All guests on a node share one base image and one accelerator.
+/// The microVM backend. All guests on a node share one kernel and one accelerator.
 #[derive(Debug)]
 pub struct Microvm {
     options: MicrovmOptions,
-    base: BaseImage,
+    image: ImageSpec,
+    /// The initramfs of bare apps, and its path.
+    base: (OnceCell<BaseImage>, PathBuf),
+    /// Held while the cached initramfs of containers is built or copied.
+    lean: Mutex<()>,
+}
+
+/// The disks and shares of one VM.
+#[derive(Default)]
+struct Storage {
+    args: Vec<String>,
+    disks: Vec<(PathBuf, bool)>,
+    helpers: Vec<ManagedProcess>,
 }
 
 impl Microvm {
-    /// Builds the base image in `run_dir` and probes for a working accelerator.
+    /// Probes for a working accelerator, and builds the base image in `run_dir`. On a node that `runs_images`, the
+    /// first bare app builds it instead, so that its tools are not required.
     ///
     /// # Errors
     /// Fails if a required program or image component is missing.
-    pub fn prepare(mut options: MicrovmOptions, image: &ImageSpec, run_dir: &Path) -> Result<Self, GuestError> {
+    pub fn prepare(
+        mut options: MicrovmOptions,
+        image: ImageSpec,
+        run_dir: &Path,
+        runs_images: bool,
+    ) -> Result<Self, GuestError> {
         let vsock = match &options.vsock {
             VsockBackend::Device(program) => (program.as_path(), "install it, or set --vhost-device-vsock"),
             VsockBackend::Kernel => (Path::new(VHOST_VSOCK), "`modprobe vhost_vsock`, or use --vsock device"),
@@ -73,12 +99,13 @@ impl Microvm {
                 return Err(GuestError::Program(format!("{} is missing: {remedy}", path.display())));
             }
         }
-        let base = image.build(&run_dir.join("base.cpio"))?;
+        let file = run_dir.join("base.cpio");
+        let base = (OnceCell::new_with((!runs_images).then(|| image.build(&file)).transpose()?), file);
         options.accel = options.accel.resolve(&options.qemu, &options.kernel)?;
         options.kernel =
             readable_copy(&options.kernel, &run_dir.join("kernel")).map_err(io_error("copy", &options.kernel))?;
         tracing::info!(accel = <&str>::from(options.accel), machine = ?options.machine, "microVM backend ready");
-        Ok(Self { options, base })
+        Ok(Self { options, image, base, lean: Mutex::default() })
     }
 
     /// Returns the files required to start any guest.
@@ -88,7 +115,16 @@ impl Microvm {
             VsockBackend::Device(program) => program.clone(),
             VsockBackend::Kernel => VHOST_VSOCK.into(),
         };
-        [self_exe, qemu, kernel, &self.base.file].into_iter().cloned().chain([vsock]).collect()
+        [self_exe, qemu, kernel]
+            .into_iter()
+            .chain(self.base.0.get().map(|base| &base.file))
+            .cloned()
+            .chain([vsock])
+            .collect()
+    }
+
+    pub(super) fn accel(&self) -> Accel {
+        self.options.accel
     }
 
     pub(super) fn vsock(&self) -> &VsockBackend {
@@ -99,7 +135,7 @@ impl Microvm {
         boot.require_command()?;
         let private_dir = &boot.dirs.private;
         let initrd = private_dir.join("initrd.cpio");
-        self.base.write_with_pod_segment(&config_bytes(boot, self.guest_env())?, &initrd)?;
+        self.write_initrd(boot, &initrd).await?;
         let uplink = boot.dirs.vmm_dir().join("vhost.sock");
         let serial = boot.dirs.console_log();
         chown_vmm_files(boot.vmm_user, &initrd, &serial)
@@ -108,14 +144,74 @@ impl Microvm {
             VsockBackend::Device(program) => self.serve_vsock(program, boot, &uplink).await?,
             VsockBackend::Kernel => Vec::new(),
         };
-        let vsock = self.vsock_device(boot.cid, &uplink);
-        let command = self.qemu(boot.placement.guest.memory_mib, &initrd, vsock, &serial);
-        let mut launch = Launch::with_private_network(command).as_vmm(boot.vmm_user);
+        let Storage { args, disks, helpers } = self.storage(boot).await?;
+        let monitor = boot.launch_monitor(&self.options.self_exe)?;
+        let devices = [self.vsock_device(boot.cid, &uplink), args].concat();
+        let command = self.qemu(&boot.placement.guest, &initrd, devices, &serial);
+        let mut launch = Launch::with_private_network(command).as_vmm(boot.vmm_user).with_disks(disks);
         if boot.cid.is_some() {
             launch = launch.with_device(Path::new(VHOST_VSOCK));
         }
-        let qemu = boot.launch("qemu", &self.options.self_exe, launch, "qemu.log")?;
-        Ok(Guest { children: [qemu].into_iter().chain(backend).collect(), sandbox: None })
+        let qemu = boot.launch(super::QEMU, &self.options.self_exe, launch, "qemu.log")?;
+        let watcher = serial::watch(&serial, boot.container.is_some());
+        let children = [qemu].into_iter().chain(monitor).chain(backend).chain(helpers).chain([watcher]);
+        Ok(Guest { children: children.collect(), sandbox: None })
+    }
+
+    async fn write_initrd(&self, boot: &BootSpec<'_>, initrd: &Path) -> Result<(), GuestError> {
+        let image = self.image.clone();
+        let (base, _lock) = match boot.container {
+            Some(container) => {
+                let (crun, dir, lock) = (container.crun.clone(), container.cache_dir.clone(), self.lean.lock().await);
+                (off_thread(move || Ok(image.build_lean(&crun, &dir)?)).await?, Some(lock))
+            }
+            None => {
+                let file = self.base.1.clone();
+                (self.base.0.get_or_try_init(|| off_thread(move || Ok(image.build(&file)?))).await?.clone(), None)
+            }
+        };
+        // The kernel unpacks the archive into half of the memory that it and the archive leave.
+        let needed_mib = KERNEL_MIB + base.file.metadata().map_or(0, |meta| (3 * meta.len()) >> 20);
+        if boot.container.is_some() && u64::from(boot.placement.guest.memory_mib) < needed_mib {
+            return Err(GuestError::Placement(format!(
+                "the VM cannot boot: give it more than {needed_mib} MiB of memory"
+            )));
+        }
+        Ok(base.write_with_pod_segment(&config_bytes(boot, self.guest_env(&base))?, initrd)?)
+    }
+
+    /// Starts virtiofsd for each of the container's shares, and describes them and its disks to QEMU.
+    async fn storage(&self, boot: &BootSpec<'_>) -> Result<Storage, GuestError> {
+        let (mut storage, bus) = (Storage::default(), self.bus());
+        let devices = boot.container.map_or(&[][..], |container| &container.devices);
+        if devices.len() >= MAX_DEVICES {
+            // The vsock device, the image and the writable layer take three slots.
+            let message = format!("a microVM has at most {} volumes and host mounts", MAX_DEVICES - 3);
+            return Err(GuestError::Placement(format!("{message}: share a common parent directory")));
+        }
+        for device in devices {
+            let name = &device.name;
+            match &device.source {
+                DeviceSource::Disk { path, read_only } => {
+                    // QEMU's default cache mode passes the guest's flushes to the host's disk.
+                    let (set, mode) = (storage.disks.len(), if *read_only { "read-only=on" } else { "discard=unmap" });
+                    let file = format!("driver=file,node-name={name},filename=/dev/fdset/{set},{mode}");
+                    let disk = format!("virtio-blk-{bus},drive={name},serial={name},werror=report");
+                    storage.args.extend(["-blockdev".into(), file, "-device".into(), disk]);
+                    storage.disks.push((path.clone(), *read_only));
+                }
+                DeviceSource::Share { share, owner, app_uid } => {
+                    let exe = &self.options.self_exe;
+                    let (helper, socket) = virtiofs::serve(boot, exe, name, share, *owner, *app_uid).await?;
+                    let socket = format!("socket,id={name},path={}", escape(&socket));
+                    let device = format!("vhost-user-fs-{bus},chardev={name},tag={name}");
+                    storage.args.extend(["-chardev".into(), socket, "-device".into(), device]);
+                    storage.helpers.push(helper);
+                }
+                DeviceSource::Directory(_) => {}
+            }
+        }
+        Ok(storage)
     }
 
     /// Starts `vhost-device-vsock` between the pod's hybrid socket and `uplink`, which QEMU connects to, and gates the
@@ -128,8 +224,12 @@ impl Microvm {
     ) -> Result<Vec<ManagedProcess>, GuestError> {
         let _ = fs::remove_file(uplink);
         let socket = boot.dirs.shared.join(&boot.placement.socket_file);
-        let vm = format!("guest-cid={DEVICE_GUEST_CID},socket={},uds-path={}", uplink.display(), socket.display());
-        let command = vec![program.display().to_string(), "--vm".into(), vm];
+        let command = vec![
+            program.display().to_string(),
+            format!("--guest-cid={DEVICE_GUEST_CID}"),
+            format!("--socket={}", uplink.display()),
+            format!("--uds-path={}", socket.display()),
+        ];
         let device = Launch::with_private_network(command).no_symlinks_in(&boot.dirs.shared).as_vmm(boot.vmm_user);
         let vhost = boot.launch("vhost-device-vsock", &self.options.self_exe, device, "vhost.log")?;
         wait_for_socket(uplink, &vhost).await?;
@@ -139,10 +239,10 @@ impl Microvm {
         Ok(gate.open_when_ready().into_iter().chain([vhost]).collect())
     }
 
-    fn guest_env(&self) -> GuestEnvironment {
+    fn guest_env(&self, base: &BaseImage) -> GuestEnvironment {
         GuestEnvironment {
             link: Link::Vsock { host_cid: 2 },
-            modules: self.base.modules.clone(),
+            modules: base.modules.clone(),
             is_guest_init: true,
             separate_users: true,
             has_tun: true,
@@ -152,26 +252,32 @@ impl Microvm {
         }
     }
 
+    /// Returns the suffix of the names of virtio devices.
+    fn bus(&self) -> &'static str {
+        match self.options.machine {
+            Machine::Microvm => "device",
+            Machine::Q35 => "pci",
+        }
+    }
+
     /// Returns the QEMU arguments for the vsock device. The kernel device is passed as stdin because the VMM user
     /// cannot open it.
     fn vsock_device(&self, cid: Option<u32>, uplink: &Path) -> Vec<String> {
-        let bus = match self.options.machine {
-            Machine::Microvm => "device",
-            Machine::Q35 => "pci",
-        };
+        let bus = self.bus();
         match cid {
             Some(cid) => vec!["-device".into(), format!("vhost-vsock-{bus},guest-cid={cid},vhostfd=0")],
             None => vec![
                 "-chardev".into(),
-                format!("socket,id=uplink,path={}", uplink.display()),
+                format!("socket,id=uplink,path={}", escape(uplink)),
                 "-device".into(),
                 format!("vhost-user-vsock-{bus},chardev=uplink"),
             ],
         }
     }
 
-    fn qemu(&self, memory_mib: u32, initrd: &Path, vsock: Vec<String>, serial: &Path) -> Vec<String> {
-        let memory = if memory_mib == 0 { DEFAULT_MEMORY_MIB } else { memory_mib };
+    fn qemu(&self, guest: &nova_model::Launch, initrd: &Path, devices: Vec<String>, serial: &Path) -> Vec<String> {
+        let memory = if guest.memory_mib == 0 { DEFAULT_MEMORY_MIB } else { guest.memory_mib };
+        let cpus = guest.image.as_ref().and_then(|image| image.millicpus).map_or(1, |milli| milli.div_ceil(1000));
         let machine = match self.options.machine {
             Machine::Microvm => "microvm,memory-backend=mem",
             Machine::Q35 => "q35,memory-backend=mem",
@@ -181,12 +287,13 @@ impl Microvm {
             ["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none"].map(String::from),
         );
         args.extend(self.options.accel.qemu_args().map(String::from));
-        args.extend(["-smp", "1", "-machine", machine, "-m"].map(String::from));
+        args.extend(["-smp", &cpus.to_string(), "-machine", machine, "-m"].map(String::from));
         args.push(memory.to_string());
         // The vhost-user backend maps guest memory, so it must be shared.
         args.extend(["-object".into(), format!("memory-backend-memfd,id=mem,size={memory}M,share=on")]);
-        args.extend(vsock);
-        args.extend(["-serial".into(), format!("file:{}", serial.display())]);
+        args.extend(devices);
+        args.extend(["-chardev".into(), format!("file,id=console,path={}", escape(serial))]);
+        args.extend(["-serial", "chardev:console"].map(String::from));
         args.extend(["-kernel".into(), self.options.kernel.display().to_string()]);
         args.extend(["-initrd".into(), initrd.display().to_string()]);
         args.extend(["-append".into(), self.kernel_command_line()]);
@@ -199,8 +306,16 @@ impl Microvm {
             (Machine::Microvm, Accel::Tcg) => "tsc_early_khz=2600000 ",
             _ => "",
         };
-        format!("console=ttyS0 quiet panic=-1 {clock}-- --config /nova/guest.json")
+        // The emulator does not speculate, and its timers are late on a busy host.
+        let tuning =
+            if self.options.accel == Accel::Tcg { "mitigations=off no_timer_check cryptomgr.notests " } else { "" };
+        format!("console=ttyS0 quiet panic=-1 {clock}{tuning}-- --config /nova/guest.json")
     }
+}
+
+/// Escapes a path for a QEMU option, in which a comma starts the next key.
+fn escape(path: &Path) -> String {
+    path.display().to_string().replace(',', ",,")
 }
 
 /// Copies the kernel to a world-readable path, since VMM users may not have access to the original directory.

@@ -3,10 +3,16 @@
 mod accel;
 pub(crate) mod config;
 mod gate;
+mod image;
 mod kata;
 mod microvm;
+mod outcome;
 mod process;
+mod serial;
+mod virtiofs;
 
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
@@ -15,11 +21,16 @@ use nova_images::ImageError;
 use nova_kata::shim::{GuestLocation, ShimError};
 
 pub use accel::Accel;
+pub(crate) use image::VolumeClaim;
+pub use image::{Container, ImageHost, ImageOptions};
 pub use kata::{KataGuests, KataOptions};
 pub use microvm::{Microvm, MicrovmOptions, VsockBackend};
+pub use outcome::Outcome;
 pub use process::ProcessGuests;
+pub(crate) use serial::is_relay_ready;
 
 use crate::children::{ChildRegistry, ManagedProcess, PodRecord, ProcessRecord};
+use crate::console::{self, GuestAddress, MonitorConfig};
 use crate::dirs;
 use crate::launch::Launch;
 use crate::placement::Placement;
@@ -33,6 +44,15 @@ const MUXER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Grace period between `SIGTERM` and `SIGKILL` for an adopted guest process.
 const ADOPTED_GRACE_PERIOD: Duration = Duration::from_secs(3);
 
+/// Name of the process that holds a container's console.
+const MONITOR: &str = "monitor";
+const QEMU: &str = "qemu";
+const SERIAL_LOG: &str = "serial.log";
+/// Time allowed for the monitor to record an exit that it has already been sent.
+const MONITOR_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time allowed for a dying VMM to be reaped after its helpers have noticed.
+const CAUSE_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// An error starting a guest.
 #[derive(Debug, thiserror::Error)]
 pub enum GuestError {
@@ -45,7 +65,7 @@ pub enum GuestError {
     /// The placement requires a feature that this kind of guest lacks.
     #[error("{0}")]
     Placement(String),
-    #[error("cannot start guests: {0} is missing; reinstall it")]
+    #[error("cannot start guests: {0} is missing; install it")]
     MissingFile(PathBuf),
     /// A process of a guest exited before it could be adopted.
     #[error("its {} has exited, see {}", .0.name, .0.log.display())]
@@ -91,7 +111,12 @@ impl PodDirs {
 
     /// Returns the path of a microVM's serial console log.
     fn console_log(&self) -> PathBuf {
-        self.private.join("serial.log")
+        self.private.join(SERIAL_LOG)
+    }
+
+    /// Returns the path of a process guest's output.
+    fn guest_log(&self) -> PathBuf {
+        self.private.join("guest.log")
     }
 
     /// Removes both directories, except for logs if `keep_logs` is set. Files that contain the boot token are always
@@ -142,23 +167,50 @@ pub struct BootSpec<'a> {
     pub children: &'a ChildRegistry,
     /// ID of the sandbox started by the container runtime.
     pub sandbox: Option<&'a str>,
+    /// The container to run, if the pod has an image.
+    pub container: Option<&'a Container>,
 }
 
 impl BootSpec<'_> {
     fn require_command(&self) -> Result<(), GuestError> {
-        if self.placement.guest.command.is_empty() {
+        if self.placement.guest.command.is_empty() && self.container.is_none() {
             let message = "guest.command is empty: specify the program to run in the guest";
             return Err(GuestError::Placement(message.into()));
         }
         Ok(())
     }
 
-    /// Starts one of the guest's processes.
+    /// Starts the container's monitor, if there is a container. It must start after the helpers and before the guest,
+    /// which gives adopted processes their shutdown order.
+    fn launch_monitor(&self, self_exe: &Path) -> Result<Option<ManagedProcess>, GuestError> {
+        let Some(Container { config, dir, wait_for_attach, .. }) = self.container else { return Ok(None) };
+        let hybrid = || GuestAddress::Hybrid {
+            guest_root: self.dirs.shared.parent().unwrap_or(&self.dirs.shared).to_owned(),
+            pod_uid: self.placement.pod_uid().to_owned(),
+            file: self.placement.socket_file.clone(),
+        };
+        let monitor = MonitorConfig {
+            guest: self.cid.map_or_else(hybrid, GuestAddress::Vsock),
+            console_token: config.console_token,
+            dir: dir.clone(),
+            wait_for_attach: *wait_for_attach,
+            tty: config.process.tty,
+            stdin: config.process.stdin,
+        };
+        let path = self.dirs.private.join("monitor.json");
+        write_private(&path, &to_json(&monitor)?)?;
+        let command = vec![self_exe.display().to_string(), console::SUBCOMMAND.into(), path.display().to_string()];
+        self.launch(MONITOR, self_exe, Launch::with_private_network(command), "monitor.log").map(Some)
+    }
+
+    /// Starts one of the guest's processes, with an empty log.
     fn launch(&self, name: &str, self_exe: &Path, launch: Launch, log: &str) -> Result<ManagedProcess, GuestError> {
         let (pods, pod_uid) = (&self.children.pods, self.placement.pod_uid());
         let launch = if self.children.outlive_agent { launch.detached() } else { launch };
         let persist = |process: ProcessRecord| pods.update(pod_uid, |pod| pod.processes.push(process));
         let log = self.dirs.private.join(log);
+        // A failure is explained from the log, so it must cover only this boot.
+        let _ = fs::rename(&log, log.with_extension("previous.log"));
         ManagedProcess::start(name, self_exe, &launch, &log, &self.children.markers, persist)
             .map_err(io_error("start", self_exe))
     }
@@ -167,7 +219,7 @@ impl BootSpec<'_> {
 /// A running guest. Dropping it kills it.
 #[derive(Debug, Default)]
 pub struct Guest {
-    /// Processes in shutdown order: the guest first, then its helpers.
+    /// Processes in shutdown order: the guest first, then the monitor of its container, then its helpers.
     children: Vec<ManagedProcess>,
     /// The VM, if it was started externally.
     sandbox: Option<Sandbox>,
@@ -188,6 +240,21 @@ impl GuestRuntime {
         }
     }
 
+    /// Checks that the runtime can run the pod's image, if it has one.
+    pub(crate) fn check_image(&self, placement: &Placement) -> Result<(), GuestError> {
+        let message = match (self, placement.guest.image.as_ref().map(|image| image.shares_kernel)) {
+            (_, None) | (Self::Microvm(_), Some(false)) | (Self::Process(_), Some(true)) => return Ok(()),
+            (Self::Process(_), _) => "this node has no microVMs: use --guests microvm, or set sandbox: container",
+            _ => "guest.image needs an agent that starts guests: use --guests microvm",
+        };
+        Err(GuestError::Placement(message.to_owned()))
+    }
+
+    /// Returns the log to which nova-init writes.
+    pub(crate) fn console_log(&self, dirs: &PodDirs) -> PathBuf {
+        if matches!(self, Self::Microvm(_)) { dirs.console_log() } else { dirs.guest_log() }
+    }
+
     /// Adopts the surviving parts of a guest recorded by a previous agent. The second value describes any part that is
     /// no longer running.
     pub(crate) async fn adopt(&self, record: &PodRecord) -> (Guest, Option<GuestError>) {
@@ -199,10 +266,11 @@ impl GuestRuntime {
         }
     }
 
-    /// Resumes waiting for an adopted microVM to boot, if the previous agent had not yet published its socket.
-    pub(crate) fn resume_boot(&self, guest: &mut Guest, dirs: &PodDirs, socket_file: &str) {
-        if matches!(self, Self::Microvm(_)) && !self.needs_cid() {
-            guest.children.extend(SocketGate::new(dirs, socket_file).open_when_ready());
+    /// Resumes watching an adopted microVM's console, and publishes its socket if the previous agent had not.
+    pub(crate) fn resume_boot(&self, guest: &mut Guest, dirs: &PodDirs, placement: &Placement) {
+        if matches!(self, Self::Microvm(_)) && !placement.is_container() {
+            guest.children.extend(SocketGate::new(dirs, &placement.socket_file).open_when_ready());
+            guest.children.push(serial::watch(&dirs.console_log(), placement.guest.image.is_some()));
         }
     }
 
@@ -224,6 +292,11 @@ impl GuestRuntime {
     /// Returns whether the agent allocates a CID for each boot, by which supervisors identify the guest.
     pub(crate) fn needs_cid(&self) -> bool {
         matches!(self, Self::Microvm(microvm) if *microvm.vsock() == VsockBackend::Kernel)
+    }
+
+    /// Returns the name of the microVMs' accelerator.
+    pub(crate) fn accel(&self) -> Option<&'static str> {
+        if let Self::Microvm(microvm) = self { Some(microvm.accel().into()) } else { None }
     }
 
     /// Returns the runtime's name for status output.
@@ -285,8 +358,37 @@ impl Guest {
         futures_util::future::select_all(waits).await.0
     }
 
+    /// Describes the exit that ended the guest. Helpers and the monitor exit when the VM does, and not the other way
+    /// round, so the VM's exit takes precedence and the monitor's comes last.
+    pub(crate) async fn describe_exit(&self) -> String {
+        let has_finished = |child: &ManagedProcess| child.name() == MONITOR && child.has_succeeded();
+        if let Some(first) = self.children.first().filter(|_| !self.children.iter().any(has_finished)) {
+            let _ = tokio::time::timeout(CAUSE_TIMEOUT, first.wait()).await;
+        }
+        // With `-no-reboot`, this is how QEMU ends after a triple fault, too.
+        if let Some(qemu) = self.children.first().filter(|first| first.name() == QEMU && first.has_succeeded()) {
+            let console = qemu.log().with_file_name(SERIAL_LOG);
+            return format!("the VM crashed or powered off, perhaps for lack of memory, see {}", console.display());
+        }
+        let exited = self.children.iter().filter(|child| child.exit_message().is_some());
+        exited.min_by_key(|child| child.name() == MONITOR).and_then(explain_exit).unwrap_or_default()
+    }
+
+    /// Stops a container's guest and then its monitor, which may still have the exit code to record. The helpers stay,
+    /// and deliver what the guest has sent.
+    pub(crate) async fn stop_container(&mut self) {
+        let Some(monitor) = self.children.iter().position(|child| child.name() == MONITOR) else { return };
+        for child in self.children.iter_mut().take(monitor + 1) {
+            if child.name() == MONITOR {
+                let _ = tokio::time::timeout(MONITOR_EXIT_TIMEOUT, child.wait()).await;
+            }
+            child.stop().await;
+        }
+    }
+
     /// Stops and reaps all processes, the guest first.
-    pub async fn stop(mut self) {
+    pub async fn stop(&mut self) {
+        self.stop_container().await;
         for child in &mut self.children {
             child.stop().await;
         }
@@ -308,22 +410,49 @@ impl Guest {
 async fn wait_for_socket(path: &Path, child: &ManagedProcess) -> Result<(), GuestError> {
     let deadline = tokio::time::Instant::now() + MUXER_TIMEOUT;
     while !path.exists() {
-        if let Some(message) = child.exit_message() {
+        if let Some(message) = explain_exit(child) {
             return Err(GuestError::Program(message));
         }
         if tokio::time::Instant::now() > deadline {
             let message = format!("timed out waiting for {} to create {}", child.name(), path.display());
             return Err(GuestError::Program(message));
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        tokio::time::sleep(Duration::from_millis(2)).await;
     }
     Ok(())
+}
+
+/// Describes the exit of a process, with the last line of its log. Returns `None` while it is running.
+fn explain_exit(child: &ManagedProcess) -> Option<String> {
+    let message = child.exit_message()?;
+    Some(outcome::last_line(child.log()).map_or(message.clone(), |line| format!("{message}: {line}")))
 }
 
 /// Serializes the `guest.json` for `boot`.
 fn config_bytes(boot: &BootSpec<'_>, env: config::GuestEnvironment) -> Result<Vec<u8>, GuestError> {
     let config = GuestConfig::new(boot.placement, &boot.token, boot.ports, env);
-    serde_json::to_vec_pretty(&config).map_err(|error| GuestError::Program(error.to_string()))
+    to_json(&match boot.container {
+        Some(container) => config.with_container(container.config.clone()),
+        None => config,
+    })
+}
+
+fn to_json(value: &impl serde::Serialize) -> Result<Vec<u8>, GuestError> {
+    serde_json::to_vec_pretty(value).map_err(|error| GuestError::Program(error.to_string()))
+}
+
+/// Writes a file with mode 0600.
+fn write_private(path: &Path, bytes: &[u8]) -> Result<(), GuestError> {
+    let _ = fs::remove_file(path);
+    let file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+    file.and_then(|mut file| file.write_all(bytes)).map_err(io_error("write", path))
+}
+
+/// Runs blocking work without stalling the other pods.
+async fn off_thread<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, GuestError> + Send + 'static,
+) -> Result<T, GuestError> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| GuestError::Program(error.to_string()))?
 }
 
 fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> GuestError {

@@ -9,15 +9,15 @@
 //! Unlike a microVM, this is not a security boundary: the kernel and file system are shared with the host.
 
 use std::fs;
-use std::io::Write;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use nova_images::{APP_UID, RELAY_UID};
 
 use super::config::{GuestEnvironment, Link, LinkPorts};
-use super::{BootSpec, Guest, GuestError, config_bytes, io_error, wait_for_socket};
-use crate::launch::{Launch, Mounts};
+use super::image::DeviceSource;
+use super::{BootSpec, Container, Guest, GuestError, config_bytes, io_error, wait_for_socket, write_private};
+use crate::launch::{ContainerMounts, Launch, Mounts};
 
 /// Directory that the launcher populates inside a process guest.
 pub(crate) const GUEST_RUN: &str = "/run/nova";
@@ -59,6 +59,7 @@ impl ProcessGuests {
 
     pub(super) async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
         boot.require_command()?;
+        self.check_requirements(boot)?;
         let private_dir = &boot.dirs.private;
         let link = private_dir.join("link");
         create_link_dir(&link)?;
@@ -67,8 +68,28 @@ impl ProcessGuests {
         let mux = self.mux(&socket, &link, boot.ports).no_symlinks_in(&boot.dirs.shared);
         let mux = boot.launch("muxer", &self.self_exe, mux, "mux.log")?;
         wait_for_socket(&socket, &mux).await?;
-        let guest = boot.launch("guest", &self.self_exe, self.init(private_dir, link), "guest.log")?;
-        Ok(Guest { children: vec![guest, mux], sandbox: None })
+        let monitor = boot.launch_monitor(&self.self_exe)?;
+        let guest = boot.launch("guest", &self.self_exe, self.init(private_dir, link, boot.container), "guest.log")?;
+        Ok(Guest { children: [Some(guest), monitor, Some(mux)].into_iter().flatten().collect(), sandbox: None })
+    }
+
+    /// Explains the failures that the guest could only report as a missing file.
+    fn check_requirements(&self, boot: &BootSpec<'_>) -> Result<(), GuestError> {
+        if boot.container.is_some() {
+            let message = "the container sandbox needs read and write access to /dev/net/tun: run `modprobe tun`, \
+                           and `chmod 666 /dev/net/tun`";
+            return if has_tun() { Ok(()) } else { Err(GuestError::Program(message.to_owned())) };
+        }
+        let Some(program) = boot.placement.guest.command.first().map(Path::new) else { return Ok(()) };
+        let mut hidden = self.hide.iter().map(PathBuf::as_path).chain(["/tmp", "/run"].map(Path::new));
+        match hidden.find(|dir| program.starts_with(dir) && !program.starts_with(GUEST_RUN)) {
+            Some(dir) => Err(GuestError::Placement(format!(
+                "cannot run {}: process guests do not see the host's {}; move the program elsewhere",
+                program.display(),
+                dir.display()
+            ))),
+            None => Ok(()),
+        }
     }
 
     fn mux(&self, socket: &Path, link: &Path, ports: &LinkPorts) -> Launch {
@@ -81,7 +102,7 @@ impl ProcessGuests {
         Launch::with_private_network(command)
     }
 
-    fn init(&self, private_dir: &Path, link: PathBuf) -> Launch {
+    fn init(&self, private_dir: &Path, link: PathBuf, container: Option<&Container>) -> Launch {
         let command =
             [format!("{GUEST_RUN}/bin/nova-init"), "--config".into(), format!("{GUEST_RUN}/guest.json")].to_vec();
         let mounts = Mounts {
@@ -91,18 +112,26 @@ impl ProcessGuests {
             link,
             sockets_gid: has_separate_users().then_some(APP_UID),
             hide: self.hide.clone(),
+            container: container.map(container_mounts),
         };
         Launch::with_private_network(command).with_mounts(mounts)
     }
 }
 
-/// Writes `guest.json` with mode 0600.
+fn container_mounts(container: &Container) -> ContainerMounts {
+    let mut mounts = ContainerMounts { crun: container.crun.clone(), ..ContainerMounts::default() };
+    for device in &container.devices {
+        match &device.source {
+            DeviceSource::Directory(dir) => mounts.directories.push((device.name.clone(), dir.clone())),
+            DeviceSource::Share { share, .. } => mounts.shares.push((device.name.clone(), share.clone())),
+            DeviceSource::Disk { .. } => {}
+        }
+    }
+    mounts
+}
+
 pub(super) fn write_config(boot: &BootSpec<'_>, guest_env: GuestEnvironment) -> Result<(), GuestError> {
-    let path = boot.dirs.private.join("guest.json");
-    let _ = fs::remove_file(&path);
-    let file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-    let bytes = config_bytes(boot, guest_env)?;
-    file.and_then(|mut file| file.write_all(&bytes)).map_err(io_error("write", &path))
+    write_private(&boot.dirs.private.join("guest.json"), &config_bytes(boot, guest_env)?)
 }
 
 /// Creates the link directory. The relay and the app bind sockets here as different users, so the sticky bit keeps each

@@ -4,6 +4,7 @@
 //! ```text
 //! nova-agent --spawn--> launch: PDEATHSIG, net namespace --exec--> muxer
 //! nova-agent --spawn--> launch: PDEATHSIG, net namespace, setuid, seccomp --exec--> QEMU, vhost-device-vsock
+//! nova-agent --spawn--> launch: PDEATHSIG, net and mount namespaces, the view of a share --exec--> virtiofsd
 //! nova-agent --spawn--> launch: PDEATHSIG, net, mount and PID namespaces
 //!                          \--spawn--> PID 1: PDEATHSIG, mounts --exec--> nova-init
 //! nova-agent --spawn--> launch: PDEATHSIG, stays as monitor
@@ -19,11 +20,13 @@
 mod confine;
 mod monitor;
 mod mounts;
+mod share;
 mod sys;
 mod vacate;
 
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -33,8 +36,13 @@ use anyhow::{Context, bail};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::Signal;
 use nix::unistd::{getpid, getppid};
+use rustix::io::{FdFlags, fcntl_setfd};
 use serde::{Deserialize, Serialize};
 
+pub use mounts::Mounts;
+pub(crate) use mounts::{ContainerMounts, STORAGE_DIR};
+pub(crate) use share::FILE_NAME as SHARED_FILE_NAME;
+pub use share::Share;
 pub use vacate::{VacateError, kill_user_processes, vacate_uid};
 
 /// Name of the hidden subcommand.
@@ -69,6 +77,13 @@ pub struct Launch {
     /// Device opened before dropping privileges and passed as stdin.
     #[serde(default)]
     device: Option<PathBuf>,
+    /// Disk images opened before dropping privileges, and whether each is read-only. QEMU receives them as the
+    /// descriptor sets 0, 1 and so on.
+    #[serde(default)]
+    disks: Vec<(PathBuf, bool)>,
+    /// A share, and the directory at which the child sees it.
+    #[serde(default)]
+    share: Option<(Share, PathBuf)>,
     /// Whether to apply the VMM seccomp filter.
     #[serde(default)]
     is_vmm: bool,
@@ -84,24 +99,6 @@ enum Network {
     Own,
     /// A supervisor's namespace: a file such as `/run/netns/node`, or the agent's if `None`.
     OfSupervisor(Option<PathBuf>),
-}
-
-/// The file system layout of a process guest.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Mounts {
-    /// Empty directory in which the guest's `/run` is staged.
-    pub stage: PathBuf,
-    /// `guest.json`, copied to `/run/nova/guest.json`.
-    pub config: PathBuf,
-    /// Mounted read-only at `/run/nova/bin`.
-    pub programs: PathBuf,
-    /// Mounted at `/run/nova/link`.
-    pub link: PathBuf,
-    /// Group of the app's sockets. Defaults to the agent's group.
-    #[serde(default)]
-    pub sockets_gid: Option<u32>,
-    /// Paths to cover with empty directories.
-    pub hide: Vec<PathBuf>,
 }
 
 impl Launch {
@@ -124,6 +121,8 @@ impl Launch {
             mounts: None,
             without_links: None,
             device: None,
+            disks: Vec::new(),
+            share: None,
             is_vmm: false,
             user: None,
         }
@@ -154,6 +153,18 @@ impl Launch {
     #[must_use]
     pub fn with_device(self, device: &Path) -> Self {
         Self { device: Some(device.to_owned()), ..self }
+    }
+
+    /// Passes disk images to QEMU as descriptors, so that its user needs no access to their directories.
+    #[must_use]
+    pub(crate) fn with_disks(self, disks: Vec<(PathBuf, bool)>) -> Self {
+        Self { disks, ..self }
+    }
+
+    /// Mounts the view of `share` at the directory `target`, for the child only.
+    #[must_use]
+    pub fn with_share(self, share: Share, target: &Path) -> Self {
+        Self { share: Some((share, target.to_owned())), ..self }
     }
 
     /// Lets the child outlive the agent. The caller must send the start signal once the child is recorded.
@@ -192,7 +203,8 @@ impl Launch {
         }
         launch.enter_network()?;
         if launch.mounts.is_some() {
-            unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWPID).context(UNSHARE_ERROR)?;
+            let others = CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS;
+            unshare(CloneFlags::CLONE_NEWNS | others).context(UNSHARE_ERROR)?;
             return launch.monitor_child(None);
         }
         if launch.is_supervisor() && launch.parent.is_some() {
@@ -201,6 +213,11 @@ impl Launch {
         if let Some(dir) = &launch.without_links {
             unshare(CloneFlags::CLONE_NEWNS).context(UNSHARE_ERROR)?;
             mounts::remount_nosymfollow(dir)?;
+        }
+        if let Some((share, target)) = &launch.share {
+            unshare(CloneFlags::CLONE_NEWNS).context(UNSHARE_ERROR)?;
+            mounts::make_private()?;
+            share::open_views(&[share])?.iter().try_for_each(|view| share::mount_view(view, target))?;
         }
         launch.exec()
     }
@@ -234,6 +251,10 @@ impl Launch {
         let error = if self.is_vmm {
             let file = File::open(program).with_context(|| format!("cannot open {program}"))?;
             let mut command = confine::command(program, &file);
+            let disks = self.disks.iter().map(open_disk).collect::<anyhow::Result<Vec<_>>>()?;
+            for (set, disk) in disks.iter().enumerate() {
+                command.args(["-add-fd", &format!("fd={},set={set}", disk.as_raw_fd())]);
+            }
             confine::enter(self.user)?;
             if let Some(parent) = self.parent.filter(|_| self.user.is_some()) {
                 // Changing user cleared the parent-death signal.
@@ -245,6 +266,14 @@ impl Launch {
         };
         Err(error).with_context(|| format!("cannot run {program}"))
     }
+}
+
+/// Opens a disk image, and leaves it open across `exec`.
+fn open_disk((path, read_only): &(PathBuf, bool)) -> anyhow::Result<File> {
+    let file = File::options().read(true).write(!read_only).open(path);
+    let file = file.with_context(|| format!("cannot open {}", path.display()))?;
+    fcntl_setfd(&file, FdFlags::empty())?;
+    Ok(file)
 }
 
 fn open_device(path: &Path) -> anyhow::Result<File> {

@@ -2,17 +2,58 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use nix::mount::{MsFlags, mount};
+use nix::sys::stat::{Mode, umask};
 use nix::sys::statvfs::{FsFlags, statvfs};
+use serde::{Deserialize, Serialize};
 
-use super::Mounts;
+use super::share::{self, Share};
 
 const NONE: Option<&str> = None;
 /// `MS_NOSYMFOLLOW`, available since Linux 5.10.
 const MS_NOSYMFOLLOW: MsFlags = MsFlags::from_bits_retain(256);
+
+/// Directory of a container's file systems in a process guest.
+pub(crate) const STORAGE_DIR: &str = "/run/nova/storage";
+
+/// The file system layout of a process guest.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Mounts {
+    /// Empty directory in which the guest's `/run` is staged.
+    pub stage: PathBuf,
+    /// `guest.json`, copied to `/run/nova/guest.json`.
+    pub config: PathBuf,
+    /// Mounted read-only at `/run/nova/bin`.
+    pub programs: PathBuf,
+    /// Mounted at `/run/nova/link`.
+    pub link: PathBuf,
+    /// Group of the app's sockets. Defaults to the agent's group.
+    #[serde(default)]
+    pub sockets_gid: Option<u32>,
+    /// Paths to cover with empty directories.
+    pub hide: Vec<PathBuf>,
+    #[serde(default)]
+    pub(crate) container: Option<ContainerMounts>,
+}
+
+/// The additional mounts of a process guest that runs an image.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ContainerMounts {
+    /// Mounted at `/run/nova/crun`.
+    pub(crate) crun: PathBuf,
+    /// Directories of the agent, by their names in [`STORAGE_DIR`].
+    pub(crate) directories: Vec<(String, PathBuf)>,
+    /// Shares, by their names in [`STORAGE_DIR`].
+    pub(crate) shares: Vec<(String, Share)>,
+}
+
+/// Stops mount propagation in both directions. The caller must be in its own mount namespace.
+pub(super) fn make_private() -> anyhow::Result<()> {
+    mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE).context("cannot make mounts private")
+}
 
 /// Remounts `dir` with `nosymfollow`. The caller must be in its own mount namespace.
 pub(super) fn remount_nosymfollow(dir: &Path) -> anyhow::Result<()> {
@@ -27,7 +68,7 @@ pub(super) fn remount_nosymfollow(dir: &Path) -> anyhow::Result<()> {
 impl Mounts {
     /// Sets up the guest's mounts. `/run` is staged elsewhere first, because its sources may be under `/run` or `/tmp`.
     pub(super) fn apply(&self) -> anyhow::Result<()> {
-        mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE).context("cannot make mounts private")?;
+        make_private()?;
         fs::create_dir_all(&self.stage).context("cannot create the staging directory")?;
         tmpfs(&self.stage, "mode=0755")?;
         let nova = self.stage.join("nova");
@@ -43,6 +84,9 @@ impl Mounts {
         let read_only = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | locked_flags(&programs)?;
         mount(NONE, &programs, NONE, read_only, NONE).context("cannot make the programs read-only")?;
         bind_dir(&self.link, &nova.join("link"))?;
+        if let Some(container) = &self.container {
+            container.apply(&nova)?;
+        }
         bind(&hosts, Path::new("/etc/hosts"))?;
         bind(&self.stage, Path::new("/run"))?;
         for dir in self.hide.iter().filter(|dir| dir.exists()) {
@@ -62,6 +106,28 @@ impl Mounts {
         let options = format!("mode=2770,uid=0,gid={},size=1m,nr_inodes=64", self.sockets_gid.unwrap_or(0));
         mount(Some("tmpfs"), target, Some("tmpfs"), flags, Some(options.as_str()))
             .context("cannot mount the socket directory")
+    }
+}
+
+impl ContainerMounts {
+    /// Adds the mounts to `nova`, the staged `/run/nova`, and drops the agent's umask and terminal.
+    fn apply(&self, nova: &Path) -> anyhow::Result<()> {
+        umask(Mode::from_bits_truncate(0o022));
+        nix::unistd::setsid().context("cannot leave the agent's session")?;
+        let views = share::open_views(&self.shares.iter().map(|(_, share)| share).collect::<Vec<_>>())?;
+        fs::write(nova.join("crun"), "")?;
+        bind(&self.crun, &nova.join("crun"))?;
+        let storage = nova.join("storage");
+        fs::create_dir(&storage)?;
+        set_mode(&storage, 0o700)?;
+        for (name, dir) in &self.directories {
+            bind_dir(dir, &storage.join(name))?;
+        }
+        for ((name, _), view) in self.shares.iter().zip(&views) {
+            fs::create_dir(storage.join(name))?;
+            share::mount_view(view, &storage.join(name))?;
+        }
+        Ok(())
     }
 }
 

@@ -1,6 +1,7 @@
-//! Raw `seccomp(2)` call, which has no safe wrapper in our dependencies.
-#![allow(unsafe_code, reason = "seccomp(2) has no safe wrapper")]
+//! System calls that have no safe wrapper in our dependencies.
+#![allow(unsafe_code, reason = "seccomp(2) and mount_setattr(2) have no safe wrapper")]
 
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::{io, ptr};
 
 use nix::errno::Errno;
@@ -29,5 +30,16 @@ pub(super) fn install_seccomp_filter(program: &[u8]) -> io::Result<()> {
     // copies them and keeps no pointer.
     let result =
         unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, no_flags, ptr::from_ref(&program)) };
+    if result < 0 { Err(Errno::last().into()) } else { Ok(()) }
+}
+
+/// Sets `MOUNT_ATTR_*` flags on all mounts of a tree.
+pub(super) fn set_mount_attributes(tree: BorrowedFd<'_>, attr_set: u64) -> io::Result<()> {
+    let attributes = libc::mount_attr { attr_set, attr_clr: 0, propagation: 0, userns_fd: 0 };
+    let (flags, size) = (libc::AT_EMPTY_PATH | libc::AT_RECURSIVE, size_of_val(&attributes));
+    // SAFETY: the path is NUL-terminated, and `attributes` has `size` bytes and outlives the call, which only reads both.
+    let result = unsafe {
+        libc::syscall(libc::SYS_mount_setattr, tree.as_raw_fd(), c"".as_ptr(), flags, ptr::from_ref(&attributes), size)
+    };
     if result < 0 { Err(Errno::last().into()) } else { Ok(()) }
 }

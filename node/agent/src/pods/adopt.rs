@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 use super::endpoint::endpoint;
 use super::{DesiredState, Goal, Node, PodDirs};
 use crate::children::{PodRecord, ProcessRecord};
-use crate::guest::Guest;
+use crate::console::ContainerStatus;
+use crate::failure::FailureReason;
+use crate::guest::{Guest, VolumeClaim};
 use crate::history::Step;
 use crate::lock;
 use crate::net::flows::DedicatedNetwork;
@@ -35,6 +37,7 @@ pub(crate) struct AdoptedGuest {
     pub(super) token: BootToken,
     pub(super) published_state: State,
     pub(super) routed: bool,
+    pub(super) volumes: Option<VolumeClaim>,
 }
 
 /// Returns the addresses of guests that may be adopted.
@@ -69,7 +72,8 @@ impl Node {
                     adopted.push(placement.clone());
                     let removed = || DesiredState { goal: Goal::Removed, ..DesiredState::new(placement.clone()) };
                     pods.push(desired.unwrap_or_else(removed));
-                    self.adopt(AdoptedGuest { placement, guest, generation, token, published_state, routed });
+                    let volumes = self.images.as_ref().and_then(|images| images.claim_volumes(&placement).ok());
+                    self.adopt(AdoptedGuest { placement, guest, generation, token, published_state, routed, volumes });
                 }
                 Err(reason) => {
                     pods.extend(desired);
@@ -93,8 +97,8 @@ impl Node {
     /// stay readable by other agent versions.
     pub(super) fn link_record(&self, placement: &Placement) -> Value {
         let ports = self.link_ports(placement);
-        let mut link =
-            json!({"host": ports.host, "guest": ports.guest, "syscalls": ports.syscalls, "guests": self.guests.name()});
+        let guests = self.runtime(placement).name();
+        let mut link = json!({"host": ports.host, "guest": ports.guest, "syscalls": ports.syscalls, "guests": guests});
         let workload = self.managed_workload(placement);
         if let Some(network) = workload.and_then(|workload| self.supervisors.network_of(workload)) {
             link[NETWORK_KEY] = json!(network);
@@ -105,7 +109,8 @@ impl Node {
     /// Checks that a recorded boot can be adopted. Returns its placement, boot token and last published state, or the
     /// reason why not.
     fn check_adoptable(&self, pod_uid: &str, record: &PodRecord) -> Result<(Placement, BootToken, State), String> {
-        let Some(boot) = &record.boot else { return Err("guest had not started or was about to stop".into()) };
+        let boot = record.boot.as_ref().filter(|_| record.ended.is_none());
+        let Some(boot) = boot else { return Err("guest had not started or was about to stop".into()) };
         let token = boot.token.as_deref().ok_or("previous agent ran without --keep")?;
         if !self.children.outlive_agent {
             return Err("this agent runs without --keep".into());
@@ -119,7 +124,7 @@ impl Node {
         if boot.link != self.link_record(&placement) {
             return Err("this agent uses different ports or a different guest backend".into());
         }
-        if !self.children.users.reserve(pod_uid, boot.vmm_user) {
+        if !placement.shares_kernel() && !self.children.users.reserve(pod_uid, boot.vmm_user) {
             return Err("VMM user is outside --vmm-users".into());
         }
         // Lease the address last, so that no failure path has to release it.
@@ -148,8 +153,9 @@ impl Node {
     }
 
     /// Stops a guest that cannot be adopted and releases its node resources. Its address is already in cooldown.
-    async fn abandon(&self, pod_uid: String, record: PodRecord, guest: Guest, reason: String) {
+    async fn abandon(&self, pod_uid: String, record: PodRecord, mut guest: Guest, reason: String) {
         let placement = record.boot.as_ref().and_then(|boot| Placement::deserialize(&boot.placement).ok());
+        let was_known = record.boot.is_some() || record.ended.is_some();
         if let Some((flows, placement)) = self.flows.as_ref().zip(placement)
             && let Err(error) = flows.remove(placement.endpoint.ip).await
         {
@@ -157,6 +163,7 @@ impl Node {
         }
         if record.boot.is_some() || !record.processes.is_empty() {
             guest.stop().await;
+            self.record_abandoned(&record, &reason);
             self.history.record(&pod_uid, record.generation, Step::GuestStopped, format!("not adopted: {reason}"));
             self.children.on_guest_exit(&pod_uid);
             let shared = self.guest_root.join(&pod_uid);
@@ -170,6 +177,29 @@ impl Node {
         {
             self.history.record(&pod_uid, record.generation, Step::Failed, error.to_string());
         }
+        // A record without a placement can also be one that was unreadable, and then the container must survive.
+        if let Some(images) = self.images.as_ref().filter(|_| record.placed.is_none() && was_known) {
+            images.remove_container(&pod_uid).await;
+        }
         self.children.on_pod_removed(&pod_uid);
+    }
+
+    /// Records the outcome of a boot that ended while no agent ran, or has just been stopped. A container that never
+    /// started simply boots again.
+    fn record_abandoned(&self, record: &PodRecord, reason: &str) {
+        let booted = record.boot.as_ref().map(|boot| &boot.placement);
+        let placement = booted.or(record.placed.as_ref().map(|placed| &placed.placement));
+        let Some(placement) = placement.and_then(|placement| Placement::deserialize(placement).ok()) else { return };
+        let has_run =
+            self.container_status(&placement).map_or(booted.is_some(), |status| status != ContainerStatus::default());
+        if record.ended.is_none() && has_run {
+            let outcome = self.outcome(&placement, &format!("the guest did not outlast the agent's restart: {reason}"));
+            let was_drained = record.placed.as_ref().is_some_and(|placed| placed.is_drained);
+            // A bare app that the previous agent was stopping has not ended by itself.
+            let was_stopping = record.boot.as_ref().is_some_and(|boot| boot.published_state == State::Draining as i32);
+            if placement.guest.image.is_some() || !was_stopping {
+                self.persist_end(&placement, &outcome, FailureReason::GuestEnded, was_drained);
+            }
+        }
     }
 }

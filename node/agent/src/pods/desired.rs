@@ -1,6 +1,6 @@
 //! The desired state of a pod and its persistence across agent restarts.
 
-use nova_model::State;
+use nova_model::{RestartPolicy, State};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -52,7 +52,9 @@ impl DesiredState {
     pub(super) fn from_record(pod_uid: &str, placed: Option<&DesiredPlacement>) -> Option<Self> {
         let DesiredPlacement { placement, is_drained } = placed?;
         match Placement::deserialize(placement) {
-            Ok(placement) if *is_drained => Some(Self { goal: Goal::Stopped, ..Self::new(placement) }),
+            Ok(placement) if *is_drained && placement.guest.restart != RestartPolicy::Always => {
+                Some(Self { goal: Goal::Stopped, ..Self::new(placement) })
+            }
             Ok(placement) => Some(Self::new(placement)),
             Err(error) => {
                 tracing::warn!(

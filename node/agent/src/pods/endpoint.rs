@@ -74,6 +74,7 @@ fn port(port: &Port, plan: &HealthPlan) -> control::Port {
     control::Port {
         name: port.name.to_string(),
         port: port.port.into(),
+        listen: port.listen.map(|addr| addr.to_string()).unwrap_or_default(),
         target_port,
         target_unix,
         mode: WireMode::from_str_name(&port.mode.as_str().to_uppercase()).unwrap_or_default() as i32,
@@ -98,6 +99,7 @@ fn health(check: &HealthCheck, plan: &HealthPlan) -> control::HealthCheck {
     control::HealthCheck {
         http_path: if let HealthCheck::Http(path) = check { path.clone() } else { String::new() },
         grpc: *check == HealthCheck::Grpc,
+        disabled: *check == HealthCheck::Disabled,
         interval_ms: read_u32("interval_ms").unwrap_or(0),
         timeout_ms: read_u32("timeout_ms").unwrap_or(0),
         unhealthy_after: read_u32("unhealthy_after").unwrap_or(0),

@@ -17,11 +17,12 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::children::ChildRegistry;
+use crate::console::ContainerStatus;
 use crate::dedicated::DedicatedInstance;
 use crate::delivery::{SocketDelivery, SocketStatus};
 use crate::failure::FailureReason;
 use crate::guest::config::LinkPorts;
-use crate::guest::{GuestRuntime, PodDirs};
+use crate::guest::{GuestRuntime, ImageHost, Outcome, PodDirs};
 use crate::history::History;
 use crate::lock;
 use crate::net::flows::FlowManager;
@@ -57,7 +58,11 @@ pub enum Phase {
     Running,
     /// Published as `DRAINING`.
     Draining,
-    /// Failed to start, or the guest exited unexpectedly.
+    /// The app has ended by itself. `exit_code` tells how.
+    Exited,
+    /// The app has ended, and its restart policy starts it again after a delay.
+    Restarting,
+    /// Failed to start, or the guest ended before its app did.
     Failed,
 }
 
@@ -73,6 +78,12 @@ pub struct PodStatus {
     pub phase: Phase,
     /// Human-readable explanation of the phase. May be empty.
     pub reason: String,
+    /// The app's exit code, or 128 plus a signal number, from its end until the next boot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub exit_code: Option<u8>,
+    /// Number of restarts by the restart policy since the pod was placed or restarted by hand.
+    #[serde(default)]
+    pub restart_count: u32,
     /// The kind of failure, in phase `Failed`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<FailureReason>,
@@ -93,6 +104,8 @@ pub struct Node {
     /// The endpoint table published to supervisors.
     pub table: Arc<EndpointTable>,
     pub guests: GuestRuntime,
+    /// Support for OCI images, if the node has a state directory.
+    pub images: Option<ImageHost>,
     pub routes: Routes,
     /// OVS flows, if workloads are behind a switch.
     pub flows: Option<Arc<FlowManager>>,
@@ -124,6 +137,25 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns the runtime of the pod's guest.
+    fn runtime(&self, placement: &Placement) -> &GuestRuntime {
+        match (&self.guests, &self.images) {
+            (GuestRuntime::Microvm(_), Some(images)) if placement.shares_kernel() => &images.sandbox,
+            (runtime, _) => runtime,
+        }
+    }
+
+    fn container_status(&self, placement: &Placement) -> Option<ContainerStatus> {
+        let images = self.images.as_ref().filter(|_| placement.guest.image.is_some())?;
+        Some(ContainerStatus::read(&images.container_dir(placement.pod_uid())).unwrap_or_default())
+    }
+
+    /// Determines how the pod's last boot ended. `cause` applies if the guest has not reported that.
+    fn outcome(&self, placement: &Placement, cause: &str) -> Outcome {
+        let console = self.runtime(placement).console_log(&self.dirs(placement));
+        Outcome::read(self.container_status(placement).as_ref(), &console, cause)
+    }
+
     fn dirs(&self, placement: &Placement) -> PodDirs {
         let pod_uid = placement.pod_uid();
         // Access to a guest's socket is access to its relay, so a dedicated pod's directory is restricted to its own
@@ -238,8 +270,16 @@ impl Pods {
         for placement in placements {
             match self.handles.get(placement.pod_uid()) {
                 Some(handle) => self.set_desired(handle, |desired| {
-                    // A pod stopped by the operator stays stopped until its placement changes.
-                    if desired.placement != placement || desired.goal == Goal::Removed {
+                    // A pod stopped by the operator stays stopped until its placement changes. For an image, only a
+                    // change that would reboot it counts, since others accompany changes to policy.
+                    let (current, next) = (&desired.placement, &placement);
+                    let is_changed = match next.guest.image {
+                        Some(_) => {
+                            current.needs_restart(next) || current.endpoint.generation < next.endpoint.generation
+                        }
+                        None => current != next,
+                    };
+                    if is_changed || desired.goal == Goal::Removed {
                         desired.goal = Goal::AsPlaced;
                     }
                     desired.placement = placement;

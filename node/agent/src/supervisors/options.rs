@@ -65,12 +65,21 @@ impl SupervisorOptions {
     /// Defaults the trust domain to that of the supervisor configuration. Call this only once, so that a later edit of
     /// the file cannot change every pod's identity.
     pub(crate) fn resolve_trust_domain(&mut self) {
-        let configured = || {
-            let file = self.supervisor.first().or(self.dedicated_config.as_ref())?;
-            let table = fs::read_to_string(file).ok()?.parse::<Table>().ok()?;
-            parse_trust_domain(table.get("identity")?.get("trust_domain")?.as_str()?).ok()
-        };
+        let configured =
+            || parse_trust_domain(self.first_config()?.get("identity")?.get("trust_domain")?.as_str()?).ok();
         self.trust_domain = self.trust_domain.clone().or_else(configured);
+    }
+
+    /// Returns whether the supervisor configuration leaves routes to the agent, which is the supervisor's default.
+    pub(crate) fn has_external_routes(&self) -> bool {
+        let is_external = |table: Table| {
+            table.get("routes").and_then(|routes| routes.get("mode")?.as_str()).is_none_or(|mode| mode == "external")
+        };
+        self.first_config().is_some_and(is_external)
+    }
+
+    fn first_config(&self) -> Option<Table> {
+        fs::read_to_string(self.supervisor.first().or(self.dedicated_config.as_ref())?).ok()?.parse().ok()
     }
 
     /// Returns the path of the supervisor binary.
@@ -99,6 +108,18 @@ mod tests {
     struct TestCli {
         #[command(flatten)]
         options: SupervisorOptions,
+    }
+
+    #[test]
+    fn reads_route_mode() {
+        let config = tempfile::NamedTempFile::new().unwrap();
+        let options = TestCli::parse_from(["nova-agent", "--supervisor", config.path().to_str().unwrap()]).options;
+        for (mode, expected) in
+            [("", true), ("mode = 'external'", true), ("mode = 'managed'", false), ("mode = 'loopback'", false)]
+        {
+            fs::write(&config, format!("[routes]\n{mode}")).unwrap();
+            assert_eq!(options.has_external_routes(), expected, "{mode}");
+        }
     }
 
     #[test]

@@ -41,6 +41,11 @@ pub enum SyscallError {
          --syscalls-optional to run such workloads unsupervised"
     )]
     NoImage(WorkloadId),
+    #[error(
+        "workload {0} has record_syscalls, but this node cannot record it: set image: sha256:..., pass --syscalls, \
+         and set [recording] dir in that file"
+    )]
+    CannotRecord(WorkloadId),
     #[error("cannot write {0}: {1}; create its directory and make it writable by the agent")]
     Write(PathBuf, io::Error),
     #[error("the syscall supervisor at {0} {1}")]
@@ -98,10 +103,14 @@ impl SyscallIntegration {
     ) -> Result<(), SyscallError> {
         let endpoint = &placement.endpoint;
         let Some(image) = &endpoint.image else {
+            reject_recording(placement)?;
             return if self.optional { Ok(()) } else { Err(SyscallError::NoImage(endpoint.workload.id.clone())) };
         };
         let config = self.config()?;
-        if !config.record {
+        if config.recordings.is_none() {
+            reject_recording(placement)?;
+        }
+        if !config.record && !is_recorded(placement) {
             self.check_profile(&config, endpoint, image)?;
         }
         let row = endpoint_entry(placement, image, generation, token, backend);
@@ -157,14 +166,31 @@ impl SyscallIntegration {
 
     /// Updates the entries and atomically rewrites the endpoints file.
     fn update(&self, change: impl FnOnce(&mut BTreeMap<String, Value>)) -> Result<(), SyscallError> {
-        let Config { endpoints: path, run_as, .. } = self.config()?;
+        let Config { endpoints: path, run_as, socket, .. } = self.config()?;
         // Hold the lock until the file is written, so that a stale state cannot overwrite a newer one.
         let mut rows = lock(&self.rows);
         change(&mut rows);
         // JSON is valid YAML.
         let text = format!("{:#}\n", json!({ "endpoints": rows.values().collect::<Vec<_>>() }));
-        replace_file(&path, &text, run_as).map_err(|error| SyscallError::Write(path, error))
+        replace_file(&path, &text, run_as).map_err(|error| SyscallError::Write(path, error))?;
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(ready::request_reload(socket));
+        }
+        Ok(())
     }
+}
+
+/// Fails if the pod asks to be recorded. Called where that is not possible.
+pub(crate) fn reject_recording(placement: &Placement) -> Result<(), SyscallError> {
+    if is_recorded(placement) {
+        Err(SyscallError::CannotRecord(placement.endpoint.workload.id.clone()))
+    } else {
+        Ok(())
+    }
+}
+
+fn is_recorded(placement: &Placement) -> bool {
+    placement.guest.image.as_ref().is_some_and(|image| image.record_syscalls)
 }
 
 /// Builds a pod's endpoints file entry, which identifies its guest and selects its profile.
@@ -183,7 +209,7 @@ fn endpoint_entry(
             json!({"hybrid": {"file": file, "half_close": half_close, "vmm_uid": vmm_uid}})
         }
     };
-    json!({
+    let mut entry = json!({
         "workload_id": endpoint.workload.id.as_str(),
         "tenant": endpoint.workload.tenant.as_str(),
         "pod_uid": placement.pod_uid(),
@@ -192,7 +218,11 @@ fn endpoint_entry(
         "image": image.as_str(),
         "boot_token": hex::encode(token),
         "backend": backend,
-    })
+    });
+    if is_recorded(placement) {
+        entry["guest"] = json!({"image": image.as_str(), "record_syscalls": true});
+    }
+    entry
 }
 
 /// Atomically replaces a file. Only `reader` can read the result, because it contains boot tokens.
@@ -299,6 +329,21 @@ mod tests {
         syscalls.admit(&pod(""), 1, &TOKEN, &BACKEND).expect_err("a workload without an image has no profile");
         let syscalls = SyscallIntegration::new(&config, true).unwrap();
         syscalls.admit(&pod(""), 1, &TOKEN, &BACKEND).unwrap();
+    }
+
+    #[test]
+    fn records_pod_only_if_configuration_allows_it() {
+        let (dir, config) = setup("");
+        let guest = ", guest: {image: app, record_syscalls: true}";
+        let syscalls = SyscallIntegration::new(&config, true).unwrap();
+        let admit = |keys: &str| syscalls.admit(&pod(keys), 1, &TOKEN, &BACKEND);
+        assert!(matches!(admit(&(image("1") + guest)), Err(SyscallError::CannotRecord(_))));
+        fs::write(&config, fs::read_to_string(&config).unwrap() + "[recording]\ndir = \"recordings\"\n").unwrap();
+        assert!(matches!(admit(guest), Err(SyscallError::CannotRecord(_))), "it would run unsupervised");
+        assert!(matches!(admit(&image("1")), Err(SyscallError::NoProfile { .. })), "other pods need a profile");
+        admit(&(image("1") + guest)).unwrap();
+        let table = nova_model::parse("endpoints", &fs::read_to_string(dir.path().join("endpoints.yaml")).unwrap());
+        assert!(table.unwrap().endpoints[0].spec.guest.as_ref().unwrap().record_syscalls);
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! Readiness probe for the node's syscall supervisor.
+//! Requests to the admin socket of the node's syscall supervisor.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nova_daemon::admin::{AdminError, AdminResponse};
@@ -29,7 +29,7 @@ pub enum ProbeError {
 
 /// Queries readiness on the admin socket.
 pub(super) async fn check(socket: &Path) -> Result<(), ProbeError> {
-    match timeout(PROBE_TIMEOUT, query_ready(socket)).await {
+    match timeout(PROBE_TIMEOUT, query(socket, "ready")).await {
         Ok(Ok(AdminResponse::Result(response))) if response["ready"] == true => Ok(()),
         Ok(Ok(AdminResponse::Result(_))) => Err(ProbeError::NotReady),
         Ok(Ok(AdminResponse::Error(error))) => Err(ProbeError::Rejected(error)),
@@ -38,9 +38,14 @@ pub(super) async fn check(socket: &Path) -> Result<(), ProbeError> {
     }
 }
 
-async fn query_ready(socket: &Path) -> io::Result<AdminResponse> {
+/// Asks the supervisor to read the endpoints file now. If that fails, it still notices the change with its next polls.
+pub(super) async fn request_reload(socket: PathBuf) {
+    let _ = timeout(PROBE_TIMEOUT, query(&socket, "reload")).await;
+}
+
+async fn query(socket: &Path, op: &str) -> io::Result<AdminResponse> {
     let mut stream = UnixStream::connect(socket).await?;
-    stream.write_all(b"{\"op\":\"ready\"}\n").await?;
+    stream.write_all(format!("{{\"op\":\"{op}\"}}\n").as_bytes()).await?;
     let mut line = Vec::new();
     BufReader::new(stream.take(MAX_RESPONSE_LEN)).read_until(b'\n', &mut line).await?;
     Ok(serde_json::from_slice(&line)?)

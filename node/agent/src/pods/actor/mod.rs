@@ -9,6 +9,8 @@
 //! A pod is marked ready only after a supervisor has shown that it can reach it. A guest is not stopped while a
 //! supervisor may still have connections to it, unless the drain timeout has elapsed.
 
+mod boot;
+mod exit;
 mod flows;
 mod persist;
 mod resources;
@@ -16,19 +18,24 @@ mod shutdown;
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use nova_proto::control::{self, State};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use self::exit::EndedBoot;
 use super::endpoint::endpoint;
 use super::{DesiredState, Goal, Node, Phase, PodStatus, SandboxAssignment};
 use crate::failure::FailureReason;
 use crate::generation::changed_immutable_field;
-use crate::guest::{BootSpec, Guest, PodDirs};
+use crate::guest::{Guest, PodDirs, VolumeClaim};
 use crate::history::Step;
 use crate::net::flows::IngressMode;
 use crate::placement::Placement;
+
+/// Interval at which a booting guest's console is checked.
+const BOOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct PodActor {
     node: Arc<Node>,
@@ -41,8 +48,10 @@ pub(super) struct PodActor {
     instance: Option<PodInstance>,
     /// Node resources held for the pod, which persist across guest restarts.
     resources: Option<PodResources>,
-    /// The desired state that last failed. It is not retried until the desired state changes.
-    failed: Option<DesiredState>,
+    /// The last boot, from its end until the next one.
+    ended: Option<EndedBoot>,
+    /// The delay before the last restart by the restart policy.
+    backoff: Duration,
     /// The last sandbox assignment that was acted on.
     last_sandbox: Option<SandboxAssignment>,
 }
@@ -59,6 +68,10 @@ struct PodInstance {
     reconnect_deadline: Instant,
     /// Whether the pod's managed supervisor has been started, or none is needed.
     supervisor_started: bool,
+    started: Instant,
+    /// Whether the guest is known to have started its relay.
+    is_connected: bool,
+    _volumes: Option<VolumeClaim>,
 }
 
 /// A pod's endpoint table entry, IP address, route and flows.
@@ -131,7 +144,8 @@ impl PodActor {
             dirs,
             instance: None,
             resources: None,
-            failed: None,
+            ended: None,
+            backoff: Duration::ZERO,
             last_sandbox: None,
         }
     }
@@ -141,16 +155,22 @@ impl PodActor {
         loop {
             self.acks.mark_unchanged();
             let desired = self.desired_rx.borrow_and_update().clone();
-            if self.failed.as_ref().is_some_and(|failed| *failed != desired) {
-                self.failed = None;
-            }
             if desired.is_up() {
                 self.reconcile_up(&desired).await;
             } else {
+                // Pods stay placed while the agent stops.
+                let is_unplaced = self.node.children.pods.get(&self.uid()).is_some_and(|pod| pod.placed.is_none());
                 self.reconcile_down(desired.goal).await;
+                if is_unplaced {
+                    if let Some(images) = &self.node.images {
+                        images.remove_container(&self.uid()).await;
+                    }
+                    self.forget_end(0);
+                }
                 // There is no await between this check and the return, so a concurrent revival is either seen here or
                 // finds the task finished.
-                if matches!(self.desired_rx.borrow().goal, Goal::Removed | Goal::Killed) {
+                let is_gone = |goal| matches!(goal, Goal::Removed | Goal::Killed);
+                if is_gone(desired.goal) && is_gone(self.desired_rx.borrow().goal) {
                     self.node.children.on_pod_removed(&self.uid());
                     self.node.delivery.forget(&self.uid());
                     return;
@@ -162,7 +182,7 @@ impl PodActor {
 
     /// Takes one step towards the desired running state. The caller waits for acknowledgements.
     async fn reconcile_up(&mut self, desired: &DesiredState) {
-        if self.failed.is_some() {
+        if !self.may_start(desired) {
             return;
         }
         if let Some(instance) = self.instance.as_ref().filter(|instance| instance.is_stale(desired, &self.node)) {
@@ -176,7 +196,9 @@ impl PodActor {
             return;
         }
         if self.instance.is_none() {
-            let needs_sandbox = self.node.guests.needs_sandbox() && !desired.placement.is_container();
+            let needs_sandbox = self.node.guests.needs_sandbox()
+                && !desired.placement.is_container()
+                && desired.placement.guest.image.is_none();
             if needs_sandbox && (desired.sandbox.is_none() || desired.sandbox == self.last_sandbox) {
                 let generation = self.status.borrow().generation;
                 let reason = "waiting for `nova-agent sandbox` to assign a sandbox";
@@ -203,8 +225,8 @@ impl PodActor {
             Err(error) => return self.fail(desired, generation, FailureReason::VmBootFailed, &error.to_string()),
         };
         let sandbox = desired.sandbox.as_ref().map(|entry| entry.sandbox.as_str());
-        let guest = match self.boot(&placement, token, generation, sandbox).await {
-            Ok(guest) => guest,
+        let (guest, volumes) = match self.boot(&placement, token, generation, sandbox).await {
+            Ok(booted) => booted,
             Err(error) => {
                 self.unregister().await;
                 self.dirs.remove(true);
@@ -225,6 +247,9 @@ impl PodActor {
             published_state: State::Unspecified,
             reconnect_deadline: Instant::now(),
             supervisor_started: true,
+            started: Instant::now(),
+            is_connected: false,
+            _volumes: volumes,
         });
         self.publish(State::Pending, Step::Pending);
         if let Some(instance) = &mut self.instance
@@ -258,41 +283,6 @@ impl PodActor {
         }
     }
 
-    async fn boot(
-        &mut self,
-        placement: &Placement,
-        token: [u8; 16],
-        generation: u64,
-        sandbox: Option<&str>,
-    ) -> anyhow::Result<Guest> {
-        let (uid, children) = (placement.pod_uid(), &self.node.children);
-        if let Some(flows) = &self.node.flows {
-            // Clear leftover flows so that traffic for the address's previous holder cannot reach this pod.
-            flows.remove(placement.endpoint.ip).await?;
-        }
-        children.on_guest_start(uid, generation);
-        let vmm_user = children.users.allocate(uid).await?;
-        let cid = self.node.guests.needs_cid().then(|| children.cids.allocate(uid)).transpose()?;
-        self.node.ensure_supervisor(placement).await?;
-        // The group of the directories is only known once the supervisor is running.
-        self.dirs = self.node.dirs(placement);
-        self.dirs.create(&placement.socket_file, vmm_user)?;
-        if let Some(syscalls) = &self.node.syscalls {
-            // Register before boot, so that the syscall supervisor creates its socket in the pod's directory before the
-            // guest connects.
-            syscalls.admit(placement, generation, &token, &self.node.backend(placement))?;
-        }
-        self.node.history.record(uid, generation, Step::DirectoriesCreated, "");
-        let ports = &self.node.link_ports(placement);
-        let boot = BootSpec { placement, token, ports, dirs: &self.dirs, vmm_user, cid, children, sandbox };
-        let guest = self.node.guests.start(&boot).await?;
-        if let Some(cid) = guest.cid() {
-            children.cids.reserve(uid, cid);
-        }
-        self.node.history.record(uid, generation, Step::GuestStarted, guest.describe_pids());
-        Ok(guest)
-    }
-
     /// Advances the published endpoint state as far as the acknowledgements allow.
     fn advance(&mut self, desired: &DesiredState) {
         let Some(instance) = &mut self.instance else { return };
@@ -318,7 +308,9 @@ impl PodActor {
             _ => {}
         }
         if published_state == State::Ready {
-            self.update_running(&uid, generation, reached(&[control::Phase::Serving]));
+            // A supervisor serves a pod without ports before its guest has booted.
+            let is_connected = self.check_connected();
+            self.update_running(&uid, generation, is_connected && reached(&[control::Phase::Serving]));
         }
     }
 
@@ -332,7 +324,7 @@ impl PodActor {
         }
     }
 
-    /// Waits for a desired state change, an acknowledgement, a retry or an unexpected guest exit.
+    /// Waits for a desired state change, an acknowledgement, a retry, a restart or an unexpected guest exit.
     async fn wait(&mut self) {
         let guest_exit = async {
             match &self.instance {
@@ -342,17 +334,18 @@ impl PodActor {
         };
         let supervisor_pending = self.instance.as_ref().is_some_and(|instance| !instance.supervisor_started);
         let needs_retry = supervisor_pending || self.resources.is_some_and(|resources| resources.flow_update_failed);
-        let exit_reason = tokio::select! {
+        let is_booting =
+            self.instance.as_ref().is_some_and(|it| it.published_state == State::Ready && !it.is_connected);
+        let wake_at = if is_booting { Some(Instant::now() + BOOT_POLL_INTERVAL) } else { self.restart_time() };
+        tokio::select! {
             _ = self.desired_rx.changed() => return self.desired_rx.mark_changed(),
             _ = self.acks.changed() => return,
             () = Self::retry_delay(needs_retry) => return,
             () = Self::flows_lost(&mut self.flow_losses) => return self.invalidate_flows(),
-            exit_reason = guest_exit => exit_reason,
-        };
-        let generation = self.instance.as_ref().map_or(0, |instance| instance.generation);
-        let desired = self.desired_rx.borrow().clone();
-        self.stop_instance(desired.goal, true).await;
-        self.fail(&desired, generation, FailureReason::GuestEnded, &exit_reason);
+            () = tokio::time::sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => return,
+            _ = guest_exit => {}
+        }
+        self.on_guest_exit().await;
     }
 
     fn publish(&mut self, state: State, step: Step) {
@@ -366,14 +359,6 @@ impl PodActor {
         self.node.table.upsert(entry);
         self.status.send_modify(|status| status.socket = socket);
         self.node.history.record(instance.placement.pod_uid(), instance.generation, step, "");
-    }
-
-    fn fail(&mut self, desired: &DesiredState, generation: u64, failure: FailureReason, cause: &str) {
-        self.node.history.record(desired.placement.pod_uid(), generation, Step::Failed, cause);
-        let remedy = format!("{cause}; then run `nova-agent restart {}`", desired.placement.pod_uid());
-        self.set_status(Phase::Failed, generation, &remedy);
-        self.status.send_modify(|status| status.failure = Some(failure));
-        self.failed = Some(desired.clone());
     }
 
     fn set_status(&self, phase: Phase, generation: u64, reason: &str) {

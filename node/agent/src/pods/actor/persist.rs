@@ -17,9 +17,10 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 impl PodActor {
     /// Resumes the guest adopted from a previous agent process, if any.
     pub(super) fn resume(&mut self) {
+        self.resume_ended();
         let adopted = lock(&self.node.adopted).remove(&self.uid());
         let Some(mut adopted) = adopted else { return };
-        self.node.guests.resume_boot(&mut adopted.guest, &self.dirs, &adopted.placement.socket_file);
+        self.node.runtime(&adopted.placement).resume_boot(&mut adopted.guest, &self.dirs, &adopted.placement);
         let (generation, address) = (adopted.generation, adopted.placement.endpoint.ip);
         let inherited = self.node.flows.is_some();
         // Reinstall the flows, since the switch may have lost them.
@@ -34,6 +35,9 @@ impl PodActor {
             published_state: adopted.published_state,
             reconnect_deadline: Instant::now() + RECONNECT_TIMEOUT,
             supervisor_started: false,
+            started: Instant::now(),
+            is_connected: false,
+            _volumes: adopted.volumes,
         });
         self.set_status(Phase::Pending, generation, "adopted; waiting for a supervisor");
     }

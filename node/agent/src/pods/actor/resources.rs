@@ -76,8 +76,11 @@ impl PodActor {
         if release_resources {
             self.unregister().await;
         }
+        if let Some(instance) = &mut self.instance {
+            instance.guest.stop().await;
+        }
+        self.on_guest_stopped(goal);
         let Some(instance) = self.instance.take() else { return };
-        instance.guest.stop().await;
         self.node.children.on_guest_exit(instance.placement.pod_uid());
         self.node.history.record(instance.placement.pod_uid(), instance.generation, Step::GuestStopped, "");
         self.status.send_modify(|status| status.pids.clear());

@@ -1,26 +1,24 @@
 //! Graceful app shutdown before the guest is stopped, so that unfinished work is not lost.
 
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_daemon::guest::open;
-use nova_daemon::pod_socket::{find_in, open_dir};
-use nova_kata::shim::GuestLocation;
 use nova_proto::hello::HelloKind;
 use nova_proto::ids::BootToken;
 use nova_proto::link::STOP_PORT;
-use nova_proto::uds::SocketFile;
 use tokio::time::{sleep, timeout};
 
 use super::{PodActor, PodInstance};
+use crate::console::GuestAddress;
 use crate::placement::Placement;
 use crate::pods::{Goal, Node};
 
 /// Time allowed to deliver the stop request. If no app has started, the connection fails immediately.
 const STOP_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time allowed for the guest to exit. nova-init kills the app after 10 s, and the VM then needs a moment to power off.
-const GUEST_EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time after which nova-init kills a bare app, in seconds.
+const APP_STOP_TIMEOUT_S: u32 = 10;
+/// Time allowed for the guest to sync its disks and exit after the app has been killed.
+const GUEST_EXIT_MARGIN: Duration = Duration::from_secs(10);
 
 impl PodActor {
     /// Asks the app to stop and waits until the guest exits, the wait times out or the pod is killed.
@@ -32,7 +30,9 @@ impl PodActor {
         let node = Arc::clone(&self.node);
         let grace_period = async {
             if request_stop(&node, instance).await {
-                sleep(GUEST_EXIT_TIMEOUT).await;
+                let image = instance.placement.guest.image.as_ref();
+                let seconds = image.map_or(APP_STOP_TIMEOUT_S, |image| image.stop_timeout_s);
+                sleep(Duration::from_secs(seconds.into()) + GUEST_EXIT_MARGIN).await;
             }
         };
         tokio::select! {
@@ -48,22 +48,18 @@ impl PodActor {
 
 /// Sends the stop request and returns whether the guest received it.
 async fn request_stop(node: &Node, instance: &PodInstance) -> bool {
-    let Some((address, _socket_fd)) = guest_address(node, &instance.placement) else { return false };
-    let port = address.port(STOP_PORT);
-    let request = open(&port, BootToken(instance.token), HelloKind::Stop, String::new());
+    let address = guest_address(node, &instance.placement);
+    let request = address.open(STOP_PORT, BootToken(instance.token), HelloKind::Stop);
     matches!(timeout(STOP_REQUEST_TIMEOUT, request).await, Ok(Ok(_)))
 }
 
-/// Resolves the guest's vsock address without following symlinks.
-///
-/// The supervisor and the VMM can write to the socket's directory, and a planted symlink could redirect the agent to
-/// privileged sockets. The address is valid while the returned descriptor stays open.
-fn guest_address(node: &Node, placement: &Placement) -> Option<(GuestLocation, Option<OwnedFd>)> {
-    if let Some(cid) = node.children.cids.get(placement.pod_uid()) {
-        return Some((GuestLocation::Vsock { cid }, None));
+fn guest_address(node: &Node, placement: &Placement) -> GuestAddress {
+    match node.children.cids.get(placement.pod_uid()) {
+        Some(cid) => GuestAddress::Vsock(cid),
+        None => GuestAddress::Hybrid {
+            guest_root: node.guest_root.clone(),
+            pod_uid: placement.pod_uid().to_owned(),
+            file: placement.socket_file.clone(),
+        },
     }
-    let dir = open_dir(&node.guest_root, &placement.endpoint.pod_uid).ok()?;
-    let socket_fd = find_in(dir.as_fd(), &SocketFile::new(&placement.socket_file).ok()?).ok()?;
-    let socket = format!("/proc/self/fd/{}", socket_fd.as_raw_fd()).into();
-    Some((GuestLocation::Hybrid { socket }, Some(socket_fd)))
 }

@@ -1,0 +1,202 @@
+//! The monitor process and the session of the container's main process.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use nova_daemon::guest::{DialError, GuestStream};
+use nova_daemon::unix::{UnixListener, UnixStream};
+use nova_proto::container::{Message, MessageReader, WindowSize};
+use tokio::io::{ReadHalf, WriteHalf, split};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tracing::{debug, warn};
+
+use super::config::MonitorConfig;
+use super::log::LogWriter;
+use super::sessions::{Client, Sessions, sanitize};
+use super::socket;
+use super::status::ContainerStatus;
+
+/// Time after which a container starts without the client that it waits for, which has probably been killed.
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
+/// Delay between attempts to reach a booting guest. It adds to the start time of every container.
+const CONNECT_INTERVAL: Duration = Duration::from_millis(5);
+/// Delay after a failed `accept`, which is usually a lack of descriptors.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// Time allowed for clients to take their last messages once the container has exited.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Further clients wait in the listener's backlog.
+const MAX_SESSIONS: usize = 256;
+
+/// A failure of the monitor. The container's fate is unknown, so its guest must be stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum MonitorError {
+    #[error("failed to read the monitor's configuration {0}")]
+    Config(PathBuf, #[source] io::Error),
+    #[error("failed to create the console socket in {0}")]
+    Listen(PathBuf, #[source] io::Error),
+    #[error("the guest refused the console")]
+    Refused(#[source] DialError),
+    #[error("lost the guest's console before the container exited")]
+    Console(#[source] io::Error),
+    #[error("failed to record the container's exit in {0}")]
+    Record(PathBuf, #[source] io::Error),
+}
+
+/// Starts the container described by the configuration file at `path`, and returns once its exit has been recorded.
+pub async fn run(path: &Path) -> Result<(), MonitorError> {
+    let read = || Ok(serde_json::from_slice(&std::fs::read(path)?)?);
+    let config: MonitorConfig = read().map_err(|error| MonitorError::Config(path.to_owned(), error))?;
+    let listener = socket::listen(&config.dir).map_err(|error| MonitorError::Listen(config.dir.clone(), error))?;
+    let (status_tx, status) = watch::channel(ContainerStatus::default());
+    let (attach, attach_rx) = mpsc::channel(1);
+    let recorder = Recorder { dir: config.dir.clone(), log: LogWriter::new(&config.dir), status_tx, has_warned: false };
+    let sessions = Arc::new(Sessions { config, status, attach });
+    let mut tasks = JoinSet::new();
+    let result = tokio::select! {
+        result = run_container(&sessions.config, attach_rx, recorder) => result,
+        never = accept_clients(listener, &sessions, &mut tasks) => match never {},
+    };
+    let _ = timeout(FLUSH_TIMEOUT, tasks.join_all()).await;
+    result
+}
+
+async fn accept_clients(listener: UnixListener, sessions: &Arc<Sessions>, tasks: &mut JoinSet<()>) -> Infallible {
+    loop {
+        tokio::select! {
+            Some(_) = tasks.join_next() => {}
+            accepted = listener.accept(), if tasks.len() < MAX_SESSIONS => match accepted {
+                Ok(stream) => drop(tasks.spawn(serve_client(Arc::clone(sessions), stream))),
+                Err(_) => sleep(ACCEPT_RETRY_INTERVAL).await,
+            },
+        }
+    }
+}
+
+async fn serve_client(sessions: Arc<Sessions>, stream: UnixStream) {
+    if let Err(error) = sessions.serve(stream).await {
+        debug!(%error, "console session ended");
+    }
+}
+
+async fn run_container(
+    config: &MonitorConfig,
+    mut attach_rx: mpsc::Receiver<(WindowSize, Client)>,
+    mut recorder: Recorder,
+) -> Result<(), MonitorError> {
+    let attached = match config.wait_for_attach {
+        true => timeout(ATTACH_TIMEOUT, attach_rx.recv()).await.ok().flatten(),
+        false => None,
+    };
+    drop(attach_rx);
+    let (size, client) = attached.unzip();
+    let (client_reader, mut client_writer) = client.map(|client| (client.reader, client.writer)).unzip();
+
+    let (guest_reader, mut guest_writer) = split(connect_guest(config).await?);
+    Message::Start(size.unwrap_or_default()).write(&mut guest_writer).await.map_err(MonitorError::Console)?;
+    let input = pin!(async {
+        if let Some(client) = client_reader {
+            // The output side notices a broken console.
+            let _ = forward_input(config, client, &mut guest_writer).await;
+        }
+        pending::<Infallible>().await
+    });
+    let code = tokio::select! {
+        code = forward_output(guest_reader, &mut recorder, &mut client_writer) => code.map_err(MonitorError::Console)?,
+        never = input => match never {},
+    };
+
+    let recorded = recorder.update(|status| (status.exit_code, status.finished_at) = (Some(code), Some(now_ms())));
+    if let Some(client) = &mut client_writer {
+        // All output is in the client's socket buffer, which outlives this process. A client that is too slow for this
+        // message finds the code in the status.
+        let _ = timeout(FLUSH_TIMEOUT, Message::Exit(code).write(client)).await;
+    }
+    recorded.map_err(|error| MonitorError::Record(config.dir.clone(), error))
+}
+
+/// Waits for the guest's console. The agent ends the wait if the guest does not boot.
+async fn connect_guest(config: &MonitorConfig) -> Result<GuestStream, MonitorError> {
+    loop {
+        match config.open_console().await {
+            Err(DialError::Transport(_) | DialError::Timeout) => sleep(CONNECT_INTERVAL).await,
+            result => return result.map_err(MonitorError::Refused),
+        }
+    }
+}
+
+/// Forwards the attached client's input until it disconnects.
+async fn forward_input(
+    config: &MonitorConfig,
+    mut client: MessageReader<ReadHalf<UnixStream>>,
+    guest: &mut WriteHalf<GuestStream>,
+) -> io::Result<()> {
+    // As under Docker, a pipe is closed with its client, and a terminal stays open.
+    let mut must_close = config.stdin && !config.tty;
+    while let Ok(message) = client.next().await {
+        must_close &= message != Message::StdinClosed;
+        message.write(guest).await?;
+    }
+    if must_close { Message::StdinClosed.write(guest).await } else { Ok(()) }
+}
+
+/// Records the guest's messages and passes them to the attached client, until the exit code arrives. A slow client
+/// slows the container down, and a disconnected one is dropped.
+async fn forward_output(
+    guest: ReadHalf<GuestStream>,
+    recorder: &mut Recorder,
+    client: &mut Option<WriteHalf<UnixStream>>,
+) -> io::Result<u8> {
+    let mut guest = MessageReader::new(guest);
+    loop {
+        let message = sanitize(guest.next().await?);
+        let recorded = match &message {
+            // The guest probes the connection with these while the container does not read its input.
+            Message::Stdout(data) if data.is_empty() => continue,
+            Message::Stdout(_) | Message::Stderr(_) => recorder.log.append(now_ms(), &message),
+            Message::Started => recorder.update(|status| status.started_at = status.started_at.or(Some(now_ms()))),
+            Message::Health(is_healthy) => recorder.update(|status| status.is_healthy = Some(*is_healthy)),
+            Message::Error(text) => recorder.update(|status| status.error = Some(text.clone())),
+            Message::Exit(code) => return Ok(*code),
+            _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "the guest sent a host message")),
+        };
+        // A full disk must not stop the container, and a warning for each write would fill it again.
+        if let Err(error) = recorded
+            && !std::mem::replace(&mut recorder.has_warned, true)
+        {
+            warn!(%error, dir = %recorder.dir.display(), "failed to record the container's output or status");
+        }
+        if let Some(writer) = client
+            && message.write(writer).await.is_err()
+        {
+            *client = None;
+        }
+    }
+}
+
+/// The container's log and status.
+struct Recorder {
+    dir: PathBuf,
+    log: LogWriter,
+    status_tx: watch::Sender<ContainerStatus>,
+    has_warned: bool,
+}
+
+impl Recorder {
+    fn update(&self, change: impl FnOnce(&mut ContainerStatus)) -> io::Result<()> {
+        let mut status = self.status_tx.borrow().clone();
+        change(&mut status);
+        if self.status_tx.send_replace(status.clone()) == status { Ok(()) } else { status.write(&self.dir) }
+    }
+}
+
+fn now_ms() -> u64 {
+    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
+}

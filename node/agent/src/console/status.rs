@@ -1,0 +1,55 @@
+//! The status file of a container.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+
+/// The state of a container's current or latest boot. Times are Unix milliseconds.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ContainerStatus {
+    pub started_at: Option<u64>,
+    pub finished_at: Option<u64>,
+    pub exit_code: Option<u8>,
+    /// `None` until a health check has reached a verdict.
+    pub is_healthy: Option<bool>,
+    /// Why the container did not start or was killed. Chosen by the guest, with control characters escaped.
+    pub error: Option<String>,
+}
+
+impl ContainerStatus {
+    const FILE: &str = "status.json";
+
+    /// Reads the status in a container's directory. A container that has not started has the default status.
+    pub fn read(dir: &Path) -> io::Result<Self> {
+        match std::fs::read(dir.join(Self::FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
+            text => Ok(serde_json::from_slice(&text?)?),
+        }
+    }
+
+    /// Removes the status before a new boot.
+    pub(crate) fn reset(dir: &Path) -> io::Result<()> {
+        match std::fs::remove_file(dir.join(Self::FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Replaces the status atomically. On a full disk it overwrites the file instead, which needs no new block.
+    pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
+        let (path, mut text) = (dir.join(Self::FILE), serde_json::to_vec(self)?);
+        let replace = || {
+            let mut file = tempfile::NamedTempFile::new_in(dir)?;
+            file.write_all(&text)?;
+            file.persist(&path).map(drop).map_err(|error| error.error)
+        };
+        replace().or_else(|error: io::Error| {
+            let mut file = File::options().write(true).open(&path).map_err(|_| error)?;
+            text.resize(text.len().max(usize::try_from(file.metadata()?.len()).unwrap_or(0)), b' ');
+            file.write_all(&text)
+        })
+    }
+}

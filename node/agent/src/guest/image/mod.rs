@@ -1,0 +1,200 @@
+//! Pods that run an OCI image. This module prepares a boot, which a microVM or a process guest then runs.
+//!
+//! | Path under `<state dir>` | Contents |
+//! |---|---|
+//! | `images/` | The [image store](nova_images::store) |
+//! | `containers/<pod>/` | The pod's writable layer, output and status, until its placement is removed |
+//! | `volumes/<name>.ext4`, `volumes/<name>/` | Named volumes of microVMs and of the container sandbox |
+//! | `initramfs/` | The cached initramfs of microVMs that run an image |
+
+mod merge;
+mod storage;
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use nova_images::store::{Image, ImageStore};
+use nova_model::{ImageLaunch, MountSource};
+use nova_proto::container::{ContainerConfig, RootFs};
+
+pub(crate) use self::storage::{Device, DeviceSource, VolumeClaim};
+use self::storage::{Devices, VolumeClaims};
+use super::{GuestError, GuestRuntime, io_error, off_thread};
+use crate::console::ContainerStatus;
+use crate::dirs;
+use crate::placement::Placement;
+
+/// Directories searched after `PATH`, which lacks them for ordinary users.
+const SYSTEM_DIRS: [&str; 3] = ["/usr/sbin", "/sbin", "/usr/libexec"];
+
+/// Options for pods that run an OCI image.
+#[derive(Debug, Clone, Args)]
+pub struct ImageOptions {
+    /// Directory of OCI images, volumes and containers
+    ///
+    /// Required for pods that set `guest.image`.
+    #[arg(long, value_name = "DIR")]
+    pub state_dir: Option<PathBuf>,
+    /// Let containers start as root inside their guest
+    #[arg(long, requires = "state_dir")]
+    pub allow_root_images: bool,
+    /// Let pods mount directories and files of this host
+    #[arg(long, requires = "state_dir")]
+    pub allow_host_mounts: bool,
+    /// Let pods choose `sandbox: container`, which shares this host's kernel
+    #[arg(long, requires = "state_dir")]
+    pub allow_container_sandbox: bool,
+    /// Path of crun [default: search PATH]
+    #[arg(long, value_name = "PATH", requires = "state_dir")]
+    pub crun: Option<PathBuf>,
+    /// Path of virtiofsd, 1.13 or later [default: search PATH]
+    #[arg(long, value_name = "PATH", requires = "state_dir")]
+    pub virtiofsd: Option<PathBuf>,
+}
+
+/// The node's support for OCI images.
+#[derive(Debug)]
+pub struct ImageHost {
+    options: ImageOptions,
+    dir: PathBuf,
+    /// The runtime of pods with `sandbox: container`.
+    pub(crate) sandbox: GuestRuntime,
+    /// Directories that no share may expose.
+    private: Vec<PathBuf>,
+    claims: VolumeClaims,
+}
+
+/// One boot of a container.
+#[derive(Debug)]
+pub struct Container {
+    pub(super) config: ContainerConfig,
+    /// `<state dir>/containers/<pod>`.
+    pub(super) dir: PathBuf,
+    /// The file systems that `config` refers to.
+    pub(super) devices: Vec<Device>,
+    pub(super) wait_for_attach: bool,
+    pub(super) crun: PathBuf,
+    pub(super) virtiofsd: Option<PathBuf>,
+    /// Directory in which the initramfs is cached.
+    pub(super) cache_dir: PathBuf,
+}
+
+impl ImageHost {
+    /// Creates the directories under `dir`, which is the state directory.
+    pub(crate) fn open(
+        dir: &Path,
+        options: &ImageOptions,
+        sandbox: GuestRuntime,
+        private: Vec<PathBuf>,
+    ) -> Result<Self, GuestError> {
+        // Containers create setuid files, which the host's other users must not reach.
+        for path in ["containers", "volumes", "initramfs"].map(|name| dir.join(name)) {
+            dirs::create(&path, 0o700, None, None).map_err(io_error("create", &path))?;
+        }
+        let claims = VolumeClaims::default();
+        Ok(Self { options: options.clone(), dir: dir.to_owned(), sandbox, private, claims })
+    }
+
+    pub(crate) fn container_dir(&self, pod_uid: &str) -> PathBuf {
+        self.dir.join("containers").join(pod_uid)
+    }
+
+    /// Reserves the pod's volume disks, which two kernels must not mount at once.
+    pub(crate) fn claim_volumes(&self, placement: &Placement) -> Result<VolumeClaim, GuestError> {
+        let mounts = placement.guest.image.iter().filter(|image| !image.shares_kernel).flat_map(|image| &image.mounts);
+        let names = mounts.filter_map(|mount| match &mount.source {
+            MountSource::Volume(name) => Some(name.as_str()),
+            _ => None,
+        });
+        self.claims.claim(placement.pod_uid(), names.collect())
+    }
+
+    /// Checks that the node permits the pod, and creates its file systems.
+    pub(crate) async fn prepare(
+        &self,
+        placement: &Placement,
+        launch: &ImageLaunch,
+        is_first_boot: bool,
+    ) -> Result<Container, GuestError> {
+        let dir = self.container_dir(placement.pod_uid());
+        ContainerStatus::reset(&dir).map_err(io_error("reset the status in", &dir))?;
+        self.check_permissions(launch)?;
+        let image = self.find_image(placement, launch)?;
+        let process = merge::process(&image.config, &placement.guest, launch)?;
+        let stop_signal = merge::stop_signal(&image.config, launch)?;
+        let healthcheck = merge::healthcheck(&image.config, launch);
+        let crun = find_program("crun", self.options.crun.as_deref())?;
+        let mut console_token = [0; 16];
+        getrandom::fill(&mut console_token).map_err(|error| GuestError::Program(error.to_string()))?;
+
+        let mut devices = Devices::new(&self.dir, launch.shares_kernel, &self.private, process.user.as_deref(), image);
+        let (container_dir, mounts) = (dir.clone(), launch.mounts.clone());
+        let (root, mounts, devices) = off_thread(move || {
+            let mounts = mounts.iter().map(|mount| devices.mount(mount)).collect::<Result<_, _>>()?;
+            let root = RootFs { image: devices.image()?, writable: devices.writable(&container_dir)? };
+            Ok((root, mounts, devices.into_list()))
+        })
+        .await?;
+        let config = ContainerConfig {
+            console_token,
+            root,
+            read_only: launch.read_only,
+            process,
+            allow_root: self.options.allow_root_images,
+            mounts,
+            stop_signal,
+            stop_timeout_s: launch.stop_timeout_s,
+            healthcheck,
+            millicpus: launch.millicpus,
+            runtime: if launch.shares_kernel { "/run/nova/crun" } else { "/nova/crun" }.into(),
+        };
+        let (wait_for_attach, virtiofsd) = (launch.attach && is_first_boot, self.options.virtiofsd.clone());
+        Ok(Container { config, dir, devices, wait_for_attach, crun, virtiofsd, cache_dir: self.dir.join("initramfs") })
+    }
+
+    fn check_permissions(&self, launch: &ImageLaunch) -> Result<(), GuestError> {
+        let has_host_mounts = launch.mounts.iter().any(|mount| matches!(mount.source, MountSource::Host(_)));
+        let (setting, flag) = if has_host_mounts && !self.options.allow_host_mounts {
+            ("host_path", "--allow-host-mounts")
+        } else if launch.shares_kernel && !self.options.allow_container_sandbox {
+            ("sandbox: container", "--allow-container-sandbox")
+        } else {
+            return Ok(());
+        };
+        Err(GuestError::Placement(format!("this node forbids {setting}: remove it, or start the agent with {flag}")))
+    }
+
+    fn find_image(&self, placement: &Placement, launch: &ImageLaunch) -> Result<Image, GuestError> {
+        let (name, dir) = (&launch.name, self.dir.join("images"));
+        let found = ImageStore::new(&dir).find(name).map_err(io_error("read the image store", &dir))?;
+        let missing = || format!("image {name} is not in {}: add it with `nova pull`", dir.display());
+        let image = found.ok_or_else(|| GuestError::Program(missing()))?;
+        // The digest selects the syscall profile, which was approved for that image only.
+        match placement.endpoint.image.as_ref().filter(|digest| **digest != image.id) {
+            Some(digest) => Err(GuestError::Placement(format!(
+                "guest.image {name} has the ID {}, but the endpoint's image is {digest}: make them equal",
+                image.id
+            ))),
+            None => Ok(image),
+        }
+    }
+
+    /// Deletes a pod's writable layer, output and status.
+    pub(crate) async fn remove_container(&self, pod_uid: &str) {
+        let dir = self.container_dir(pod_uid);
+        if let Err(error) = off_thread(move || storage::remove_tree(&dir)).await {
+            tracing::warn!(pod = pod_uid, "{error}");
+        }
+    }
+}
+
+/// Returns the configured path of a program, or searches for it.
+pub(super) fn find_program(name: &str, configured: Option<&Path>) -> Result<PathBuf, GuestError> {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let dirs = std::env::split_paths(&path).chain(SYSTEM_DIRS.map(PathBuf::from));
+    let found = match configured {
+        Some(path) => Some(path.to_owned()).filter(|path| path.is_file()),
+        None => dirs.map(|dir| dir.join(name)).find(|path| path.is_absolute() && path.is_file()),
+    };
+    found.ok_or_else(|| GuestError::MissingFile(configured.unwrap_or(Path::new(name)).to_owned()))
+}

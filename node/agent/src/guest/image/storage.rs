@@ -1,0 +1,270 @@
+//! The file systems of a container: disks for a microVM, directories for the container sandbox, and shares for both.
+//!
+//! The host never mounts or parses a disk that a guest has written to.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::{fs, io};
+
+use nova_images::store::{Image, ImageStore};
+use nova_model::MountSource as Requested;
+use nova_proto::container::{Mount, MountSource, Storage};
+
+use super::find_program;
+use crate::guest::{GuestError, io_error};
+use crate::launch::{SHARED_FILE_NAME, STORAGE_DIR, Share};
+use crate::{dirs, lock};
+
+/// Capacity of a disk. The file is sparse, and starts at less than 1 MiB.
+const DISK_BYTES: u64 = 64 << 30;
+/// The owner that a user namespace shows for files of unmapped users.
+const OVERFLOW_ID: u32 = 65534;
+
+/// A file system that a guest receives.
+#[derive(Debug)]
+pub(crate) struct Device {
+    /// Serial number, virtio-fs tag or name in [`STORAGE_DIR`].
+    pub(crate) name: String,
+    pub(crate) source: DeviceSource,
+}
+
+#[derive(Debug)]
+pub(crate) enum DeviceSource {
+    Disk {
+        path: PathBuf,
+        read_only: bool,
+    },
+    Directory(PathBuf),
+    Share {
+        share: Share,
+        /// UID and GID on the host of the files that a microVM creates.
+        owner: (u32, u32),
+        /// UID as which a microVM sees that owner, so that an app that is not root can write.
+        app_uid: Option<u32>,
+    },
+}
+
+/// Creates and lists the file systems of one boot. All methods block.
+pub(super) struct Devices {
+    state_dir: PathBuf,
+    uses_directories: bool,
+    private: Vec<PathBuf>,
+    user: Option<String>,
+    image: Image,
+    list: Vec<Device>,
+    volumes: BTreeMap<String, Storage>,
+}
+
+impl Devices {
+    pub(super) fn new(
+        dir: &Path,
+        uses_directories: bool,
+        private: &[PathBuf],
+        user: Option<&str>,
+        image: Image,
+    ) -> Self {
+        let (state_dir, private, user) = (dir.to_owned(), private.to_vec(), user.map(str::to_owned));
+        Self { state_dir, uses_directories, private, user, image, list: Vec::new(), volumes: BTreeMap::new() }
+    }
+
+    pub(super) fn into_list(self) -> Vec<Device> {
+        self.list
+    }
+
+    pub(super) fn image(&mut self) -> Result<Storage, GuestError> {
+        let source = if self.uses_directories {
+            let unpacked = ImageStore::new(&self.state_dir.join("images")).unpacked(&self.image);
+            DeviceSource::Directory(unpacked.map_err(io_error("unpack", &self.image.root))?)
+        } else {
+            DeviceSource::Disk { path: self.image.root.clone(), read_only: true }
+        };
+        Ok(self.add("image".into(), source))
+    }
+
+    /// Returns the writable layer in the container's directory. It starts empty whenever the image changes.
+    pub(super) fn writable(&mut self, container_dir: &Path) -> Result<Storage, GuestError> {
+        let dir = container_dir.join("layer");
+        let marker = dir.join(self.image.id.as_str());
+        if !marker.exists() {
+            remove_tree(&dir)?;
+            dirs::create(&dir, 0o700, None, None)
+                .and_then(|()| fs::write(&marker, ""))
+                .map_err(io_error("create", &dir))?;
+        }
+        let source = self.create(&dir, "writable")?;
+        Ok(self.add("writable".into(), source))
+    }
+
+    pub(super) fn mount(&mut self, mount: &nova_model::Mount) -> Result<Mount, GuestError> {
+        let source = match &mount.source {
+            Requested::Host(path) => self.share(path, mount.read_only)?,
+            Requested::Volume(name) => MountSource::Volume(self.volume(name)?),
+            Requested::Tmpfs => MountSource::Tmpfs,
+        };
+        Ok(Mount { target: mount.target.clone(), source, read_only: mount.read_only })
+    }
+
+    fn volume(&mut self, name: &str) -> Result<Storage, GuestError> {
+        if let Some(storage) = self.volumes.get(name) {
+            return Ok(storage.clone());
+        }
+        let dir = self.state_dir.join("volumes");
+        let (other, owner) =
+            if self.uses_directories { (disk_path(&dir, name), "microVMs") } else { (dir.join(name), "containers") };
+        if other.exists() {
+            let message = format!("volume {name} was created for {owner}: use that isolation, or another volume");
+            return Err(GuestError::Placement(message));
+        }
+        let source = self.create(&dir, name)?;
+        let storage = self.add(format!("vol{}", self.list.len()), source);
+        self.volumes.insert(name.to_owned(), storage.clone());
+        Ok(storage)
+    }
+
+    fn share(&mut self, path: &Path, read_only: bool) -> Result<MountSource, GuestError> {
+        let share = Share { source: path.to_owned(), read_only, private: self.private.clone() };
+        let reject = |cause: String| GuestError::Placement(format!("cannot share {}: {cause}", path.display()));
+        let inspect = || Ok((fs::metadata(path)?, share.forbidden_ancestor()?));
+        let (meta, forbidden) = inspect().map_err(|error: io::Error| reject(error.to_string()))?;
+        if let Some(dir) = forbidden {
+            return Err(reject(format!("{} is private to the node; share another path", dir.display())));
+        }
+        if !meta.is_dir() && !meta.is_file() {
+            return Err(reject("only directories and regular files can be shared".into()));
+        }
+        let owner = [meta.uid(), meta.gid()].map(|id| if id == OVERFLOW_ID && is_rootless() { 0 } else { id });
+        let app_uid = if self.uses_directories { None } else { self.app_uid() };
+        let source = DeviceSource::Share { share, owner: owner.into(), app_uid };
+        let storage = self.add(format!("share{}", self.list.len()), source);
+        Ok(MountSource::Bind { storage, file: meta.is_file().then(|| SHARED_FILE_NAME.to_owned()) })
+    }
+
+    /// Returns the app's UID unless it is root. This only affects how files appear, and the guest resolves the user
+    /// again.
+    fn app_uid(&self) -> Option<u32> {
+        let name = self.user.as_deref()?.split(':').next()?;
+        let look_up = || {
+            let passwd = read_passwd(&self.image.root)?;
+            passwd.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.split(':').nth(1)?.parse().ok())
+        };
+        name.parse().ok().or_else(look_up).filter(|uid| (1..u32::MAX).contains(uid))
+    }
+
+    /// Returns the disk or directory `name` in `dir`, creating it if it is missing.
+    fn create(&self, dir: &Path, name: &str) -> Result<DeviceSource, GuestError> {
+        let path = if self.uses_directories { dir.join(name) } else { disk_path(dir, name) };
+        match (self.uses_directories, path.exists()) {
+            (true, false) => dirs::create(&path, 0o755, None, None).map_err(io_error("create", &path))?,
+            (false, false) => create_disk(dir, &path)?,
+            (_, true) => {}
+        }
+        Ok(if self.uses_directories {
+            DeviceSource::Directory(path)
+        } else {
+            DeviceSource::Disk { path, read_only: false }
+        })
+    }
+
+    fn add(&mut self, name: String, source: DeviceSource) -> Storage {
+        let storage = match source {
+            _ if self.uses_directories => Storage::Directory(Path::new(STORAGE_DIR).join(&name)),
+            DeviceSource::Share { .. } => Storage::Share(name.clone()),
+            _ => Storage::Disk(name.clone()),
+        };
+        self.list.push(Device { name, source });
+        storage
+    }
+}
+
+fn disk_path(dir: &Path, name: &str) -> PathBuf {
+    dir.join(format!("{name}.ext4"))
+}
+
+/// Creates an empty journaled ext4 file system. It appears at `path` only once it is complete.
+fn create_disk(dir: &Path, path: &Path) -> Result<(), GuestError> {
+    let mut mkfs = Command::new(find_program("mkfs.ext4", None)?);
+    // Backup superblocks and a zeroed journal would only make the file less sparse.
+    mkfs.args(["-q", "-F", "-m0", "-O", "sparse_super2,^resize_inode", "-J", "size=64"]);
+    mkfs.args(["-E", "lazy_journal_init=1,root_owner=0:0"]);
+    let mut create = || {
+        let file = tempfile::Builder::new().prefix(".new").tempfile_in(dir)?;
+        file.as_file().set_len(DISK_BYTES)?;
+        let output = mkfs.arg(file.path()).output()?;
+        if !output.status.success() {
+            return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim()));
+        }
+        file.persist_noclobber(path)?;
+        fs::File::open(dir)?.sync_all()
+    };
+    create().map_err(io_error("create the disk", path))
+}
+
+/// Reads the start of an image's `/etc/passwd`.
+fn read_passwd(image: &Path) -> Option<String> {
+    let mut unsquashfs = Command::new(find_program("unsquashfs", None).ok()?);
+    unsquashfs.arg("-cat").arg(image).arg("etc/passwd").stdout(std::process::Stdio::piped());
+    let mut child = unsquashfs.spawn().ok()?;
+    let passwd = child.stdout.take().and_then(|output| io::read_to_string(io::Read::take(output, 1 << 20)).ok());
+    let _ = child.kill();
+    let _ = child.wait();
+    passwd
+}
+
+/// Returns whether the agent is root only in a user namespace.
+fn is_rootless() -> bool {
+    fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| !map.contains(&u32::MAX.to_string()))
+}
+
+pub(super) fn remove_tree(dir: &Path) -> Result<(), GuestError> {
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result.map_err(io_error("remove", dir)),
+    }
+}
+
+/// The pod that holds each volume disk.
+#[derive(Debug, Clone, Default)]
+pub(super) struct VolumeClaims(Arc<Mutex<BTreeMap<String, String>>>);
+
+/// A pod's exclusive use of its volume disks, which ends on drop.
+#[derive(Debug)]
+pub(crate) struct VolumeClaim {
+    claims: VolumeClaims,
+    pod_uid: String,
+}
+
+impl VolumeClaims {
+    pub(super) fn claim(&self, pod_uid: &str, names: Vec<&str>) -> Result<VolumeClaim, GuestError> {
+        let mut holders = lock(&self.0);
+        if let Some((name, holder)) = names.iter().find_map(|name| holders.get_key_value(*name)) {
+            let message = format!("volume {name} is in use by pod {holder}, and a disk serves one VM at a time");
+            return Err(GuestError::Program(format!("{message}: stop that pod")));
+        }
+        holders.extend(names.into_iter().map(|name| (name.to_owned(), pod_uid.to_owned())));
+        Ok(VolumeClaim { claims: self.clone(), pod_uid: pod_uid.to_owned() })
+    }
+}
+
+impl Drop for VolumeClaim {
+    fn drop(&mut self) {
+        lock(&self.claims.0).retain(|_, holder| *holder != self.pod_uid);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volume_has_one_holder() {
+        let claims = VolumeClaims::default();
+        let first = claims.claim("a", vec!["data", "data"]).unwrap();
+        let error = claims.claim("b", vec!["logs", "data"]).unwrap_err().to_string();
+        assert!(error.starts_with("volume data is in use by pod a"), "{error}");
+        drop((claims.claim("c", vec!["logs"]).unwrap(), first));
+        claims.claim("b", vec!["logs", "data"]).unwrap();
+    }
+}

@@ -1,0 +1,249 @@
+//! Builds the view of a host directory or file that a guest may have.
+//!
+//! The private directories are covered at their real paths, in the launcher's mount namespace, before the source is
+//! resolved. A source that another guest swaps for a symlink therefore leads to a cover at worst.
+//!
+//! Every directory and symlink on the way to a private directory is bind-mounted on itself. A mount point cannot be
+//! renamed or removed, so a guest can neither put its own directory at a private path, nor move a private directory to
+//! a path that a later share would not cover.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+use std::{fs, io};
+
+use anyhow::Context;
+use nix::libc::{MOUNT_ATTR_NODEV, MOUNT_ATTR_NOSUID, MOUNT_ATTR_RDONLY};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use rustix::fs::{CWD, FileType, fstat};
+use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
+use serde::{Deserialize, Serialize};
+
+use super::sys::set_mount_attributes;
+
+/// Name of a shared file in its view.
+pub(crate) const FILE_NAME: &str = "file";
+/// File systems that give access to the host's processes, devices or kernel settings.
+const KERNEL_FILE_SYSTEMS: [&str; 12] = [
+    "proc",
+    "sysfs",
+    "devtmpfs",
+    "devpts",
+    "cgroup",
+    "cgroup2",
+    "debugfs",
+    "tracefs",
+    "securityfs",
+    "configfs",
+    "bpf",
+    "binfmt_misc",
+];
+/// Linux's `MAXSYMLINKS`.
+const MAX_SYMLINKS: usize = 40;
+
+/// A host directory or file for a guest.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Share {
+    pub source: PathBuf,
+    pub read_only: bool,
+    /// Directories that the guest must not reach.
+    pub private: Vec<PathBuf>,
+}
+
+/// A line of `/proc/self/mountinfo`.
+struct MountEntry {
+    device: String,
+    /// The directory of the file system that is mounted.
+    root: PathBuf,
+    target: PathBuf,
+    fs_type: String,
+}
+
+impl Share {
+    /// Returns the private directory or kernel file system that contains the source, if any.
+    pub(crate) fn forbidden_ancestor(&self) -> io::Result<Option<PathBuf>> {
+        let (source, mounts) = (self.source.canonicalize()?, read_mounts()?);
+        let mut hidden = private_paths(&self.private, &mounts).into_iter().chain(kernel_paths(&mounts));
+        Ok(hidden.find(|path| source.starts_with(path)))
+    }
+
+    fn clone_source(&self) -> anyhow::Result<OwnedFd> {
+        let tree = clone_tree(&self.source, OpenTreeFlags::empty())?;
+        let attributes = MOUNT_ATTR_NODEV | MOUNT_ATTR_NOSUID | if self.read_only { MOUNT_ATTR_RDONLY } else { 0 };
+        set_mount_attributes(tree.as_fd(), attributes).context("mount_setattr, which needs Linux 5.12, failed")?;
+        Ok(tree)
+    }
+}
+
+/// Returns the view of each share as a detached mount tree. The caller must be in its own mount namespace, with private
+/// mounts.
+pub(super) fn open_views(shares: &[&Share]) -> anyhow::Result<Vec<OwnedFd>> {
+    if shares.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mounts = read_mounts().context("failed to read the mount table")?;
+    let given: Vec<PathBuf> = shares.iter().flat_map(|share| share.private.clone()).collect();
+    let mut hidden = private_paths(&given, &mounts);
+    // Sorted paths have their parents first.
+    let mut pins = BTreeSet::new();
+    for path in given.iter().chain(&hidden) {
+        resolve(path, &mut pins, &mut 0);
+    }
+    for path in &pins {
+        let pin = clone_tree(path, OpenTreeFlags::AT_SYMLINK_NOFOLLOW).and_then(|tree| attach(&tree, path));
+        pin.with_context(|| format!("failed to pin {}", path.display()))?;
+    }
+    hidden.extend(kernel_paths(&mounts));
+    let is_outermost = |path: &&PathBuf| !path.ancestors().skip(1).any(|parent| hidden.contains(parent));
+    let mut covered: Vec<&PathBuf> = hidden.iter().filter(is_outermost).filter(|path| path.exists()).collect();
+    // Files come first, because they need /dev/null.
+    covered.sort_by_key(|path| path.is_dir());
+    for path in &covered {
+        cover(path).with_context(|| format!("failed to hide {}", path.display()))?;
+    }
+    let open =
+        |share: &&Share| share.clone_source().with_context(|| format!("cannot share {}", share.source.display()));
+    let views = shares.iter().map(open).collect();
+    for path in covered {
+        umount2(path, MntFlags::MNT_DETACH).with_context(|| format!("failed to unmount {}", path.display()))?;
+    }
+    views
+}
+
+/// Returns every real path at which one of `dirs` or a part of it is visible, including other mounts of its file system.
+fn private_paths(dirs: &[PathBuf], mounts: &[MountEntry]) -> BTreeSet<PathBuf> {
+    let mut paths = BTreeSet::new();
+    for path in dirs.iter().filter_map(|path| path.canonicalize().ok()) {
+        if let Some(home) = containing_mount(mounts, &path) {
+            let in_fs = home.root.join(path.strip_prefix(&home.target).unwrap_or(&path));
+            for other in mounts.iter().filter(|other| other.device == home.device) {
+                let whole = in_fs.strip_prefix(&other.root).map(|rest| other.target.join(rest));
+                paths.extend(whole.ok().filter(|alias| is_same_file(alias, &path)));
+                paths.extend(other.root.starts_with(&in_fs).then(|| other.target.clone()));
+            }
+        }
+        paths.insert(path);
+    }
+    paths.iter().map(|path| path.components().collect()).collect()
+}
+
+fn kernel_paths(mounts: &[MountEntry]) -> impl Iterator<Item = PathBuf> {
+    mounts.iter().filter(|mount| mount.is_kernel()).map(|mount| mount.target.clone())
+}
+
+/// Mounts a view at the directory `target`. A file becomes its only entry, [`FILE_NAME`].
+pub(super) fn mount_view(tree: &OwnedFd, target: &Path) -> anyhow::Result<()> {
+    let context = || format!("failed to mount a share at {}", target.display());
+    if FileType::from_raw_mode(fstat(tree)?.st_mode).is_dir() {
+        return attach(tree, target).with_context(context);
+    }
+    mount(Some("tmpfs"), target, Some("tmpfs"), MsFlags::empty(), Some("mode=0755")).with_context(context)?;
+    fs::write(target.join(FILE_NAME), "").with_context(context)?;
+    let read_only = MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
+    mount(None::<&str>, target, None::<&str>, read_only, None::<&str>).with_context(context)?;
+    attach(tree, &target.join(FILE_NAME)).with_context(context)
+}
+
+fn clone_tree(path: &Path, flags: OpenTreeFlags) -> io::Result<OwnedFd> {
+    let clone = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
+    Ok(open_tree(CWD, path, clone | flags)?)
+}
+
+/// Attaches a detached mount tree. A symlink at `target` is not followed.
+fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
+    Ok(move_mount(tree, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
+}
+
+fn cover(path: &Path) -> nix::Result<()> {
+    if path.is_dir() {
+        return mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::MS_RDONLY, Some("mode=0755"));
+    }
+    mount(Some("/dev/null"), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
+}
+
+/// Resolves `path` as the kernel does, adding each existing directory entry that it passes to `entries`.
+fn resolve(path: &Path, entries: &mut BTreeSet<PathBuf>, symlinks: &mut usize) -> PathBuf {
+    let mut resolved = PathBuf::new();
+    for component in path.components() {
+        if component == Component::ParentDir {
+            resolved.pop();
+            continue;
+        }
+        resolved.push(component);
+        if resolved.parent().is_some() && resolved.symlink_metadata().is_ok() {
+            entries.insert(resolved.clone());
+        }
+        if let Some(target) = resolved.read_link().ok().filter(|_| *symlinks < MAX_SYMLINKS) {
+            *symlinks += 1;
+            resolved.pop();
+            resolved = resolve(&resolved.join(target), entries, symlinks);
+        }
+    }
+    resolved
+}
+
+fn is_same_file(a: &Path, b: &Path) -> bool {
+    let identity = |path: &Path| path.symlink_metadata().ok().map(|meta| (meta.dev(), meta.ino()));
+    identity(a).is_some() && identity(a) == identity(b)
+}
+
+fn containing_mount<'a>(mounts: &'a [MountEntry], path: &Path) -> Option<&'a MountEntry> {
+    mounts.iter().filter(|mount| path.starts_with(&mount.target)).max_by_key(|mount| mount.target.as_os_str().len())
+}
+
+fn read_mounts() -> io::Result<Vec<MountEntry>> {
+    Ok(fs::read("/proc/self/mountinfo")?.split(|byte| *byte == b'\n').filter_map(MountEntry::parse).collect())
+}
+
+impl MountEntry {
+    /// Parses a line in the format of proc_pid_mountinfo(5).
+    fn parse(line: &[u8]) -> Option<Self> {
+        let text = |field: &[u8]| String::from_utf8_lossy(field).into_owned();
+        let mut fields = line.split(|byte| *byte == b' ').skip(2);
+        let (device, root, target) = (text(fields.next()?), unescape(fields.next()?), unescape(fields.next()?));
+        Some(Self { device, root, target, fs_type: text(fields.skip_while(|field| *field != b"-").nth(1)?) })
+    }
+
+    fn is_kernel(&self) -> bool {
+        KERNEL_FILE_SYSTEMS.contains(&self.fs_type.as_str())
+    }
+}
+
+/// Decodes octal escapes such as `\040`. Every backslash starts one.
+fn unescape(field: &[u8]) -> PathBuf {
+    let mut parts = field.split(|byte| *byte == b'\\');
+    let mut path = parts.next().unwrap_or_default().to_vec();
+    for (digits, rest) in parts.filter_map(<[u8]>::split_first_chunk::<3>) {
+        path.push(digits.iter().fold(0, |value: u8, digit| value << 3 | digit & 7));
+        path.extend(rest);
+    }
+    OsString::from_vec(path).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn parses_escaped_mount_point() {
+        let entry = MountEntry::parse(br"36 35 98:0 /a /my\040dir\134x rw shared:1 - proc none rw").unwrap();
+        assert!(entry.is_kernel() && entry.target == Path::new(r"/my dir\x") && entry.root == Path::new("/a"));
+    }
+
+    #[test]
+    fn rejects_source_in_private_dir_or_procfs() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().canonicalize().unwrap().join(name);
+        fs::create_dir_all(path("private/keys")).unwrap();
+        symlink("private/keys", path("link")).unwrap();
+        let check = |source| Share { source, read_only: true, private: vec![path("private")] }.forbidden_ancestor();
+        assert_eq!(check(path("link")).unwrap(), Some(path("private")));
+        assert_eq!(check("/proc/self".into()).unwrap(), Some("/proc".into()));
+        assert_eq!(check(path("")).unwrap(), None);
+    }
+}

@@ -1,0 +1,83 @@
+//! Boots a pod's guest.
+
+use std::sync::Arc;
+
+use super::PodActor;
+use crate::guest::{BootSpec, Container, Guest, GuestError, GuestRuntime, VolumeClaim, is_relay_ready};
+use crate::history::Step;
+use crate::placement::Placement;
+
+impl PodActor {
+    pub(super) async fn boot(
+        &mut self,
+        placement: &Placement,
+        token: [u8; 16],
+        generation: u64,
+        sandbox: Option<&str>,
+    ) -> anyhow::Result<(Guest, Option<VolumeClaim>)> {
+        let node = Arc::clone(&self.node);
+        let (uid, children, runtime) = (placement.pod_uid(), &node.children, node.runtime(placement));
+        if let Some(flows) = &node.flows {
+            // Clear leftover flows so that traffic for the address's previous holder cannot reach this pod.
+            flows.remove(placement.endpoint.ip).await?;
+        }
+        let is_first_boot = children.pods.get(uid).is_none_or(|pod| pod.generation == 0);
+        children.on_guest_start(uid, generation);
+        let (container, volumes) = self.prepare_container(placement, is_first_boot).await?.unzip();
+        let vmm_user = if placement.shares_kernel() {
+            children.users.release(uid).await;
+            None
+        } else {
+            children.users.allocate(uid).await?
+        };
+        let cid = runtime.needs_cid().then(|| children.cids.allocate(uid)).transpose()?;
+        node.ensure_supervisor(placement).await?;
+        // The group of the directories is only known once the supervisor is running.
+        self.dirs = node.dirs(placement);
+        self.dirs.create(&placement.socket_file, vmm_user)?;
+        if let Some(syscalls) = &node.syscalls {
+            // Register before boot, so that the syscall supervisor creates its socket in the pod's directory before the
+            // guest connects.
+            syscalls.admit(placement, generation, &token, &node.backend(placement))?;
+        } else {
+            crate::syscalls::reject_recording(placement)?;
+        }
+        node.history.record(uid, generation, Step::DirectoriesCreated, "");
+        let (ports, dirs, container) = (&node.link_ports(placement), &self.dirs, container.as_ref());
+        let boot = BootSpec { placement, token, ports, dirs, vmm_user, cid, children, sandbox, container };
+        let guest = runtime.start(&boot).await?;
+        if let Some(cid) = guest.cid() {
+            children.cids.reserve(uid, cid);
+        }
+        node.history.record(uid, generation, Step::GuestStarted, guest.describe_pids());
+        Ok((guest, volumes))
+    }
+
+    async fn prepare_container(
+        &self,
+        placement: &Placement,
+        is_first_boot: bool,
+    ) -> Result<Option<(Container, VolumeClaim)>, GuestError> {
+        let Some(launch) = &placement.guest.image else { return Ok(None) };
+        let no_store = || GuestError::Placement("guest.image needs an image store: set --state-dir".to_owned());
+        let images = self.node.images.as_ref().ok_or_else(no_store)?;
+        self.node.runtime(placement).check_image(placement)?;
+        let volumes = images.claim_volumes(placement)?;
+        Ok(Some((images.prepare(placement, launch, is_first_boot).await?, volumes)))
+    }
+
+    /// Returns whether the guest has started its relay. Only VMs and containers take long enough to report it.
+    pub(super) fn check_connected(&mut self) -> bool {
+        let Some(instance) = &mut self.instance else { return false };
+        let (placement, runtime) = (&instance.placement, self.node.runtime(&instance.placement));
+        let reports = matches!(runtime, GuestRuntime::Microvm(_)) || placement.guest.image.is_some();
+        instance.is_connected = instance.is_connected
+            || !reports
+            || placement.is_container()
+            || is_relay_ready(&runtime.console_log(&self.dirs)).unwrap_or(true);
+        if !instance.is_connected {
+            self.status.send_modify(|status| status.reason = "waiting for the guest to boot".to_owned());
+        }
+        instance.is_connected
+    }
+}
