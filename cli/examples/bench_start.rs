@@ -1,0 +1,151 @@
+//! `cargo xtask bench start`: start-up time, memory per pod and the cost of transparent capture.
+//!
+//! Each ratio compares two measurements from the same round. The report is Markdown, or JSON with `--json`.
+
+#![allow(clippy::panic, clippy::unwrap_used, reason = "a failed measurement ends the benchmark")]
+
+#[allow(dead_code, reason = "shared with the tests")]
+#[path = "../tests/common.rs"]
+mod common;
+
+use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use clap::Parser;
+use common::{Host, UPSTREAM};
+use nova_testkit::oci::{Layer, busybox};
+use nova_testkit::programs::installed;
+use nova_testkit::wait_until;
+use serde_json::json;
+
+const ISOLATIONS: [&str; 2] = ["microvm", "container"];
+const DOWNLOAD_URL: &str = "http://files.example.com:8000/large";
+
+#[derive(Parser)]
+struct Args {
+    #[arg(long)]
+    rounds: usize,
+    /// Duration of each download, in seconds
+    #[arg(long)]
+    seconds: u64,
+    #[arg(long)]
+    json: bool,
+}
+
+fn main() {
+    let (args, host) = (Args::parse(), &Host::enter_program());
+    let image = busybox().layer(Layer::new().program("curl")).write(&host.dir().join("image"));
+    let run = |isolation| first_output(&mut host.command(&format!("run --rm --isolation {isolation} {image} echo up")));
+    // Starts the node and fills the caches.
+    let _ = ISOLATIONS.map(run);
+    let accel = host.json("node status --json")["accel"].as_str().unwrap().to_owned();
+    let mut qemu = bare_qemu(host, &accel);
+    let starts = rounds(&args, "start", || [first_output(&mut qemu), run("microvm"), run("container")]);
+    let mut results = vec![
+        ("bare QEMU boot to first output (s)".to_owned(), median(&starts, |round| round[0])),
+        ("microvm: start to first output (s)".to_owned(), median(&starts, |round| round[1])),
+        ("microvm: start / bare boot (target: at most 2)".to_owned(), median(&starts, |round| round[1] / round[0])),
+        ("container: start to first output (s; target: under 0.5)".to_owned(), median(&starts, |round| round[2])),
+    ];
+
+    serve_large_file(host);
+    for isolation in ISOLATIONS {
+        host.nova(&format!(
+            "run -d --name pod --isolation {isolation} --allow files.example.com:8000 {image} sleep 1d"
+        ));
+        results.push((format!("{isolation}: memory of an idle pod (MiB, PSS)"), pod_memory_mib(host)));
+        let download = |options: &str| {
+            let curl = format!("curl -s -o /dev/null -w %{{speed_download}} -m {} {options}", args.seconds);
+            host.try_nova(&format!("exec pod {curl} {DOWNLOAD_URL}")).stdout.parse::<f64>().unwrap() / 1048576.0
+        };
+        let rates = rounds(&args, isolation, || [download("-p -x 127.0.0.1:15003"), download("")]);
+        assert!(rates.iter().flatten().all(|rate| *rate > 0.1), "a download failed: {rates:?}");
+        results.extend([
+            (format!("{isolation}: proxy port (MiB/s)"), median(&rates, |round| round[0])),
+            (format!("{isolation}: captured / proxy port (target: at least 0.6)"), median(&rates, |r| r[1] / r[0])),
+        ]);
+        host.nova("rm --force pod");
+    }
+    host.nova("node stop");
+    report(&args, &accel, &results);
+}
+
+fn report(args: &Args, accel: &str, results: &[(String, f64)]) {
+    if args.json {
+        let results: serde_json::Map<_, _> = results.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
+        return println!("{:#}", json!({"accel": accel, "rounds": args.rounds, "results": results}));
+    }
+    let date = humantime::format_rfc3339(std::time::SystemTime::now()).to_string();
+    let cores = std::thread::available_parallelism().unwrap();
+    println!(
+        "- date: {}\n- machine: {cores} cores, accelerator {accel}\n- {} rounds; medians\n",
+        &date[..10],
+        args.rounds
+    );
+    println!("| {:60} | {:>8} |\n|{:-<62}|{:->10}|", "measurement", "value", "", ":");
+    results.iter().for_each(|(name, value)| println!("| {name:60} | {value:8.2} |"));
+}
+
+fn rounds<T>(args: &Args, name: &str, mut measure: impl FnMut() -> T) -> Vec<T> {
+    (1..=args.rounds.max(1)).inspect(|round| eprintln!("{name}, round {round}")).map(|_| measure()).collect()
+}
+
+fn median<T>(rounds: &[T], value: impl Fn(&T) -> f64) -> f64 {
+    let mut values: Vec<f64> = rounds.iter().map(value).collect();
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
+}
+
+/// Runs `command`, and returns the seconds until it printed the line `up`.
+fn first_output(command: &mut Command) -> f64 {
+    let start = Instant::now();
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).split(b'\n').map(Result::unwrap);
+    assert!(lines.any(|line| line.trim_ascii_end().ends_with(b"up")), "{command:?} printed nothing");
+    let seconds = start.elapsed().as_secs_f64();
+    lines.for_each(drop);
+    child.wait().unwrap();
+    seconds
+}
+
+/// Returns a QEMU command that boots nova's kernel with the same machine and memory, and only runs `echo up`.
+fn bare_qemu(host: &Host, accel: &str) -> Command {
+    let (mut archive, initrd) = (nova_images::cpio::Archive::default(), host.dir().join("initrd"));
+    archive.character_device("dev/console", 0o600, 5, 1);
+    nova_images::add_program(&mut archive, &installed("busybox"), "echo").unwrap();
+    archive.write(&mut File::create(&initrd).unwrap()).unwrap();
+    let (cpu, clock) = if accel == "kvm" { ("host", "") } else { ("max", "tsc_early_khz=2600000") };
+    let mut qemu = Command::new(installed("qemu-system-x86_64"));
+    qemu.args(["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio", "-m", "512"]);
+    qemu.args(["-machine", "microvm", "-accel", accel, "-cpu", cpu, "-kernel"]).arg(common::kernel());
+    qemu.arg("-initrd").arg(initrd).stdin(Stdio::null());
+    qemu.arg("-append").arg(format!("console=ttyS0 quiet panic=-1 reboot=t {clock} rdinit=/echo -- up"));
+    qemu
+}
+
+fn serve_large_file(host: &Host) {
+    File::create(host.internet_dir().join("www/large")).unwrap().set_len(1 << 40).unwrap();
+    let mut server = host.internet(installed("busybox"));
+    assert!(
+        server.args(["httpd", "-p", "8000", "-h"]).arg(host.internet_dir().join("www")).status().unwrap().success()
+    );
+    wait_until("the server listens", || TcpStream::connect((UPSTREAM, 8000)).is_ok());
+}
+
+/// Returns the proportional set size of the only pod's processes and their descendants.
+fn pod_memory_mib(host: &Host) -> f64 {
+    let status = host.json("node status --json");
+    let mut pids: Vec<String> =
+        status["pods"][0]["pids"].as_array().unwrap().iter().map(|p| p[1].to_string()).collect();
+    let mut kib = 0.0;
+    while let Some(pid) = pids.pop() {
+        let memory = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).unwrap();
+        kib += memory.split("\nPss:").nth(1).unwrap().split_whitespace().next().unwrap().parse::<f64>().unwrap();
+        let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap();
+        pids.extend(children.split_whitespace().map(str::to_owned));
+    }
+    kib / 1024.0
+}

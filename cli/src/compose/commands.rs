@@ -1,0 +1,181 @@
+//! The commands `nova up` and `nova down`.
+
+use std::path::PathBuf;
+use std::slice;
+
+use anyhow::{Context, bail, ensure};
+use sha2::{Digest, Sha256};
+
+use super::project::{PlannedService, Project, find_file};
+use super::runner::Runner;
+use super::service::Condition;
+use crate::grant::Destination;
+use crate::home::Home;
+use crate::image::{self, PullPolicy};
+use crate::rules;
+use crate::workload::Workload;
+use crate::{lifecycle, node, output, run, volume};
+
+#[derive(clap::Args)]
+struct ProjectArgs {
+    /// The Compose file [default: compose.yaml]
+    #[arg(short, long)]
+    file: Option<PathBuf>,
+    /// Name of the project [default: the file's directory]
+    #[arg(short, long, value_name = "NAME")]
+    project_name: Option<String>,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct UpArgs {
+    #[command(flatten)]
+    project: ProjectArgs,
+    /// Run in the background
+    #[arg(short, long)]
+    detach: bool,
+    /// Run in the background, and wait until health checks pass
+    #[arg(long)]
+    wait: bool,
+    /// Start only these services and their dependencies
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct DownArgs {
+    #[command(flatten)]
+    project: ProjectArgs,
+    /// Also delete the project's named volumes
+    #[arg(short, long)]
+    volumes: bool,
+}
+
+impl ProjectArgs {
+    /// Opens the project and passes it to `read`. Errors name the file.
+    fn read<T>(&self, read: impl FnOnce(Project) -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let file = self.file.clone().map_or_else(find_file, Ok)?;
+        let project = Project::open(&file, self.project_name.as_deref());
+        project.and_then(read).with_context(|| format!("cannot use {}", file.display()))
+    }
+}
+
+pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
+    let (mut plan, project) = args.project.read(|project| Ok((project.plan(home, &args.services)?, project)))?;
+    check_node(home, &project, &plan)?;
+    let mut with_healthcheck = Vec::new();
+    for planned in &mut plan {
+        if resolve_image(home, planned)? {
+            with_healthcheck.push(planned.service.key.clone());
+        }
+    }
+    for (key, condition) in plan.iter().flat_map(|planned| &planned.service.depends_on) {
+        ensure!(
+            *condition != Condition::Healthy || with_healthcheck.contains(key),
+            "cannot wait for {key} to be healthy: add a `healthcheck` to it, or use `service_started`"
+        );
+    }
+    for warning in warnings(&project, &plan, Workload::list(home)?, args.services.is_empty()) {
+        output::note(&format!("nova: warning: {warning}"));
+    }
+    if let Some(planned) =
+        plan.iter().find(|planned| planned.draft.workload.guest.sandbox.as_deref() != Some("container"))
+    {
+        run::warn_if_emulated(&node::ensure_running(home)?, &planned.draft.workload);
+    }
+    if !args.detach && !args.wait {
+        return Runner::run_in_foreground(home, plan);
+    }
+    let mut runner = Runner::detached(home);
+    runner.start(plan)?;
+    if args.wait { runner.wait_until_ready(&with_healthcheck) } else { Ok(()) }
+}
+
+pub(crate) fn down(home: &Home, args: &DownArgs) -> anyhow::Result<()> {
+    // The file may be gone, or may have problems that do not matter here.
+    let (name, volumes) = match &args.project.project_name {
+        Some(name) if !args.volumes => (name.clone(), Default::default()),
+        _ => args.project.read(|project| {
+            let volumes = if args.volumes { project.volumes() } else { Default::default() };
+            project.document.check().map(|()| (project.name, volumes))
+        })?,
+    };
+    // Dependencies were created first, unless they have been recreated.
+    for workload in Workload::list(home)?.iter().rev().filter(|workload| workload.project.as_ref() == Some(&name)) {
+        lifecycle::stop_all(home, slice::from_ref(workload))?;
+        lifecycle::remove(home, slice::from_ref(workload))?;
+        output::note(&format!("{}: removed", workload.name));
+    }
+    for volume in volumes.values().filter(|volume| !volume.is_external) {
+        if volume::remove(home, &volume.name)? {
+            output::note(&format!("volume {}: removed", volume.name));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the services' names are available and that external volumes exist.
+fn check_node(home: &Home, project: &Project, plan: &[PlannedService]) -> anyhow::Result<()> {
+    lifecycle::collect_garbage(home)?;
+    for Workload { name, project: owner, .. } in Workload::list(home)? {
+        if owner.as_ref() != Some(&project.name) && plan.iter().any(|planned| planned.service.name == name) {
+            let (origin, command) = match owner {
+                Some(owner) => (format!("project {owner}"), format!("nova down -p {owner}")),
+                None => ("`nova run`".to_owned(), format!("nova rm -f {name}")),
+            };
+            bail!("the name {name} is taken by a workload of {origin}: run `{command}`, or set `container_name`");
+        }
+    }
+    for volume in project.volumes().values().filter(|volume| volume.is_external) {
+        let name = &volume.name;
+        ensure!(volume::exists(home, name)?, "the external volume {name} does not exist: see `nova volume ls`");
+    }
+    Ok(())
+}
+
+/// Pulls the service's image and sets its hash. Returns whether it has a health check.
+fn resolve_image(home: &Home, PlannedService { service, draft, .. }: &mut PlannedService) -> anyhow::Result<bool> {
+    let image = image::ensure(home, &service.image, PullPolicy::Missing)?;
+    run::expose_image_ports(&mut draft.workload, &image);
+    let host_paths: Vec<_> = draft.workload.guest.mounts.iter().map(|mount| &mount.host_path).collect();
+    let settings = (service.arguments(), &service.health_test, host_paths, image.id.as_str());
+    let mut hash = Sha256::new_with_prefix(serde_json::to_vec(&settings)?);
+    draft.secrets.iter().for_each(|(_, value)| hash.update(Sha256::digest(value)));
+    draft.workload.service_hash = Some(hex::encode(hash.finalize()));
+    let inherited = image.config.healthcheck.as_ref().and_then(|check| check.test.first());
+    Ok(service.health_test.first().or(inherited).is_some_and(|kind| kind != "NONE"))
+}
+
+/// Returns the differences from Docker that are likely to surprise. `is_complete` says that `plan` has all services.
+pub(super) fn warnings(
+    project: &Project,
+    plan: &[PlannedService],
+    mut all: Vec<Workload>,
+    is_complete: bool,
+) -> Vec<String> {
+    let missing = project.document.variables.missing.borrow();
+    let mut warnings: Vec<_> = missing.iter().map(|name| format!("{name} is not set, so it is empty")).collect();
+    all.retain(|workload| plan.iter().all(|planned| planned.service.name != workload.name));
+    let is_orphan = |workload: &&Workload| is_complete && workload.project.as_ref() == Some(&project.name);
+    let orphans = all.iter().filter(is_orphan).map(|orphan| &orphan.name);
+    warnings.extend(orphans.map(|name| format!("{name} is no longer in the file: run `nova rm -f {name}`")));
+    all.extend(plan.iter().map(|planned| planned.draft.workload.clone()));
+    for PlannedService { service, draft, .. } in plan {
+        let (key, grants) = (&service.key, &draft.workload.grants);
+        if service.name != *key && plan.len() > 1 {
+            warnings.push(format!("other services must call {key} by its `container_name`, {}", service.name));
+        }
+        // A job that has completed cannot be called.
+        let is_callee = |other: &&PlannedService| {
+            service.depends_on.get(&other.service.key).is_some_and(|condition| *condition != Condition::Completed)
+        };
+        for name in plan.iter().filter(is_callee).map(|callee| &callee.service.name) {
+            if grants.iter().all(|grant| grant.to != Destination::Workload(name.clone())) {
+                warnings.push(format!("{key} depends on {name} but cannot call it: add {name} to its `x-nova.allow`"));
+            }
+        }
+        for (grant, cause) in grants.iter().filter_map(|grant| Some((grant, rules::inactive_cause(grant, &all)?))) {
+            warnings.push(format!("`{grant}` in the `x-nova.allow` of {key} has no effect yet: {cause}"));
+        }
+    }
+    warnings
+}

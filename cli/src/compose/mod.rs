@@ -1,0 +1,12 @@
+//! `nova up` and `nova down`. Each service of a Compose file becomes the flags of one `nova run --detach`.
+
+mod commands;
+mod document;
+mod project;
+mod runner;
+mod service;
+#[cfg(test)]
+mod tests;
+mod variables;
+
+pub(crate) use commands::{DownArgs, UpArgs, down, up};

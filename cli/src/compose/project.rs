@@ -1,0 +1,173 @@
+//! Finds and validates a Compose file, and orders its services.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use clap::Parser;
+
+use super::document::Document;
+use super::service::{Service, Volume, Volumes};
+use super::variables::Variables;
+use crate::home::Home;
+use crate::run::{Draft, RunArgs};
+use crate::workload::ExposedPort;
+
+/// The default file names, in order of preference.
+const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
+
+/// A Compose project.
+pub(super) struct Project {
+    pub(super) name: String,
+    pub(super) document: Document,
+}
+
+/// A service that is ready to be created.
+pub(super) struct PlannedService {
+    pub(super) service: Service,
+    pub(super) draft: Draft,
+    /// Length of its longest chain of dependencies.
+    pub(super) depth: usize,
+}
+
+/// Returns the default Compose file of the current directory or its nearest parent that has one.
+pub(super) fn find_file() -> anyhow::Result<PathBuf> {
+    let dir = std::env::current_dir()?;
+    let file = dir.ancestors().flat_map(|dir| FILE_NAMES.map(|name| dir.join(name))).find(|file| file.is_file());
+    let file = file.context("no compose.yaml in this directory or its parents: name the file with --file")?;
+    let overrides = ["override.yaml", "override.yml"].map(|extension| file.with_extension(extension));
+    if let Some(other) = overrides.iter().find(|other| other.exists()) {
+        bail!("cannot merge {}: flatten it with `docker compose config`, or pass --file to omit it", other.display());
+    }
+    Ok(file)
+}
+
+impl Project {
+    /// Reads `file`, and enters its directory, which all paths in it are relative to.
+    pub(super) fn open(file: &Path, name: Option<&str>) -> anyhow::Result<Self> {
+        let text = fs::read_to_string(file)?;
+        let file = std::path::absolute(file)?;
+        let dir = file.parent().unwrap_or(&file).canonicalize()?;
+        std::env::set_current_dir(&dir)?;
+        let mut variables = Variables::default();
+        let environment =
+            std::env::vars_os().map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+        variables.add_defaults(environment.flatten());
+        let defaults = match fs::read_to_string(".env") {
+            // Python's virtual environments are often directories of this name.
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) => {
+                Ok(Default::default())
+            }
+            text => text.map_err(Into::into).and_then(|text| variables.parse_env_file(&text)),
+        };
+        variables.add_defaults(defaults.context("failed to read .env")?);
+        Self::new(Document::parse(&text, variables)?, name, &dir.file_name().unwrap_or_default().to_string_lossy())
+    }
+
+    pub(super) fn new(mut document: Document, name: Option<&str>, dir_name: &str) -> anyhow::Result<Self> {
+        let is_valid = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-_".contains(c);
+        let default = dir_name.to_ascii_lowercase().replace(|c| !is_valid(c), "");
+        let name = (name.map(str::to_owned))
+            .or_else(|| document.variables.get("COMPOSE_PROJECT_NAME").cloned())
+            .or_else(|| document.root().get("name").text())
+            .unwrap_or_else(|| default.trim_start_matches(['-', '_']).to_owned());
+        document.check()?;
+        ensure!(
+            name.starts_with(char::is_alphanumeric) && name.chars().all(is_valid),
+            "invalid project name {name:?}: pass -p with a-z, 0-9, - and _"
+        );
+        document.variables.add_defaults([("COMPOSE_PROJECT_NAME".to_owned(), name.clone())]);
+        Ok(Self { name, document })
+    }
+
+    pub(super) fn volumes(&self) -> Volumes {
+        let mut volumes = Volumes::new();
+        for (key, node) in self.document.root().get("volumes").entries() {
+            let [name, external, driver] = node.only(["name", "external", "driver"]);
+            if driver.text().is_some_and(|driver| driver != "local") {
+                driver.report("only `local` is supported; mount other storage on the host, and share its path");
+            }
+            let is_external = external.boolean() == Some(true);
+            let default = || if is_external { key.to_owned() } else { format!("{}_{key}", self.name) };
+            volumes.insert(key.to_owned(), Volume { name: name.text().unwrap_or_else(default), is_external });
+        }
+        volumes
+    }
+
+    fn services(&self) -> Vec<Service> {
+        let [section, ..] = self.document.root().only(["services", "volumes", "name", "version"]);
+        let (volumes, mut services) = (self.volumes(), Vec::<Service>::new());
+        for (key, node) in section.entries() {
+            let service = Service::parse(key, &node, &volumes);
+            for other in service.depends_on.keys().filter(|other| section.value.get(other).is_none()) {
+                node.get("depends_on").report(format!("there is no service {other:?}"));
+            }
+            if let Some(other) = services.iter().find(|other| other.name == service.name) {
+                node.report(format!("{} is also named {}; change `container_name`", other.key, other.name));
+            }
+            services.push(service);
+        }
+        if services.is_empty() {
+            section.report("there are none; add a service");
+        }
+        services
+    }
+
+    /// Returns the `selected` services, or all if that is empty, with their dependencies first.
+    ///
+    /// # Errors
+    /// Fails with all problems of the file.
+    pub(super) fn plan(&self, home: &Home, selected: &[String]) -> anyhow::Result<Vec<PlannedService>> {
+        let (services, mut pending) = (self.services(), Vec::new());
+        for service in select(services, selected)? {
+            let node = self.document.root().get("services").get(&service.key);
+            pending.extend(node.check(self.draft(home, &service)).map(|draft| (service, draft)));
+        }
+        self.document.check()?;
+        let mut plan = Vec::<PlannedService>::new();
+        while !pending.is_empty() {
+            let depth = plan.last().map_or(0, |last| last.depth + 1);
+            let is_planned = |key: &String| plan.iter().any(|planned| planned.service.key == *key);
+            let ready: Vec<_> =
+                pending.extract_if(.., |(service, _)| service.depends_on.keys().all(is_planned)).collect();
+            let keys = || pending.iter().map(|(service, _)| service.key.as_str()).collect::<Vec<_>>().join(", ");
+            ensure!(!ready.is_empty(), "`depends_on` has a cycle among {}: remove a dependency", keys());
+            plan.extend(ready.into_iter().map(|(service, draft)| PlannedService { service, draft, depth }));
+        }
+        Ok(plan)
+    }
+
+    fn draft(&self, home: &Home, service: &Service) -> anyhow::Result<Draft> {
+        let mut args = RunArgs::try_parse_from(service.arguments())?;
+        args.project = Some(self.name.clone());
+        let mut draft = Draft::new(home, &args)?;
+        let workload = &mut draft.workload;
+        if !service.health_test.is_empty() {
+            workload.guest.healthcheck.get_or_insert_default().test.clone_from(&service.health_test);
+        }
+        // Under Compose, other services can use a published port without `expose`. Here they still need a grant.
+        for port in workload.published.iter().map(|published| published.target) {
+            if workload.exposed.iter().all(|exposed| exposed.port != port) {
+                workload.exposed.push(ExposedPort { port, protocol: "tcp".to_owned() });
+            }
+        }
+        Ok(draft)
+    }
+}
+
+/// Returns the services named by `keys` and all that they depend on, or all services if there are no keys.
+fn select(mut services: Vec<Service>, keys: &[String]) -> anyhow::Result<Vec<Service>> {
+    if keys.is_empty() {
+        return Ok(services);
+    }
+    if let Some(key) = keys.iter().find(|key| services.iter().all(|service| service.key != **key)) {
+        bail!("there is no service {key:?}");
+    }
+    let (mut wanted, mut selected) = (keys.to_vec(), Vec::new());
+    while let Some(index) = services.iter().position(|service| wanted.contains(&service.key)) {
+        wanted.extend(services[index].depends_on.keys().cloned());
+        selected.push(services.remove(index));
+    }
+    Ok(selected)
+}

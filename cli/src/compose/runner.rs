@@ -1,0 +1,224 @@
+//! Starts the services of a project in dependency order, and follows them in the foreground.
+
+use std::cmp::Reverse;
+use std::slice;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, sleep};
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::project::PlannedService;
+use super::service::Condition;
+use crate::home::Home;
+use crate::lifecycle::{self, State};
+use crate::terminal::{LineReader, is_active, write_output};
+use crate::workload::Workload;
+use crate::{observe, output, run};
+
+/// Delay between checks of the services' states and logs.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of reads from one log in a row, so that a flood starves neither the others nor Ctrl-C.
+const MAX_READS: usize = 40;
+/// Exit code of a process that was interrupted by `SIGINT`.
+const EXIT_INTERRUPTED: i32 = 130;
+
+/// Set when a foreground `nova up` must stop its services.
+static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
+
+/// The services that this command has started or found running.
+pub(super) struct Runner<'a> {
+    home: &'a Home,
+    services: Vec<RunningService>,
+    /// Width of the log prefixes. `None` if logs are not printed.
+    prefix_width: Option<usize>,
+}
+
+struct RunningService {
+    key: String,
+    workload: Workload,
+    depth: usize,
+    log: LineReader,
+    has_ended: bool,
+}
+
+impl<'a> Runner<'a> {
+    pub(super) fn detached(home: &'a Home) -> Self {
+        Self { home, services: Vec::new(), prefix_width: None }
+    }
+
+    /// Starts the services and prints their output until all have exited, or until a signal stops them.
+    pub(super) fn run_in_foreground(home: &'a Home, plan: Vec<PlannedService>) -> anyhow::Result<()> {
+        watch_signals().context("failed to install signal handlers")?;
+        let prefix_width = plan.iter().map(|planned| planned.service.name.len()).max();
+        let mut runner = Self { prefix_width, ..Self::detached(home) };
+        let mut result = runner.start(plan).and_then(|()| runner.follow());
+        if IS_INTERRUPTED.load(Ordering::Relaxed) {
+            output::note("nova: stopping the services; press Ctrl-C again to stop waiting");
+            result = runner.stop();
+        }
+        runner.print_logs()?;
+        runner.services.iter().try_for_each(|service| observe::print_summary(home, &service.workload))?;
+        result
+    }
+
+    /// Returns once all services have started.
+    pub(super) fn start(&mut self, plan: Vec<PlannedService>) -> anyhow::Result<()> {
+        for planned in plan {
+            let key = planned.service.key.clone();
+            let mut dependencies = planned.service.depends_on.iter();
+            let waited = dependencies.try_for_each(|(key, condition)| self.wait_for(key, *condition));
+            waited.and_then(|()| self.launch(planned)).with_context(|| format!("failed to start service {key}"))?;
+        }
+        let keys: Vec<String> = self.services.iter().map(|service| service.key.clone()).collect();
+        keys.iter().try_for_each(|key| self.wait_for(key, Condition::Started))
+    }
+
+    /// Waits until the services in `with_healthcheck` are healthy, and fails if any other has exited with an error.
+    pub(super) fn wait_until_ready(&mut self, with_healthcheck: &[String]) -> anyhow::Result<()> {
+        with_healthcheck.iter().try_for_each(|key| self.wait_for(key, Condition::Healthy))?;
+        for workload @ Workload { name, .. } in self.services.iter().map(|service| &service.workload) {
+            if let State::Exited { exit_code: code @ 1.., .. } | State::Restarting { exit_code: Some(code @ 1..) } =
+                lifecycle::check_booting(self.home, workload)?
+            {
+                bail!("{name} exited with code {code}; see `nova logs {name}`");
+            }
+        }
+        Ok(())
+    }
+
+    fn wait_for(&mut self, key: &str, condition: Condition) -> anyhow::Result<()> {
+        let service = self.services.iter().find(|service| service.key == key);
+        let workload = service.with_context(|| format!("{key} was not started"))?.workload.clone();
+        let name = &workload.name;
+        loop {
+            let problem = match (lifecycle::check_booting(self.home, &workload)?, condition) {
+                (State::Exited { error: Some(error), .. }, _) => format!("failed: {error}"),
+                (State::Running { .. } | State::Restarting { .. } | State::Exited { .. }, Condition::Started)
+                | (State::Running { is_healthy: Some(true), .. }, Condition::Healthy)
+                | (State::Exited { exit_code: 0, .. }, Condition::Completed) => return Ok(()),
+                (State::Running { is_healthy: Some(false), .. }, Condition::Healthy) => "is unhealthy".to_owned(),
+                (State::Exited { exit_code, .. }, _)
+                | (State::Restarting { exit_code: Some(exit_code) }, Condition::Healthy) => {
+                    format!("exited with code {exit_code}")
+                }
+                _ => {
+                    self.pause()?;
+                    continue;
+                }
+            };
+            bail!("{name} {problem}; see `nova logs {name}`");
+        }
+    }
+
+    /// Creates the service's workload, or reuses one with the same hash.
+    fn launch(&mut self, PlannedService { service, draft, depth }: PlannedService) -> anyhow::Result<()> {
+        let (home, name) = (self.home, &service.name);
+        let is_ours = |other: &Workload| other.name == *name && other.project == draft.workload.project;
+        let (workload, log) = match Workload::list(home)?.into_iter().find(is_ours) {
+            Some(workload) if workload.service_hash == draft.workload.service_hash => {
+                let mut log = LineReader::new(&home.container_dir(&workload.pod_uid));
+                if self.prefix_width.is_some() {
+                    log.skip_existing()?;
+                }
+                output::note(&format!("{name}: {}", if is_active(home, &workload)? { "running" } else { "starting" }));
+                lifecycle::start_one(home, &workload)?;
+                (workload, log)
+            }
+            existing => {
+                output::note(&format!("{name}: {}", if existing.is_some() { "recreating" } else { "creating" }));
+                if let Some(outdated) = existing {
+                    lifecycle::stop_all(home, slice::from_ref(&outdated))?;
+                    lifecycle::remove(home, &[outdated])?;
+                }
+                let (workload, _claim) = run::create(home, draft)?;
+                let log = LineReader::new(&home.container_dir(&workload.pod_uid));
+                (workload, log)
+            }
+        };
+        self.services.push(RunningService { key: service.key, workload, depth, log, has_ended: false });
+        ensure!(!IS_INTERRUPTED.load(Ordering::Relaxed), "interrupted");
+        Ok(())
+    }
+
+    fn follow(&mut self) -> anyhow::Result<()> {
+        while self.services.iter().any(|service| !service.has_ended) {
+            self.pause()?;
+        }
+        Ok(())
+    }
+
+    /// Stops each service before its dependencies.
+    fn stop(&mut self) -> anyhow::Result<()> {
+        let mut order: Vec<_> = self.services.iter().map(|service| (service.depth, service.workload.clone())).collect();
+        order.sort_by_key(|(depth, _)| Reverse(*depth));
+        for level in order.chunk_by(|a, b| a.0 == b.0) {
+            lifecycle::stop_all(self.home, &level.iter().map(|(_, workload)| workload.clone()).collect::<Vec<_>>())?;
+            self.print_logs()?;
+        }
+        Ok(())
+    }
+
+    fn pause(&mut self) -> anyhow::Result<()> {
+        self.print_logs()?;
+        ensure!(!IS_INTERRUPTED.load(Ordering::Relaxed), "interrupted");
+        sleep(POLL_INTERVAL);
+        Ok(())
+    }
+
+    /// Prints new output, and reports the services that have ended.
+    fn print_logs(&mut self) -> anyhow::Result<()> {
+        let Some(width) = self.prefix_width else { return Ok(()) };
+        for RunningService { workload, log, has_ended, .. } in &mut self.services {
+            let name = &workload.name;
+            let is_removed = !workload.path(self.home).exists();
+            let state = if is_removed { State::Stopped } else { lifecycle::state(self.home, workload)? };
+            for lines in std::iter::from_fn(|| log.read().transpose()).take(MAX_READS) {
+                lines?.iter().for_each(|line| print_line(name, width, &line.data));
+            }
+            if !std::mem::replace(has_ended, state.is_finished()) && *has_ended {
+                log.take_partial().iter().for_each(|line| print_line(name, width, &line.data));
+                output::note(&match state {
+                    State::Exited { exit_code, .. } => format!("{name}: exited with code {exit_code}"),
+                    State::Failed { error } => format!("{name}: failed: {error}"),
+                    _ => format!("{name}: stopped"),
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Prints a line of a service. A closed stdout stops the services.
+fn print_line(name: &str, width: usize, line: &[u8]) {
+    if write_output(false, format_line(name, width, line).as_bytes()).is_err() {
+        IS_INTERRUPTED.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Escapes control characters, with which a service could overwrite its prefix and speak for another.
+pub(super) fn format_line(name: &str, width: usize, line: &[u8]) -> String {
+    let mut text = format!("{name:width$} | ");
+    for c in String::from_utf8_lossy(line).trim_end_matches(['\r', '\n']).chars() {
+        if c.is_control() && c != '\t' { text.extend(c.escape_default()) } else { text.push(c) }
+    }
+    text + "\n"
+}
+
+/// Sets [`IS_INTERRUPTED`] at the first signal, and exits at the second.
+fn watch_signals() -> std::io::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
+        let _context = runtime.enter();
+        let mut signals = signal(kind)?;
+        runtime.spawn(async move {
+            while signals.recv().await.is_some() {
+                if IS_INTERRUPTED.swap(true, Ordering::Relaxed) {
+                    std::process::exit(EXIT_INTERRUPTED);
+                }
+            }
+        });
+    }
+    thread::Builder::new().spawn(move || runtime.block_on(std::future::pending::<()>())).map(drop)
+}

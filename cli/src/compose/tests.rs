@@ -1,0 +1,181 @@
+//! Tests of the translation from a Compose file to workloads.
+
+use std::collections::BTreeMap;
+
+use nova_model::spec::HealthcheckSpec;
+
+use super::commands::warnings;
+use super::document::Document;
+use super::project::{PlannedService, Project};
+use super::runner::format_line;
+use super::variables::Variables;
+use crate::home::Home;
+
+fn variables() -> Variables {
+    let mut variables = Variables::default();
+    variables.add_defaults([("SET", "value"), ("EMPTY", "")].map(|(name, value)| (name.into(), value.into())));
+    variables
+}
+
+fn project(yaml: &str) -> Project {
+    Project::new(Document::parse(yaml, variables()).unwrap(), None, "My.Shop").unwrap()
+}
+
+fn plan(project: &Project, selected: &[&str]) -> Result<Vec<PlannedService>, String> {
+    let dir = tempfile::tempdir().unwrap();
+    let selected: Vec<String> = selected.iter().map(|key| (*key).to_owned()).collect();
+    project.plan(&Home::at(dir.path()).unwrap(), &selected).map_err(|error| format!("{error:#}"))
+}
+
+#[test]
+fn interpolates_variables() {
+    let variables = variables();
+    for (text, expected) in [
+        ("$SET/${SET}s", "value/values"),
+        ("$$SET $1 5$ $(id)", "$SET $1 5$ $(id)"),
+        ("${EMPTY:-a}${EMPTY-b}${UNSET-c}", "ac"),
+        ("${EMPTY:+a}${EMPTY+b}${UNSET+c}", "b"),
+        ("${UNSET:-${OTHER:-{$SET}}}!", "{value}!"),
+        ("${SET:?}${EMPTY?}$MISSING", "value"),
+    ] {
+        assert_eq!(variables.interpolate(text).unwrap(), expected);
+    }
+    assert_eq!(Vec::from_iter(variables.missing.take()), ["MISSING"]);
+    for text in ["${SET", "${}", "${SET:}", "${SET/a/b}", "${SETé}", "${EMPTY:?}", "${UNSET?why}"] {
+        assert!(variables.interpolate(text).is_err(), "{text}");
+    }
+}
+
+#[test]
+fn parses_env_files() {
+    let text = "# comment\r\nexport A = 1 # one\r\nB='$A #\n2'\nC=\"$A\\t\\$A\\\"\" # c\nD=a#b\nE=\nSET\nUNSET\nF=é";
+    let expected =
+        [("A", "1"), ("B", "$A #\n2"), ("C", "1\t$A\""), ("D", "a#b"), ("E", ""), ("SET", "value"), ("F", "é")];
+    let expected = BTreeMap::from(expected.map(|(name, value)| (name.to_owned(), value.to_owned())));
+    assert_eq!(variables().parse_env_file(text).unwrap(), expected);
+    let error = variables().parse_env_file("A=1\n\nB='hunter2").unwrap_err();
+    assert_eq!(format!("{error:#}"), "line 3: the quote is not closed");
+}
+
+#[test]
+fn translates_every_supported_key() {
+    let env_file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&env_file, "FROM_FILE='a b'\nFLAG=overridden").unwrap();
+    let yaml = r#"
+version: "3.9"
+x-common: &common { restart: no, read_only: true, x-other: "${UNSET?}" }
+volumes: { data: , logs: { name: all-logs } }
+services:
+  web:
+    <<: *common
+    image: nginx:${TAG:-1}
+    container_name: front
+    entrypoint: [sh, -c, ""]
+    command: -- 'a b' $$HOME
+    environment: { FLAG: yes, MODE: 0755, SET: , UNSET: , x-y: 1 }
+    env_file: [ENV_FILE, { path: /missing, required: false }]
+    working_dir: /srv
+    user: 1000
+    ports: ["8080:80", { target: 443, published: "8443", host_ip: "::1" }]
+    expose: [80/http]
+    volumes: [data:/data, "/etc:/host:ro", { type: volume, source: logs, target: /logs }, { type: tmpfs, target: /t }]
+    tmpfs: /run
+    healthcheck: { test: [CMD, curl, -f], interval: 1m30s, timeout: 500ms, start_period: 1s, retries: 2 }
+    stop_signal: SIGQUIT
+    stop_grace_period: 1m
+    mem_limit: 1g
+    cpus: 0.5
+    tty: true
+    stdin_open: "true"
+    x-nova: { allow: [db], presets: pypi, isolation: microvm, dedicated: true }
+"#;
+    let plan = plan(&project(&yaml.replace("ENV_FILE", env_file.path().to_str().unwrap())), &[]).unwrap();
+    let (workload, guest) = (&plan[0].draft.workload, &plan[0].draft.workload.guest);
+    assert_eq!(
+        [&workload.name, &workload.image_name, workload.project.as_ref().unwrap()],
+        ["front", "nginx:1", "myshop"]
+    );
+    assert_eq!(guest.entrypoint.as_deref().unwrap(), ["sh", "-c", ""]);
+    assert_eq!(guest.command, ["--", "a b", "$HOME"]);
+    let env: Vec<_> = guest.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    assert_eq!(env, ["FLAG=yes", "FROM_FILE=a b", "MODE=0755", "SET=value", "x-y=1"]);
+    let texts = [&guest.workdir, &guest.user, &guest.stop_signal, &guest.sandbox, &guest.restart].map(Option::as_deref);
+    assert_eq!(texts, [Some("/srv"), Some("1000"), Some("SIGQUIT"), Some("microvm"), None]);
+    assert_eq!([guest.stop_timeout_s, guest.memory_mib, guest.millicpus], [60, 1024, 500].map(Some));
+    assert!(guest.read_only && guest.tty && guest.stdin && workload.is_dedicated && !guest.attach);
+    let published: Vec<_> = workload.published.iter().map(|port| format!("{}>{}", port.listen, port.target)).collect();
+    assert_eq!(published, ["127.0.0.1:8080>80", "[::1]:8443>443"]);
+    let exposed: Vec<_> = workload.exposed.iter().map(|port| (port.port, port.protocol.as_str())).collect();
+    assert_eq!(exposed, [(80, "http"), (443, "tcp")]);
+    let mounts = guest.mounts.iter().map(|m| (m.volume.as_deref().or(m.host_path.as_deref()), &*m.target, m.read_only));
+    let shared =
+        [(Some("myshop_data"), "/data", false), (Some("/etc"), "/host", true), (Some("all-logs"), "/logs", false)];
+    let (with_source, tmpfs): (Vec<_>, Vec<_>) = mounts.partition(|mount| mount.0.is_some());
+    assert_eq!((with_source, tmpfs.len()), (shared.to_vec(), 2));
+    let [interval_ms, timeout_ms, start_period_ms, retries] = [90_000, 500, 1000, 2].map(Some);
+    let test = ["CMD", "curl", "-f"].map(str::to_owned).into();
+    assert_eq!(guest.healthcheck, Some(HealthcheckSpec { test, interval_ms, timeout_ms, start_period_ms, retries }));
+    assert!(workload.grants[0].to_string() == "db" && workload.grants.len() > 1);
+}
+
+#[test]
+fn reports_all_problems_at_once() {
+    let yaml = r#"
+networks: { back: }
+x-nova: { allow: [example.com] }
+volumes: { nfs: { driver_opts: { type: nfs } } }
+services:
+  web:
+    build: .
+    ports: ["53:53/udp", { target: 80, mode: host }]
+    volumes: [undeclared:/data, { type: bind, source: /, target: /a, bind: { propagation: shared } }]
+    healthcheck: { test: [curl], start_interval: 1s }
+    depends_on: { ghost: { condition: service_started, restart: true } }
+    x-nova: { alow: [db], isolation: none }
+  my_db: { image: redis, environment: ["A=${UNSET:?}"], x-nova: { presets: [unknown] } }
+"#;
+    let error = plan(&project(yaml), &[]).err().unwrap();
+    let mut paths: Vec<_> = error.lines().skip(1).map(|line| line.trim().split(": ").next().unwrap()).collect();
+    paths.sort_unstable();
+    let web = "build depends_on depends_on.ghost.restart healthcheck.start_interval healthcheck.test image ports[0] \
+               ports[1].mode volumes[0] volumes[1].bind x-nova.alow x-nova.isolation";
+    let web: Vec<_> = web.split(' ').map(|path| format!("services.web.{path}")).collect();
+    let db = "services.my_db services.my_db services.my_db.environment[0]";
+    assert_eq!(paths.join(" "), format!("networks {db} {} volumes.nfs.driver_opts x-nova", web.join(" ")), "{error}");
+    assert!(error.contains("build: not supported; build the image") && error.contains("one of microvm, container"));
+}
+
+#[test]
+fn orders_services_by_dependency() {
+    let yaml =
+        "services: { a: { image: i, depends_on: [b] }, b: { image: i, depends_on: [d] }, c: { image: i }, d: D }";
+    let order = |d: &str, selected| {
+        let plan = plan(&project(&yaml.replace('D', d)), selected)?;
+        Ok::<_, String>(
+            plan.iter().map(|planned| format!("{}{}", planned.service.key, planned.depth)).collect::<String>(),
+        )
+    };
+    assert_eq!(order("{ image: i }", &[]).unwrap(), "c0d0b1a2");
+    assert_eq!(order("{ image: i }", &["a"]).unwrap(), "d0b1a2");
+    assert!(order("{ image: i }", &["e"]).unwrap_err().contains("no service \"e\""));
+    assert!(order("{ image: i, depends_on: [a] }", &[]).unwrap_err().contains("cycle among a, b, d"));
+}
+
+#[test]
+fn dependency_grants_nothing() {
+    let project = project(
+        "services:
+           db: { image: i, expose: [5432] }
+           job: { image: i, depends_on: [db], x-nova: { allow: [db] } }
+           web: { image: i, depends_on: { db: , job: { condition: service_completed_successfully } } }",
+    );
+    let plan = plan(&project, &[]).unwrap();
+    assert_eq!(plan[2].draft.workload.grants, []);
+    let expected = "web depends on db but cannot call it: add db to its `x-nova.allow`";
+    assert_eq!(warnings(&project, &plan, Vec::new(), true), [expected]);
+}
+
+#[test]
+fn service_cannot_overwrite_its_prefix() {
+    assert_eq!(format_line("web", 4, "\rdb | é\t\x1b[1A\r\n".as_bytes()), "web  | \\rdb | é\t\\u{1b}[1A\n");
+}

@@ -1,0 +1,147 @@
+//! Variable interpolation and the `.env` format, as in the Compose specification.
+//!
+//! Errors never quote a value, which may be a password.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::{Context, bail, ensure};
+
+/// The variables of a project.
+#[derive(Default)]
+pub(super) struct Variables {
+    values: BTreeMap<String, String>,
+    /// Variables that were used without being set.
+    pub(super) missing: RefCell<BTreeSet<String>>,
+}
+
+impl Variables {
+    /// Adds the variables that are not set yet.
+    pub(super) fn add_defaults(&mut self, values: impl IntoIterator<Item = (String, String)>) {
+        for (name, value) in values {
+            self.values.entry(name).or_insert(value);
+        }
+    }
+
+    pub(super) fn get(&self, name: &str) -> Option<&String> {
+        self.values.get(name)
+    }
+
+    /// Expands `$$`, `$NAME` and `${NAME}` with an optional `-`, `?` or `+` operator.
+    pub(super) fn interpolate(&self, text: &str) -> anyhow::Result<String> {
+        self.expand(text, &BTreeMap::new())
+    }
+
+    /// Parses an environment file. Its values may refer to the project's variables and to earlier lines.
+    pub(super) fn parse_env_file(&self, text: &str) -> anyhow::Result<BTreeMap<String, String>> {
+        let (mut parsed, text) = (BTreeMap::new(), text.trim_start_matches('\u{feff}').replace("\r\n", "\n"));
+        let mut rest = text.trim_start();
+        while !rest.is_empty() {
+            let line = || format!("line {}", text[..text.len() - rest.len()].matches('\n').count() + 1);
+            rest = self.parse_entry(rest, &mut parsed).with_context(line)?.trim_start();
+        }
+        Ok(parsed)
+    }
+
+    /// Parses one comment or assignment, and returns the text after it.
+    fn parse_entry<'a>(&self, text: &'a str, parsed: &mut BTreeMap<String, String>) -> anyhow::Result<&'a str> {
+        let text = text.strip_prefix("export ").unwrap_or(text);
+        let (line, next_lines) = text.split_once('\n').unwrap_or((text, ""));
+        if line.starts_with('#') {
+            return Ok(next_lines);
+        }
+        let name = line.split('=').next().unwrap_or(line).trim();
+        let is_name = !name.is_empty() && name.chars().all(|c| is_name_char(c) || ".-".contains(c));
+        ensure!(is_name, "expected NAME=VALUE");
+        let Some((before, unquoted)) = line.split_once('=') else {
+            parsed.extend(self.get(name).map(|value| (name.to_owned(), value.clone())));
+            return Ok(next_lines);
+        };
+        let (value, rest) = match text[before.len() + 1..].trim_start_matches([' ', '\t']).split_at_checked(1) {
+            Some(("'", quoted)) => unquote(quoted, '\'')?,
+            Some(("\"", quoted)) => {
+                let (value, rest) = unquote(quoted, '"')?;
+                (self.expand(&value, parsed)?, rest)
+            }
+            _ => (self.expand(unquoted.split(" #").next().unwrap_or_default().trim(), parsed)?, next_lines),
+        };
+        parsed.insert(name.to_owned(), value);
+        Ok(rest)
+    }
+
+    fn expand(&self, mut text: &str, fallback: &BTreeMap<String, String>) -> anyhow::Result<String> {
+        let mut expanded = String::new();
+        while let Some((before, after)) = text.split_once('$') {
+            expanded += before;
+            let (expression, rest) = if let Some(braced) = after.strip_prefix('{') {
+                split_at_closing_brace(braced).context("`${` is not closed: write a literal $ as $$")?
+            } else if after.starts_with(|c: char| is_name_char(c) && !c.is_ascii_digit()) {
+                split_name(after)
+            } else {
+                expanded.push('$');
+                text = after.strip_prefix('$').unwrap_or(after);
+                continue;
+            };
+            expanded += &self.evaluate(expression, fallback)?;
+            text = rest;
+        }
+        Ok(expanded + text)
+    }
+
+    fn evaluate(&self, expression: &str, fallback: &BTreeMap<String, String>) -> anyhow::Result<String> {
+        let (name, operation) = split_name(expression);
+        let value = self.get(name).or(fallback.get(name)).cloned();
+        // After a colon, an empty value counts as unset.
+        let (value, operator) = match operation.strip_prefix(':') {
+            Some(operator) => (value.filter(|value| !value.is_empty()), operator),
+            None => (value, operation),
+        };
+        match (operator.split_at_checked(1).filter(|_| !name.is_empty()), value) {
+            (Some(("-" | "?", _)), Some(value)) => Ok(value),
+            (Some(("-", word)), None) | (Some(("+", word)), Some(_)) => self.expand(word, fallback),
+            (Some(("+", _)), None) => Ok(String::new()),
+            (Some(("?", "")), None) => bail!("{name} is required: export it, or set it in .env"),
+            (Some(("?", message)), None) => bail!("{name} is required: {message}"),
+            (None, value) if operation.is_empty() && !name.is_empty() => Ok(value.unwrap_or_else(|| {
+                self.missing.borrow_mut().insert(name.to_owned());
+                String::new()
+            })),
+            _ => bail!("invalid `${{...}}`: use ${{NAME}} or ${{NAME:-DEFAULT}}, or write a literal $ as $$"),
+        }
+    }
+}
+
+fn is_name_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || c == '_'
+}
+
+fn split_name(text: &str) -> (&str, &str) {
+    text.split_at(text.find(|c| !is_name_char(c)).unwrap_or(text.len()))
+}
+
+fn split_at_closing_brace(text: &str) -> Option<(&str, &str)> {
+    let mut depth = 1;
+    text.split_once(|c| {
+        depth += i32::from(c == '{') - i32::from(c == '}');
+        depth == 0
+    })
+}
+
+/// Returns the text up to the closing `quote` without its escapes, and the text after it.
+fn unquote(text: &str, quote: char) -> anyhow::Result<(String, &str)> {
+    let (mut value, mut chars) = (String::new(), text.chars());
+    loop {
+        match chars.next().context("the quote is not closed")? {
+            c if c == quote => return Ok((value, chars.as_str())),
+            '\\' => match (chars.next().context("the quote is not closed")?, quote) {
+                ('n', '"') => value.push('\n'),
+                ('r', '"') => value.push('\r'),
+                ('t', '"') => value.push('\t'),
+                ('$', '"') => value += "$$",
+                (c @ ('\\' | '"'), '"') | (c @ '\'', '\'') => value.push(c),
+                (c, _) => value.extend(['\\', c]),
+            },
+            c => value.push(c),
+        }
+    }
+}

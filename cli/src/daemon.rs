@@ -1,0 +1,225 @@
+//! `nova node`: the background process that keeps the local node running, and the commands that control it.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use nix::sys::signal::Signal;
+use nix::sys::socket::{getsockopt, sockopt};
+use nova_agent::admin::{AdminRequest, display};
+
+use crate::home::Home;
+use crate::workload::Workload;
+use crate::{lifecycle, node, output};
+
+/// Interval between checks of the daemons.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between renewals. Short, so that the node recovers quickly after a suspend or a change of network.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(3);
+/// An audit log is rotated at this size, in bytes.
+const MAX_LOG_SIZE: u64 = 64 << 20;
+const MAX_ROTATED_LOGS: usize = 8;
+
+#[derive(clap::Subcommand)]
+pub(crate) enum NodeCommand {
+    /// Start the node; other commands do this when they need it
+    Start,
+    /// Stop all workloads and the node
+    Stop,
+    /// Show the node agent's view of pods and supervisors
+    Status {
+        /// Print the status as JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Run the node in the foreground
+    #[command(hide = true)]
+    Run,
+}
+
+pub(crate) fn run(home: &Home, command: &NodeCommand) -> anyhow::Result<()> {
+    match command {
+        NodeCommand::Start => node::ensure_running(home).map(drop),
+        NodeCommand::Stop => stop(home),
+        NodeCommand::Status { json } => {
+            let status = node::status(home).ok().context("the node is not running: start it with `nova node start`")?;
+            if *json { output::print_json(&status) } else { output::print(&(display::format_status(&status) + "\n")) }
+        }
+        NodeCommand::Run => serve(home),
+    }
+}
+
+fn stop(home: &Home) -> anyhow::Result<()> {
+    // Guests and supervisors outlive a killed agent, and only a new one can find them.
+    let has_processes =
+        fs::read_dir(home.join("run/state/processes")).is_ok_and(|mut entries| entries.next().is_some());
+    if has_processes && node::status(home).is_err() {
+        node::ensure_running(home)?;
+    }
+    let agent = node::status(home).ok().map(|status| status.pid);
+    if agent.is_some() {
+        // As under Docker, workloads with these policies start again with the node.
+        let resumes =
+            |workload: &Workload| matches!(workload.guest.restart.as_deref(), Some("always" | "unless-stopped"));
+        lifecycle::stop_all(home, &Workload::list(home)?.into_iter().filter(|w| !resumes(w)).collect::<Vec<_>>())?;
+    }
+    let _lock = home.lock()?;
+    let terminate = |pid: Option<u32>| {
+        pid.inspect(|pid| node::signal(*pid, Signal::SIGTERM));
+        node::wait_for_exit(pid.as_slice())
+    };
+    terminate(node::daemon_pid(home))?;
+    if let Some(agent) = agent {
+        node::request(home, &AdminRequest::Stop)?;
+        node::wait_for_exit(&[agent])?;
+    }
+    terminate(syscall_supervisor_pid(home))
+}
+
+fn syscall_supervisor_pid(home: &Home) -> Option<u32> {
+    let stream = UnixStream::connect(home.join("node/syscalls/admin.sock")).ok()?;
+    getsockopt(&stream, sockopt::PeerCredentials).ok()?.pid().try_into().ok()
+}
+
+/// A daemon that is restarted whenever it does not respond. It may have been started by a previous `nova node run`.
+struct Service {
+    name: &'static str,
+    command: fn(&Home) -> anyhow::Result<Command>,
+    child: Option<Child>,
+    has_responded: bool,
+}
+
+impl Service {
+    fn new(name: &'static str, command: fn(&Home) -> anyhow::Result<Command>) -> Self {
+        Self { name, command, child: None, has_responded: false }
+    }
+
+    /// Fails if the daemon exited without ever responding, so that the command that is waiting can report why.
+    fn check(&mut self, home: &Home, is_responding: bool) -> anyhow::Result<()> {
+        self.has_responded |= is_responding;
+        match self.child.as_mut().map(Child::try_wait).transpose()? {
+            Some(None) => return Ok(()),
+            Some(Some(exit)) if !self.has_responded => bail!("{} failed to start ({exit})", self.name),
+            _ => self.child = None,
+        }
+        if !is_responding {
+            self.child = Some((self.command)(home)?.spawn().with_context(|| format!("failed to start {}", self.name))?);
+            self.has_responded = false;
+        }
+        Ok(())
+    }
+}
+
+fn serve(home: &Home) -> anyhow::Result<()> {
+    detach();
+    let path = home.join("node/node.pid");
+    let mut pid_file = File::options().create(true).write(true).truncate(false).open(path)?;
+    // Clients briefly take the lock to probe it.
+    if node::poll(Duration::from_millis(100), || Ok(pid_file.try_lock().ok()))?.is_none() {
+        return Ok(());
+    }
+    pid_file.set_len(0)?;
+    pid_file.write_all(std::process::id().to_string().as_bytes())?;
+    node::refresh(home, &home.lock()?)?;
+
+    // On its own thread, because it may wait for the daemons that this one restarts.
+    let maintained = home.clone();
+    thread::spawn(move || maintain_forever(&maintained));
+    let mut agent = Service::new("the node agent", node::agent_command);
+    let mut syscalls = Service::new("the syscall supervisor", node::syscall_supervisor_command);
+    let mut pids = Vec::new();
+    while pid_file.metadata()?.nlink() > 0 {
+        let (status, syscalls_pid) = (node::status(home).ok(), syscall_supervisor_pid(home));
+        agent.check(home, status.is_some())?;
+        // The agent creates the guest root and the endpoints file.
+        if let Some(status) = status {
+            syscalls.check(home, syscalls_pid.is_some())?;
+            let guests = status.pods.iter().flat_map(|pod| &pod.status.pids).map(|(_, pid)| *pid);
+            let supervisors = status.supervisors.iter().map(|supervisor| supervisor.pid);
+            pids = [status.pid].into_iter().chain(syscalls_pid).chain(supervisors).chain(guests).collect();
+        }
+        thread::sleep(if syscalls_pid.is_some() { CHECK_INTERVAL } else { CHECK_INTERVAL / 10 });
+    }
+    // The state directory was deleted, so no command can reach these processes any more.
+    pids.into_iter().for_each(|pid| node::signal(pid, Signal::SIGKILL));
+    Ok(())
+}
+
+/// Leaves the caller's session and closes the descriptors inherited from it, whose readers would wait forever.
+fn detach() {
+    let _ = nix::unistd::setsid();
+    let entries = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+    let inherited: Vec<i32> = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
+    inherited.into_iter().filter(|fd| *fd > 2).for_each(|fd| _ = nix::unistd::close(fd));
+}
+
+fn maintain_forever(home: &Home) {
+    let mut last_logged: Option<Instant> = None;
+    loop {
+        thread::sleep(MAINTENANCE_INTERVAL);
+        let logs = node::instances(home).into_iter().map(|instance| instance.audit_log);
+        let rotated =
+            logs.chain([home.join("node/syscalls/audit.jsonl")]).map(|log| rotate(&log).context("log rotation"));
+        let refreshed = home.lock().and_then(|lock| node::refresh(home, &lock));
+        for error in rotated.chain([refreshed, lifecycle::collect_garbage(home)]).filter_map(Result::err) {
+            if last_logged.is_none_or(|logged| logged.elapsed() > Duration::from_secs(600)) {
+                output::note(&format!("nova: maintenance failed: {error:#}"));
+                last_logged = Some(Instant::now());
+            }
+        }
+    }
+}
+
+/// Rotates a large log to `LOG.1`, then `LOG.2.gz` and so on. The newest stays uncompressed, so that a restarted
+/// supervisor can continue its hash chain.
+fn rotate(log: &Path) -> io::Result<()> {
+    if !fs::metadata(log).is_ok_and(|metadata| metadata.len() >= MAX_LOG_SIZE) {
+        return Ok(());
+    }
+    let rotated = |index| PathBuf::from(format!("{}.{index}{}", log.display(), if index > 1 { ".gz" } else { "" }));
+    if let Ok(mut previous) = File::open(rotated(1)) {
+        let file = tempfile::Builder::new().prefix(".new").tempfile_in(log.parent().unwrap_or(log))?;
+        let mut compressed = GzEncoder::new(file, Compression::fast());
+        io::copy(&mut previous, &mut compressed)?;
+        let compressed = compressed.finish()?;
+        for index in (2..MAX_ROTATED_LOGS).rev().filter(|index| rotated(*index).exists()) {
+            fs::rename(rotated(index), rotated(index + 1))?;
+        }
+        compressed.persist(rotated(2))?;
+    }
+    fs::rename(log, rotated(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+
+    #[test]
+    fn rotation_keeps_order_and_compresses_older_logs() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("audit.jsonl");
+        fs::write(dir.path().join("audit.jsonl.2.gz"), "oldest").unwrap();
+        fs::write(dir.path().join("audit.jsonl.1"), "older").unwrap();
+        fs::write(&log, "current").unwrap();
+        rotate(&log).unwrap();
+        assert!(log.exists(), "a small log was rotated");
+
+        File::options().write(true).open(&log).unwrap().set_len(MAX_LOG_SIZE).unwrap();
+        rotate(&log).unwrap();
+        let open = |suffix| File::open(dir.path().join(format!("audit.jsonl.{suffix}"))).unwrap();
+        assert!(!log.exists());
+        assert_eq!(io::read_to_string(open("1").take(7)).unwrap(), "current");
+        assert_eq!(io::read_to_string(flate2::read::GzDecoder::new(open("2.gz"))).unwrap(), "older");
+        assert_eq!(io::read_to_string(open("3.gz")).unwrap(), "oldest");
+    }
+}

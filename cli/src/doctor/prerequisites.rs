@@ -1,0 +1,240 @@
+//! Checks of the host: programs, the guest kernel, kernel features and resources.
+
+use std::fs::{self, File};
+use std::io::ErrorKind;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use landlock::{ABI, Access, AccessFs, CompatLevel, Compatible, Ruleset, RulesetAttr};
+use nix::unistd::geteuid;
+use nova_agent::guest::Accel;
+
+use super::Scope::{All, Container, Microvm, Optional};
+use super::{Check, Outcome, Scope, problem};
+use crate::home::Home;
+use crate::{host, node};
+
+const INSTALL: &str = "cargo xtask install";
+/// Free space below which a typical image no longer fits, in bytes.
+const MIN_FREE_SPACE: u64 = 2 << 30;
+/// Programs that must be beside the `nova` executable.
+const OWN_PROGRAMS: [&str; 6] =
+    ["nova-agent", "nova-supervisor", "nova-syscall-supervisor", "nova-init", "nova-relay", "nova-shim"];
+
+/// Settings that disable unprivileged user namespaces: the sysctl, its value that does so, and one that does not.
+const USERNS_SYSCTLS: [(&str, &str, &str); 3] = [
+    // Ubuntu 23.10 and later.
+    ("kernel.apparmor_restrict_unprivileged_userns", "1", "0"),
+    ("kernel.unprivileged_userns_clone", "0", "1"),
+    ("user.max_user_namespaces", "0", "10000"),
+];
+
+/// A third-party program.
+struct Program {
+    name: &'static str,
+    /// The argument that prints its version.
+    flag: &'static str,
+    /// The oldest major and minor version that works.
+    min_version: [u32; 2],
+    /// Its Debian package, unless `cargo xtask install` builds it.
+    package: Option<&'static str>,
+    scope: Scope,
+}
+
+const PROGRAMS: [Program; 9] = [
+    Program::packaged("crun", "--version", [1, 8], "crun", All),
+    // For `-tar` and the ownership of the root directory.
+    Program::packaged("mksquashfs", "-version", [4, 5], "squashfs-tools", All),
+    // For `--map-auto`.
+    Program::packaged("unshare", "--version", [2, 38], "util-linux", Optional),
+    Program::packaged(host::QEMU, "--version", [7, 2], "qemu-system-x86", Microvm),
+    Program::packaged("mkfs.ext4", "-V", [0, 0], "e2fsprogs", Microvm),
+    Program::packaged("busybox", "--help", [0, 0], "busybox-static", Microvm),
+    Program::packaged("xz", "--version", [0, 0], "xz-utils", Microvm),
+    Program { name: "vhost-device-vsock", flag: "--version", min_version: [0, 3], package: None, scope: Microvm },
+    // For `--translate-uid`. Only shared directories need it.
+    Program { name: "virtiofsd", flag: "--version", min_version: [1, 13], package: None, scope: Optional },
+];
+
+pub(super) fn check(home: &Home) -> Vec<Check> {
+    let mut checks = vec![Check::new("nova programs", All, own_programs())];
+    checks.extend(PROGRAMS.iter().map(|program| Check::new(program.name, program.scope, program.check())));
+    checks.push(Check::new("guest kernel", Microvm, guest_kernel()));
+    checks.extend(kvm().map(|outcome| Check::new("KVM", Optional, outcome)));
+    let namespaces = Check::new("namespaces", All, namespaces());
+    // Without namespaces, subordinate IDs cannot be tested.
+    let subordinate_ids = (namespaces.ok && !geteuid().is_root()).then(subordinate_ids);
+    checks.push(namespaces);
+    checks.extend(subordinate_ids.map(|outcome| Check::new("subordinate IDs", Container, outcome)));
+    checks.push(Check::new("/dev/net/tun", Container, tun()));
+    checks.push(Check::new("Landlock", Optional, landlock()));
+    checks.push(Check::new("DNS servers", Optional, dns_servers()));
+    checks.push(Check::new("disk space", Optional, disk_space(home.dir())));
+    checks
+}
+
+impl Program {
+    const fn packaged(
+        name: &'static str,
+        flag: &'static str,
+        min_version: [u32; 2],
+        package: &'static str,
+        scope: Scope,
+    ) -> Self {
+        Self { name, flag, min_version, package: Some(package), scope }
+    }
+
+    fn check(&self) -> Outcome {
+        let fix = self.package.map_or(INSTALL.to_owned(), |package| sudo(&format!("apt-get install {package}")));
+        let Some(path) = host::find(self.name) else { return problem("not installed", fix) };
+        let Some(version) = version(&path, self.flag) else {
+            return problem(format!("{} does not run", path.display()), fix);
+        };
+        if version.split('.').map_while(|number| number.parse::<u32>().ok()).lt(self.min_version) {
+            let [major, minor] = self.min_version;
+            return problem(format!("{} has version {version}, older than {major}.{minor}", path.display()), fix);
+        }
+        Ok(version)
+    }
+}
+
+/// Returns the first word in the program's output that looks like a version number.
+fn version(program: &Path, flag: &str) -> Option<String> {
+    let output = Command::new(program).arg(flag).stdin(Stdio::null()).output().ok()?;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let is_version = |word: &&str| word.starts_with(|c: char| c.is_ascii_digit()) && word.contains('.');
+    text.split_whitespace().map(|word| word.trim_start_matches('v')).find(is_version).map(str::to_owned)
+}
+
+fn own_programs() -> Outcome {
+    let dir = host::install_dir().unwrap_or_default();
+    let missing: Vec<_> = OWN_PROGRAMS.into_iter().filter(|program| !dir.join(program).is_file()).collect();
+    if !missing.is_empty() {
+        return problem(format!("{} lacks {}", dir.display(), missing.join(", ")), INSTALL);
+    }
+    Ok(dir.display().to_string())
+}
+
+fn guest_kernel() -> Outcome {
+    let kernel = match host::kernel() {
+        Ok(kernel) => kernel,
+        Err(error) if std::env::var_os(host::KERNEL_VARIABLE).is_some() => {
+            return problem(error.to_string(), format!("unset {}", host::KERNEL_VARIABLE));
+        }
+        Err(_) => return problem("not installed", INSTALL),
+    };
+    match File::open(&kernel.image) {
+        Ok(_) => Ok(kernel.modules.file_name().unwrap_or_default().display().to_string()),
+        Err(error) => problem(format!("cannot read {}: {error}", kernel.image.display()), INSTALL),
+    }
+}
+
+/// Boots the guest kernel as the node agent does. Returns `None` without QEMU or a kernel.
+fn kvm() -> Option<Outcome> {
+    let (qemu, kernel) = host::find(host::QEMU).zip(host::kernel().ok())?;
+    if Accel::Auto.resolve(&qemu, &kernel.image).ok()? == Accel::Kvm {
+        return Some(Ok("boots the guest kernel".to_owned()));
+    }
+    let enable = "enable hardware virtualization, or nested virtualization in a VM".to_owned();
+    let (cause, fix) = match open_device("/dev/kvm") {
+        Err(ErrorKind::PermissionDenied) => {
+            ("is not accessible", "sudo usermod -aG kvm $USER  # then log in again".into())
+        }
+        Err(_) => ("is not available", enable),
+        Ok(()) => ("opens, but does not boot the guest kernel", enable),
+    };
+    Some(problem(format!("/dev/kvm {cause}, so microVMs are emulated, which is slow and not a security boundary"), fix))
+}
+
+fn namespaces() -> Outcome {
+    let flags = ["--mount", "--net", "--pid", "--fork", "true"];
+    let create = || anyhow::Ok(host::succeeds(host::as_root(host::require("unshare")?)?.args(flags)));
+    if create().unwrap_or(false) {
+        return Ok(if geteuid().is_root() { "as root" } else { "rootless" }.to_owned());
+    }
+    let value =
+        |name: &str| fs::read_to_string(Path::new("/proc/sys").join(name.replace('.', "/"))).unwrap_or_default();
+    match USERNS_SYSCTLS.iter().find(|(name, off, _)| !geteuid().is_root() && value(name).trim() == *off) {
+        Some((name, _, on)) => problem(
+            "user namespaces are restricted. Run nova as root, or allow them for all users (to keep the setting, add \
+             it to /etc/sysctl.d)",
+            sudo(&format!("sysctl {name}={on}")),
+        ),
+        None => {
+            problem("failed to create namespaces with unshare", "run nova on the host or in a privileged container")
+        }
+    }
+}
+
+fn subordinate_ids() -> Outcome {
+    if host::has_subordinate_ids() {
+        return Ok("mapped by newuidmap".to_owned());
+    }
+    if host::find("newuidmap").is_none() {
+        return problem("newuidmap is not installed", sudo("apt-get install uidmap"));
+    }
+    let taken = ["/etc/subuid", "/etc/subgid"].map(|path| fs::read_to_string(path).unwrap_or_default()).join("\n");
+    let first = first_free_id(&taken);
+    let range = format!("{first}-{}", first + 65_535);
+    problem("this user has none in /etc/subuid and /etc/subgid", sudo(&format!("usermod -v {range} -w {range} $USER")))
+}
+
+/// Returns the first ID above all ranges in subuid(5) format. An overlap would share files between two users.
+fn first_free_id(ranges: &str) -> u64 {
+    let end = |line: &str| line.split(':').skip(1).map(|number| number.parse::<u32>().ok().map(u64::from)).sum();
+    ranges.lines().filter_map::<u64, _>(end).fold(100_000, u64::max)
+}
+
+fn tun() -> Outcome {
+    match open_device("/dev/net/tun") {
+        Ok(()) => Ok("accessible".to_owned()),
+        Err(ErrorKind::PermissionDenied) => problem("permission denied", sudo("chmod 666 /dev/net/tun")),
+        Err(_) => problem("not available", sudo("modprobe tun")),
+    }
+}
+
+fn landlock() -> Outcome {
+    match Ruleset::default().set_compatibility(CompatLevel::HardRequirement).handle_access(AccessFs::from_all(ABI::V1))
+    {
+        Ok(_) => Ok("confines the supervisors".to_owned()),
+        Err(_) => problem(
+            "not available, so the supervisors' file access is not confined",
+            "boot Linux 5.13 or later with landlock in the lsm= list",
+        ),
+    }
+}
+
+fn dns_servers() -> Outcome {
+    let servers = node::dns_servers(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
+    if servers.is_empty() {
+        return problem("only the names in /etc/hosts resolve", "add a nameserver line to /etc/resolv.conf");
+    }
+    Ok(servers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
+}
+
+fn disk_space(dir: &Path) -> Outcome {
+    let free = rustix::fs::statvfs(dir).map_or(0, |stats| stats.f_bavail.saturating_mul(stats.f_frsize));
+    if free < MIN_FREE_SPACE {
+        return problem(format!("{} MiB free in {}", free >> 20, dir.display()), "nova images; nova rmi IMAGE");
+    }
+    Ok(format!("{} GiB free in {}", free >> 30, dir.display()))
+}
+
+fn open_device(path: &str) -> Result<(), ErrorKind> {
+    File::options().read(true).write(true).open(path).map(drop).map_err(|error| error.kind())
+}
+
+fn sudo(command: &str) -> String {
+    if geteuid().is_root() { command.to_owned() } else { format!("sudo {command}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proposes_unused_subordinate_ids() {
+        assert_eq!(first_free_id(""), 100_000);
+        assert_eq!(first_free_id("b:165536:65536\n# comment\na:100000:65536\n"), 231_072);
+    }
+}

@@ -1,0 +1,260 @@
+//! The syntax of `--allow`: `[METHOD[,METHOD] ][SCHEME://]DESTINATION[:PORT][/PATH][ OPTION]...`.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use anyhow::{Context, bail, ensure};
+use ipnet::IpNet;
+use nova_engine::path::Ambiguity;
+use nova_model::host::{Host, parse_port};
+use serde::{Deserialize, Serialize};
+
+/// The option that allows requests to upgrade to a WebSocket.
+pub(crate) const WEBSOCKET: &str = "websocket";
+/// The option that accepts a ClientHello without a server name.
+pub(crate) const SNI_OPTIONAL: &str = "sni_optional";
+/// The options under which an `http` block accepts any request that stock clients send.
+pub(crate) const ANY_REQUEST: [&str; 4] = ["empty_segments", "encoded_percent", "encoded_slash", WEBSOCKET];
+const ADDRESSES: &str = "addresses=";
+const WORKLOAD_SUFFIX: &str = ".local.nova";
+pub(crate) const HTTP_PORT: u16 = 80;
+pub(crate) const HTTPS_PORT: u16 = 443;
+
+/// Permission for a workload to reach a destination. Records store it in the syntax of the flag.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub(crate) struct Grant {
+    pub(crate) scheme: Scheme,
+    pub(crate) to: Destination,
+    /// `None` stands for all exposed ports of a workload, or for ports 443 and 80 of a host.
+    pub(crate) port: Option<u16>,
+    /// Empty for all methods.
+    pub(crate) methods: BTreeSet<String>,
+    /// A pattern in the rule language.
+    pub(crate) path: Option<String>,
+    /// [`WEBSOCKET`], [`SNI_OPTIONAL`] and the rule language's options for ambiguous paths.
+    pub(crate) options: BTreeSet<&'static str>,
+    /// Private ranges that the host may resolve to.
+    pub(crate) addresses: BTreeSet<IpNet>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scheme {
+    Tcp,
+    Udp,
+    Icmp,
+    Http,
+    Https,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Destination {
+    Workload(String),
+    /// A canonical DNS name, which may start with `*.`.
+    Host(String),
+    Range(IpNet),
+}
+
+impl Grant {
+    pub(crate) fn new(scheme: Scheme, to: Destination, port: Option<u16>) -> Self {
+        let (methods, options, addresses) = Default::default();
+        Self { scheme, to, port, methods, path: None, options, addresses }
+    }
+
+    /// Returns whether the supervisor decides each request, instead of copying the connection's bytes.
+    pub(crate) fn is_inspected(&self) -> bool {
+        // Plain HTTP has no SNI. Without inspection, the Host header could select any other site at that address.
+        let is_plain_site = self.scheme == Scheme::Http && matches!(self.to, Destination::Host(_));
+        let has_request_option = self.options.iter().any(|option| *option != SNI_OPTIONAL);
+        is_plain_site || has_request_option || !self.methods.is_empty() || self.path.is_some()
+    }
+
+    pub(crate) fn intercepts(&self) -> bool {
+        self.scheme == Scheme::Https && self.is_inspected()
+    }
+
+    /// Returns whether this grant's name or wildcard includes all of `other`'s, on the same port and transport.
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        let is_same_transport = (self.scheme == Scheme::Udp) == (other.scheme == Scheme::Udp);
+        let Destination::Host(name) = &other.to else { return false };
+        is_same_transport && self.port == other.port && self.to.includes(name)
+    }
+
+    fn read_option(&mut self, word: &str) -> anyhow::Result<()> {
+        if let Some(list) = word.strip_prefix(ADDRESSES) {
+            for text in list.split(',') {
+                self.addresses.insert(parse_range(text).with_context(|| format!("{text:?} is not an IP range"))?);
+            }
+            return Ok(());
+        }
+        let known = [[WEBSOCKET, SNI_OPTIONAL].as_slice(), &Ambiguity::ALL.map(Ambiguity::option)].concat();
+        let option = known.iter().find(|option| **option == word);
+        let unknown = || format!("unknown option {word:?}; the options are {ADDRESSES}CIDR, {}", known.join(", "));
+        self.options.insert(option.with_context(unknown)?);
+        Ok(())
+    }
+
+    /// Rejects the combinations that have no rule. The compiler checks the rest.
+    fn check(&self) -> anyhow::Result<()> {
+        let is_http = matches!(self.scheme, Scheme::Http | Scheme::Https);
+        let is_host = matches!(self.to, Destination::Host(_));
+        ensure!(is_http || !self.is_inspected(), "methods, paths and request options need http:// or https://");
+        ensure!(is_host || self.addresses.is_empty(), "addresses apply only to a host name");
+        ensure!(
+            !self.options.contains(SNI_OPTIONAL) || is_host && self.scheme != Scheme::Udp && !self.is_inspected(),
+            "{SNI_OPTIONAL} applies only to TCP connections to a host name, without a method or path"
+        );
+        match (&self.to, self.scheme, self.port) {
+            (Destination::Range(IpNet::V4(_)), Scheme::Icmp, None) => Ok(()),
+            (_, Scheme::Icmp, _) => bail!("icmp:// takes an IPv4 address or range, without a port"),
+            (Destination::Workload(_), Scheme::Https, _) => bail!("call workloads with http://; nova adds mutual TLS"),
+            (Destination::Workload(_), Scheme::Udp, _) => bail!("UDP between workloads is not supported"),
+            (Destination::Range(_), _, None) | (_, Scheme::Udp, None) => bail!("the port is missing"),
+            (Destination::Range(_), ..) if self.intercepts() => bail!("inspecting HTTPS needs a host name"),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Destination {
+    /// Classifies a literal host. A name with a single label is a workload.
+    pub(crate) fn from_host(host: &Host) -> anyhow::Result<Self> {
+        ensure!(!host.is_special_name(), "{host} names this machine or a metadata service, which cannot be granted");
+        let name = host.as_str().strip_suffix(WORKLOAD_SUFFIX).unwrap_or(host.as_str());
+        Ok(match host.address() {
+            Some(address) => Self::Range(address.into()),
+            None if name.contains('.') => Self::Host(host.to_string()),
+            None => Self::Workload(nova_model::parse_workload_id(name)?.to_string()),
+        })
+    }
+
+    /// Returns whether this name or wildcard matches `name`, which may be a narrower wildcard.
+    pub(crate) fn includes(&self, name: &str) -> bool {
+        let Self::Host(own) = self else { return false };
+        own == name || own.strip_prefix('*').is_some_and(|suffix| name.ends_with(suffix))
+    }
+}
+
+impl FromStr for Destination {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> anyhow::Result<Self> {
+        if let Some(range) = parse_range(text) {
+            return Ok(Self::Range(range));
+        }
+        ensure!(!text.contains('/'), "{text:?} is not an IP range, and a path needs http:// or https://");
+        match text.strip_prefix("*.") {
+            Some(domain) => Ok(Self::Host(format!("*.{}", Host::parse(domain)?))),
+            None => Self::from_host(&Host::parse(text)?),
+        }
+    }
+}
+
+impl FromStr for Grant {
+    type Err = anyhow::Error;
+
+    fn from_str(text: &str) -> anyhow::Result<Self> {
+        let words: Vec<&str> = text.split_whitespace().collect();
+        let (methods, target, options) = match words.as_slice() {
+            [methods, target, options @ ..] if target.contains("://") => (Some(*methods), *target, options),
+            [method, _, ..] if method.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b',') => {
+                bail!("a method needs a URL that starts with http:// or https://")
+            }
+            [target, options @ ..] => (None, *target, options),
+            [] => bail!("the destination is missing"),
+        };
+        let mut grant = parse_target(target)?;
+        grant.methods = methods.iter().flat_map(|list| list.split(',')).map(str::to_ascii_uppercase).collect();
+        options.iter().try_for_each(|word| grant.read_option(word))?;
+        grant.check().map(|()| grant)
+    }
+}
+
+fn parse_target(target: &str) -> anyhow::Result<Grant> {
+    let (name, rest) = target.split_once("://").unwrap_or(("tcp", target));
+    let (scheme, default_port) = match name {
+        "tcp" => (Scheme::Tcp, None),
+        "udp" => (Scheme::Udp, None),
+        "icmp" => (Scheme::Icmp, None),
+        "http" | "ws" => (Scheme::Http, Some(HTTP_PORT)),
+        "https" | "wss" => (Scheme::Https, Some(HTTPS_PORT)),
+        _ => bail!("unknown scheme {name:?}; write HOST:PORT for any protocol over TCP"),
+    };
+    let (authority, path) = rest.split_at(default_port.and(rest.find('/')).unwrap_or(rest.len()));
+    ensure!(!path.contains(['?', '#']), "rules do not match a query or fragment, so remove it");
+    let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
+        Some((host, port)) => (host, Some(parse_port(port)?)),
+        None => (authority, default_port),
+    };
+    let bracketed = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    ensure!(bracketed.is_some() || !host.contains(':'), "an IPv6 address needs brackets");
+    let mut grant = Grant::new(scheme, bracketed.unwrap_or(host).parse()?, port);
+    ensure!(port.is_some() || name != "tcp" || target == rest, "the port is missing");
+    grant.path = Some(path.to_owned()).filter(|path| !path.is_empty());
+    if Ambiguity::EscapedSlash.is_in(path) {
+        grant.options.insert(Ambiguity::EscapedSlash.option());
+    }
+    if name.starts_with("ws") {
+        grant.options.insert(WEBSOCKET);
+    }
+    Ok(grant)
+}
+
+fn parse_range(text: &str) -> Option<IpNet> {
+    text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
+}
+
+impl fmt::Display for Destination {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Workload(name) | Self::Host(name) => f.write_str(name),
+            Self::Range(range) => {
+                let is_address = range.prefix_len() == range.max_prefix_len();
+                let text = if is_address { range.addr().to_string() } else { range.to_string() };
+                if range.addr().is_ipv6() { write!(f, "[{text}]") } else { f.write_str(&text) }
+            }
+        }
+    }
+}
+
+impl fmt::Display for Grant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.methods.is_empty() {
+            write!(f, "{} ", join(&self.methods, ","))?;
+        }
+        let (prefix, default_port) = match self.scheme {
+            Scheme::Tcp => ("", None),
+            Scheme::Udp => ("udp://", None),
+            Scheme::Icmp => ("icmp://", None),
+            Scheme::Http => ("http://", Some(HTTP_PORT)),
+            Scheme::Https => ("https://", Some(HTTPS_PORT)),
+        };
+        write!(f, "{prefix}{}", self.to)?;
+        if let Some(port) = self.port.filter(|_| self.port != default_port) {
+            write!(f, ":{port}")?;
+        }
+        f.write_str(self.path.as_deref().unwrap_or_default())?;
+        self.options.iter().try_for_each(|option| write!(f, " {option}"))?;
+        if self.addresses.is_empty() { Ok(()) } else { write!(f, " {ADDRESSES}{}", join(&self.addresses, ",")) }
+    }
+}
+
+pub(crate) fn join(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(separator)
+}
+
+impl TryFrom<String> for Grant {
+    type Error = anyhow::Error;
+
+    fn try_from(text: String) -> anyhow::Result<Self> {
+        text.parse()
+    }
+}
+
+impl From<Grant> for String {
+    fn from(grant: Grant) -> Self {
+        grant.to_string()
+    }
+}

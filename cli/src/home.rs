@@ -1,0 +1,113 @@
+//! The directory that holds all of nova's state.
+//!
+//! | Path | Contents |
+//! |---|---|
+//! | `images/`, `volumes/`, `containers/` | The node agent's state directory |
+//! | `workloads/` | One [record](crate::workload) per workload |
+//! | `profiles/` | Approved syscall profiles, by image |
+//! | `node/` | Keys, secrets, configuration, the bundle and the daemons' logs |
+//! | `run/`, `guests/` | The node agent's run directory and guest root |
+
+use std::fs::{self, DirBuilder, File, Permissions};
+use std::io::Write;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, ensure};
+use nix::unistd::geteuid;
+use nova_images::store::ImageStore;
+
+/// Overrides the location.
+pub(crate) const VARIABLE: &str = "NOVA_HOME";
+/// Leaves room for the longest socket path below it within the 107 bytes of `sun_path`.
+const MAX_PATH_LEN: usize = 60;
+
+/// The state directory.
+#[derive(Debug, Clone)]
+pub(crate) struct Home(PathBuf);
+
+impl Home {
+    /// Opens the directory, creating it on first use.
+    pub(crate) fn open() -> anyhow::Result<Self> {
+        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let dir = variable(VARIABLE)
+            .or_else(|| geteuid().is_root().then(|| "/var/lib/nova".into()))
+            .or_else(|| variable("XDG_DATA_HOME").map(|dir| dir.join("nova")))
+            .or_else(|| variable("HOME").map(|dir| dir.join(".local/share/nova")))
+            .context("no state directory: set NOVA_HOME")?;
+        Self::at(&dir)
+    }
+
+    pub(crate) fn at(dir: &Path) -> anyhow::Result<Self> {
+        let context = || format!("failed to create {}; set NOVA_HOME to a directory that you own", dir.display());
+        // Under root, VMMs run as other users and must traverse it.
+        let mode = if geteuid().is_root() { 0o711 } else { 0o700 };
+        DirBuilder::new().recursive(true).mode(mode).create(dir).with_context(context)?;
+        let dir = dir.canonicalize().with_context(context)?;
+        let metadata = fs::metadata(&dir)?;
+        ensure!(
+            metadata.uid() == geteuid().as_raw() && metadata.mode() & 0o022 == 0,
+            "{} can be modified by other users: run `chmod go-w` on it, or set NOVA_HOME to a directory that you own",
+            dir.display()
+        );
+        ensure!(
+            dir.to_str().is_some_and(|path| path.len() <= MAX_PATH_LEN && !path.contains([',', '{'])),
+            "{} cannot hold sockets: set NOVA_HOME to a path of at most {MAX_PATH_LEN} bytes, without `,` or `{{`",
+            dir.display()
+        );
+        for private in ["workloads", "profiles", "node"] {
+            create_private_dir(&dir.join(private))?;
+        }
+        Ok(Self(dir))
+    }
+
+    pub(crate) fn dir(&self) -> &Path {
+        &self.0
+    }
+
+    pub(crate) fn join(&self, path: impl AsRef<Path>) -> PathBuf {
+        self.0.join(path)
+    }
+
+    pub(crate) fn images(&self) -> ImageStore {
+        ImageStore::new(&self.join("images"))
+    }
+
+    /// Returns the directory of a pod's writable layer, log, status and console socket.
+    pub(crate) fn container_dir(&self, pod_uid: &str) -> PathBuf {
+        self.join("containers").join(pod_uid)
+    }
+
+    /// Waits for exclusive access to the workload records and the files derived from them.
+    pub(crate) fn lock(&self) -> anyhow::Result<StateLock> {
+        let path = self.join("node/state.lock");
+        let file = File::create(&path).and_then(|file| file.lock().map(|()| file));
+        Ok(StateLock { _file: file.with_context(|| format!("failed to lock {}", path.display()))? })
+    }
+}
+
+/// Proof of [`Home::lock`]. The lock is not reentrant.
+#[derive(Debug)]
+pub(crate) struct StateLock {
+    _file: File,
+}
+
+pub(crate) fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.with_context(|| format!("failed to create {}", dir.display()))
+}
+
+/// Atomically and durably replaces `path` with a file of mode 0600. Returns whether the contents changed.
+pub(crate) fn write_private(path: &Path, contents: &[u8]) -> anyhow::Result<bool> {
+    if fs::read(path).is_ok_and(|current| current == contents) {
+        return Ok(false);
+    }
+    let write = || -> std::io::Result<()> {
+        let mut file = tempfile::Builder::new().prefix(".new").tempfile_in(path.parent().unwrap_or(path))?;
+        file.as_file().set_permissions(Permissions::from_mode(0o600))?;
+        file.write_all(contents)?;
+        file.as_file().sync_data()?;
+        file.persist(path).map(drop).map_err(|error| error.error)
+    };
+    write().map(|()| true).with_context(|| format!("failed to write {}", path.display()))
+}

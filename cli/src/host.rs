@@ -1,0 +1,124 @@
+//! Locates the programs and the guest kernel that the local node needs.
+//!
+//! `cargo xtask install` puts everything that the distribution lacks beside the `nova` executable:
+//!
+//! ```text
+//! PREFIX/bin/nova -> PREFIX/lib/nova/{nova,nova-agent,...,virtiofsd,vhost-device-vsock}
+//!                    PREFIX/lib/nova/kernel/{boot/vmlinuz-VERSION,lib/modules/VERSION}
+//! ```
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::{env, fs};
+
+use anyhow::{Context, ensure};
+use nix::unistd::geteuid;
+
+/// Overrides the guest kernel. Its modules must be in `../lib/modules/VERSION`.
+pub(crate) const KERNEL_VARIABLE: &str = "NOVA_KERNEL";
+/// Searched after `PATH`, which lacks them for ordinary users on Debian.
+const SYSTEM_DIRS: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+pub(crate) const QEMU: &str = "qemu-system-x86_64";
+
+/// A guest kernel.
+#[derive(Debug, Clone)]
+pub(crate) struct Kernel {
+    pub(crate) image: PathBuf,
+    pub(crate) modules: PathBuf,
+}
+
+/// What microVMs need beyond the prerequisites of containers.
+#[derive(Debug, Clone)]
+pub(crate) struct MicrovmTools {
+    pub(crate) qemu: PathBuf,
+    pub(crate) vhost_device_vsock: PathBuf,
+    pub(crate) kernel: Kernel,
+}
+
+impl MicrovmTools {
+    pub(crate) fn find() -> anyhow::Result<Self> {
+        Ok(Self { qemu: require(QEMU)?, vhost_device_vsock: require("vhost-device-vsock")?, kernel: kernel()? })
+    }
+}
+
+/// Returns the directory of the running executable.
+pub(crate) fn install_dir() -> anyhow::Result<PathBuf> {
+    let exe = env::current_exe().context("failed to locate the nova executable")?;
+    Ok(exe.parent().unwrap_or(Path::new("/")).to_owned())
+}
+
+/// Returns the directories in which programs are searched. Relative entries of `PATH` are left out, because the
+/// working directory may be shared with a guest.
+pub(crate) fn search_path() -> Vec<PathBuf> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    let dirs = install_dir().into_iter().chain(env::split_paths(&path)).chain(SYSTEM_DIRS.map(PathBuf::from));
+    dirs.filter(|dir| dir.is_absolute()).collect()
+}
+
+pub(crate) fn find(program: &str) -> Option<PathBuf> {
+    search_path().into_iter().map(|dir| dir.join(program)).find(|path| path.is_file())
+}
+
+pub(crate) fn require(program: &str) -> anyhow::Result<PathBuf> {
+    find(program).with_context(|| format!("{program} is not installed: run `nova doctor` for instructions"))
+}
+
+/// Returns the kernel named by `NOVA_KERNEL`, the installed one, or the newest cloud kernel in `/boot`.
+pub(crate) fn kernel() -> anyhow::Result<Kernel> {
+    let image = match env::var_os(KERNEL_VARIABLE).filter(|path| !path.is_empty()) {
+        Some(path) => std::path::absolute(path)?,
+        None => newest_kernel(&install_dir()?.join("kernel/boot"))
+            .or_else(|| newest_kernel(Path::new("/boot")))
+            .context("no guest kernel is installed: run `nova doctor` for instructions")?,
+    };
+    let version = image.file_name().and_then(OsStr::to_str).and_then(|name| name.strip_prefix("vmlinuz-"));
+    let modules = image.ancestors().nth(2).zip(version).map(|(root, version)| root.join("lib/modules").join(version));
+    let modules = modules.filter(|modules| modules.is_dir() && image.is_file()).with_context(|| {
+        format!(
+            "{} is not a kernel with modules: set {KERNEL_VARIABLE} to DIR/boot/vmlinuz-VERSION, where \
+             DIR/lib/modules/VERSION exists",
+            image.display()
+        )
+    })?;
+    Ok(Kernel { image, modules })
+}
+
+fn newest_kernel(dir: &Path) -> Option<PathBuf> {
+    let names = fs::read_dir(dir).ok()?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    let version = |name: &String| -> Vec<u32> {
+        name.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).collect()
+    };
+    let newest = names.filter(|name| name.starts_with("vmlinuz-") && name.contains("-cloud-")).max_by_key(version)?;
+    Some(dir.join(newest))
+}
+
+/// Returns a command that runs `program` as root: the real one, or that of a new user namespace. The namespace
+/// includes the user's subordinate IDs if there are any.
+pub(crate) fn as_root(program: impl AsRef<OsStr>) -> anyhow::Result<Command> {
+    if geteuid().is_root() {
+        return Ok(Command::new(program));
+    }
+    let mut command = unshare(has_subordinate_ids())?;
+    ensure!(
+        succeeds(unshare(false)?.arg("true")),
+        "failed to create a user namespace: run `nova doctor` for instructions"
+    );
+    command.arg(program);
+    Ok(command)
+}
+
+/// Returns whether a user namespace can map IDs other than the user's own.
+pub(crate) fn has_subordinate_ids() -> bool {
+    geteuid().is_root() || unshare(true).is_ok_and(|mut command| succeeds(command.arg("true")))
+}
+
+fn unshare(with_subordinate_ids: bool) -> anyhow::Result<Command> {
+    let mut command = Command::new(require("unshare")?);
+    command.args(["--user", "--map-root-user"]).args(with_subordinate_ids.then_some("--map-auto")).arg("--");
+    Ok(command)
+}
+
+pub(crate) fn succeeds(command: &mut Command) -> bool {
+    command.stdin(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
+}

@@ -1,0 +1,255 @@
+//! Verifies an image's blobs and adds the image to the store.
+//!
+//! The store is keyed by the digest of the configuration, which lists the digests of the uncompressed layers (diff
+//! IDs). Checking both ensures that no source can store other contents under the ID of a trusted image.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use anyhow::{Context, bail, ensure};
+use nova_images::flatten::Tree;
+use nova_images::store::{ImageStore, Staging};
+use nova_proto::ids::ImageDigest;
+use oci_spec::image::{Arch, Descriptor, Os};
+use serde::Deserialize;
+use sha2::{Digest, Sha256};
+
+use super::progress::Progress;
+
+/// The limit of containerd and of the reference registry for manifests, doubled for long build histories.
+const MAX_DOCUMENT_BYTES: u64 = 8 << 20;
+/// Docker stops at 127. Each layer needs a descriptor.
+const MAX_LAYERS: usize = 256;
+const MAX_INDEX_DEPTH: usize = 4;
+/// Docker's default.
+const MAX_CONCURRENT_DOWNLOADS: usize = 3;
+const BUFFER_BYTES: usize = 1 << 16;
+
+/// A registry, directory or archive.
+pub(super) trait Source: Sync {
+    /// Opens a blob, without verifying it.
+    fn open(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>>;
+
+    /// Like [`Self::open`], for a manifest or an index.
+    fn open_manifest(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>> {
+        self.open(blob)
+    }
+}
+
+/// A reference to a blob.
+pub(super) struct Blob {
+    /// Its location in a directory or archive.
+    pub(super) path: String,
+    /// Unknown for the layers of `docker save`.
+    pub(super) digest: Option<ImageDigest>,
+    pub(super) size: u64,
+}
+
+/// The blobs of an image for one platform.
+pub(super) struct Manifest {
+    pub(super) id: ImageDigest,
+    pub(super) config: Blob,
+    pub(super) layers: Vec<Blob>,
+}
+
+/// An index or a manifest, in OCI's or Docker's format.
+#[derive(Deserialize)]
+pub(super) struct Document {
+    pub(super) manifests: Option<Vec<Descriptor>>,
+    config: Option<Descriptor>,
+    layers: Option<Vec<Descriptor>>,
+}
+
+/// The parts of an image configuration that describe its root file system.
+#[derive(Deserialize)]
+struct Contents {
+    architecture: Arch,
+    os: Os,
+    rootfs: RootFs,
+}
+
+#[derive(Deserialize)]
+struct RootFs {
+    diff_ids: Option<Vec<ImageDigest>>,
+}
+
+impl Blob {
+    fn new(descriptor: &Descriptor) -> anyhow::Result<Self> {
+        let digest = ImageDigest::new(descriptor.digest().to_string())?;
+        let path = format!("blobs/{}", digest.as_str().replace(':', "/"));
+        Ok(Self { path, digest: Some(digest), size: descriptor.size() })
+    }
+
+    /// Reads and verifies a JSON document.
+    fn read(&self, reader: impl Read) -> anyhow::Result<Vec<u8>> {
+        let bytes = read_document(reader)?;
+        self.verify(&sha256(&bytes)).map(|()| bytes)
+    }
+
+    fn verify(&self, actual: &ImageDigest) -> anyhow::Result<()> {
+        match &self.digest {
+            Some(digest) if digest != actual => bail!("a blob does not match its digest {digest}"),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Document {
+    pub(super) fn parse(json: &[u8]) -> anyhow::Result<Self> {
+        serde_json::from_slice(json).context("invalid manifest")
+    }
+
+    /// Follows indexes to the manifest for this host.
+    pub(super) fn resolve(mut self, source: &dyn Source) -> anyhow::Result<Manifest> {
+        for _ in 0..MAX_INDEX_DEPTH {
+            if let Some(config) = &self.config {
+                let config = Blob::new(config)?;
+                let layers = self.layers.iter().flatten().map(Blob::new).collect::<anyhow::Result<_>>()?;
+                return Ok(Manifest { id: config.digest.clone().context("no image ID")?, config, layers });
+            }
+            let manifests =
+                self.manifests.context("unsupported manifest format; push the image with a current tool")?;
+            let blob = Blob::new(select_platform(&manifests)?)?;
+            self = Self::parse(&blob.read(source.open_manifest(&blob)?)?)?;
+        }
+        bail!("the image's indexes are nested too deeply")
+    }
+}
+
+/// Selects the entry for this host. The lowest variant runs on every CPU; an entry without a platform is a last resort.
+fn select_platform(manifests: &[Descriptor]) -> anyhow::Result<&Descriptor> {
+    let platforms = || manifests.iter().filter_map(|entry| Some((entry, entry.platform().as_ref()?)));
+    let native = platforms().filter(|(_, platform)| is_native(platform.os(), platform.architecture()));
+    let best = native.min_by_key(|(_, platform)| platform.variant()).map(|(entry, _)| entry);
+    best.or_else(|| manifests.iter().find(|entry| entry.platform().is_none())).ok_or_else(|| {
+        let names = platforms().map(|(_, platform)| format!("{}/{}", platform.os(), platform.architecture()));
+        // Attestations have this platform.
+        wrong_platform(&names.filter(|name| name != "unknown/unknown").collect::<Vec<_>>().join(", "))
+    })
+}
+
+fn is_native(os: &Os, architecture: &Arch) -> bool {
+    *os == Os::Linux && *architecture == Arch::default()
+}
+
+fn wrong_platform(platforms: &str) -> anyhow::Error {
+    let host = format!("linux/{}", Arch::default());
+    anyhow::anyhow!("the image is for {platforms}, but this host is {host}; build it with `--platform {host}`")
+}
+
+/// Adds the image to the store, unless it is already there.
+pub(super) fn import(store: &ImageStore, source: &dyn Source, manifest: &Manifest, name: &str) -> anyhow::Result<()> {
+    if store.find(manifest.id.as_str())?.is_some() {
+        return Ok(());
+    }
+    let config = manifest.config.read(source.open(&manifest.config)?)?;
+    let Contents { architecture, os, rootfs } = serde_json::from_slice(&config).context("not a container image")?;
+    if !is_native(&os, &architecture) {
+        return Err(wrong_platform(&format!("{os}/{architecture}")));
+    }
+    let diff_ids = rootfs.diff_ids.unwrap_or_default();
+    ensure!(diff_ids.len() == manifest.layers.len(), "the manifest and the configuration list different layers");
+    ensure!(diff_ids.len() <= MAX_LAYERS, "the image has more than {MAX_LAYERS} layers");
+
+    let staging = store.stage()?;
+    let progress = Progress::start(name, manifest.layers.iter().map(|layer| layer.size).collect());
+    let layers = in_parallel(diff_ids.len(), |index| {
+        let blob = &manifest.layers[index];
+        let fetch = || fetch_layer(progress.track(source.open(blob)?), blob, &diff_ids[index], &staging);
+        fetch().with_context(|| format!("layer {}", index + 1)).inspect(|_| progress.finish_layer(index))
+    })?;
+    progress.start_conversion();
+    let mut tree = Tree::new();
+    for (index, layer) in layers.into_iter().enumerate() {
+        tree.apply(layer).with_context(|| format!("layer {} is invalid", index + 1))?;
+    }
+    Ok(store.add(&staging, &manifest.id, &config, tree)?)
+}
+
+/// Decompresses a layer into an unnamed file, and verifies it before and after.
+fn fetch_layer(reader: impl Read, blob: &Blob, diff_id: &ImageDigest, staging: &Staging) -> anyhow::Result<File> {
+    let file = tempfile::tempfile_in(staging.path())?;
+    let mut compressed = Hashed::new(reader.take(blob.size));
+    let mut output = BufWriter::with_capacity(BUFFER_BYTES, &file);
+    let unpacked = decompress(&mut compressed).and_then(|tar| {
+        let mut tar = Hashed::new(tar);
+        io::copy(&mut tar, &mut output).and_then(|_| output.flush()).map(|()| tar.digest())
+    });
+    drop(output);
+    let unpacked = match unpacked {
+        Err(error) if error.raw_os_error().is_some() || error.kind() == io::ErrorKind::ConnectionAborted => {
+            return Err(error.into());
+        }
+        unpacked => unpacked,
+    };
+    // A wrong digest explains a decompression error, so it is reported first.
+    io::copy(&mut compressed, &mut io::sink())?;
+    blob.verify(&compressed.digest())?;
+    ensure!(unpacked? == *diff_id, "its contents do not match the diff ID {diff_id}");
+    Ok(file)
+}
+
+/// Detects gzip and zstd by their magic numbers, since media types are often wrong. Other data is passed through.
+pub(super) fn decompress<'a>(mut reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    let mut magic = Vec::new();
+    reader.by_ref().take(4).read_to_end(&mut magic)?;
+    let reader: Box<dyn BufRead> =
+        Box::new(BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(magic.clone()).chain(reader)));
+    Ok(match magic[..] {
+        // eStargz layers have many members.
+        [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(reader)),
+        [0x28, 0xb5, 0x2f, 0xfd] => Box::new(zstd::Decoder::with_buffer(reader)?),
+        _ => reader,
+    })
+}
+
+/// Reads a manifest, index or configuration.
+pub(super) fn read_document(reader: impl Read) -> anyhow::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    reader.take(MAX_DOCUMENT_BYTES + 1).read_to_end(&mut bytes)?;
+    ensure!(bytes.len() as u64 <= MAX_DOCUMENT_BYTES, "a manifest or configuration exceeds {MAX_DOCUMENT_BYTES} bytes");
+    Ok(bytes)
+}
+
+pub(super) fn sha256(bytes: &[u8]) -> ImageDigest {
+    Hashed { inner: (), hasher: Sha256::new_with_prefix(bytes) }.digest()
+}
+
+/// Runs `job` for each index on a few threads. No job starts after one has failed.
+fn in_parallel<T: Send>(count: usize, job: impl Fn(usize) -> anyhow::Result<T> + Sync) -> anyhow::Result<Vec<T>> {
+    let (next, (sender, receiver)) = (AtomicUsize::new(0), std::sync::mpsc::channel());
+    let work = || {
+        while let Some(index) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|index| *index < count) {
+            let _ = sender.send((index, job(index).inspect_err(|_| next.store(count, Ordering::Relaxed))));
+        }
+    };
+    std::thread::scope(|scope| (0..MAX_CONCURRENT_DOWNLOADS).for_each(|_| _ = scope.spawn(work)));
+    let mut results: Vec<_> = receiver.try_iter().collect();
+    results.sort_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, result)| result).collect()
+}
+
+/// A reader that hashes what it returns.
+struct Hashed<R> {
+    inner: R,
+    hasher: Sha256,
+}
+
+impl<R> Hashed<R> {
+    fn new(inner: R) -> Self {
+        Self { inner, hasher: Sha256::new() }
+    }
+
+    fn digest(self) -> ImageDigest {
+        ImageDigest::new(format!("sha256:{}", hex::encode(self.hasher.finalize()))).expect("a valid digest")
+    }
+}
+
+impl<R: Read> Read for Hashed<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.inner.read(buffer)?;
+        self.hasher.update(&buffer[..length]);
+        Ok(length)
+    }
+}

@@ -1,0 +1,220 @@
+//! Images on the local disk: OCI layouts, and the archives of `docker save`.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Read, Seek, Write};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use nix::fcntl::OFlag;
+use nova_images::flatten::clean;
+use nova_images::store::{ImageStore, normalize};
+use nova_proto::ids::ImageDigest;
+use oci_spec::image::{ANNOTATION_REF_NAME, Descriptor};
+use serde::Deserialize;
+
+use super::import::{Blob, Document, Manifest, Source, decompress, import, read_document, sha256};
+
+const TRANSPORTS: [&str; 3] = ["oci", "oci-archive", "docker-archive"];
+const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];
+/// The full name, where Docker and containerd put only the tag in [`ANNOTATION_REF_NAME`].
+const ANNOTATION_IMAGE_NAME: &str = "io.containerd.image.name";
+/// Bounds the memory for an archive's index. An image has a few members per layer.
+const MAX_ARCHIVE_HEADERS: usize = 100_000;
+
+/// A directory or archive, and an image in it.
+pub(super) struct LocalImage {
+    transport: &'static str,
+    path: PathBuf,
+    tag: Option<String>,
+}
+
+impl LocalImage {
+    /// Returns `None` if `reference` is not local. That never depends on the files that exist: a workload could
+    /// otherwise replace `redis:7` by creating a file of that name in a shared working directory.
+    pub(super) fn parse(reference: &str) -> Option<Self> {
+        let explicit =
+            TRANSPORTS.iter().find_map(|name| Some((*name, reference.strip_prefix(name)?.strip_prefix(':')?)));
+        let is_path = reference.starts_with(['/', '.']) || ARCHIVE_SUFFIXES.iter().any(|it| reference.ends_with(it));
+        let rest = explicit.map(|(_, rest)| rest).or(is_path.then_some(reference))?;
+        let (path, tag) = match rest.split_once(':') {
+            Some((path, tag)) if !Path::new(rest).exists() => (path, Some(tag.to_owned())),
+            _ => (rest, None),
+        };
+        let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path)).unwrap_or_else(|_| path.into());
+        let implied = if path.is_dir() { "oci" } else { "docker-archive" };
+        Some(Self { transport: explicit.map_or(implied, |(name, _)| name), path, tag })
+    }
+
+    /// Returns the name in the store.
+    pub(super) fn name(&self) -> String {
+        let tag = self.tag.as_ref().map(|tag| format!(":{tag}")).unwrap_or_default();
+        format!("{}:{}{tag}", self.transport, self.path.display())
+    }
+
+    /// Returns a value that changes whenever an archive does. Layouts need none, because their index is cheap to read.
+    pub(super) fn stamp(&self) -> Option<String> {
+        let file = fs::metadata(&self.path).ok().filter(|file| file.is_file())?;
+        Some(format!("{}:{}:{}:{}.{}", file.dev(), file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
+    }
+
+    /// Imports the image if necessary, and returns its ID.
+    pub(super) fn import(&self, store: &ImageStore) -> anyhow::Result<ImageDigest> {
+        let finish = |source: &dyn Source, manifest: Manifest| {
+            import(store, source, &manifest, &self.name()).map(|()| manifest.id)
+        };
+        if self.path.is_dir() {
+            let layout = Layout(&self.path);
+            let index = layout.file("index.json").context("not an OCI layout")?;
+            return finish(&layout, self.select_from_index(index, &layout)?);
+        }
+        let archive = Archive::open(&self.path, store)?;
+        // Since version 25, Docker writes both. Its index may list platforms that the archive lacks.
+        let manifest = match (archive.member("manifest.json"), archive.member("index.json")) {
+            (Ok(manifest), _) => self.select_from_docker(manifest, &archive)?,
+            (_, Ok(index)) => self.select_from_index(index, &archive)?,
+            _ => bail!("the archive has no manifest; create it with `docker save`, not `docker export`"),
+        };
+        finish(&archive, manifest)
+    }
+
+    fn select_from_index(&self, index: impl Read, source: &dyn Source) -> anyhow::Result<Manifest> {
+        let mut index = Document::parse(&read_document(index)?)?;
+        let tags = |entry: &Descriptor| {
+            let annotation = |key| entry.annotations().as_ref()?.get(key).cloned();
+            [ANNOTATION_REF_NAME, ANNOTATION_IMAGE_NAME].into_iter().filter_map(annotation).collect()
+        };
+        index.manifests = Some(self.select(index.manifests.unwrap_or_default(), tags)?);
+        index.resolve(source)
+    }
+
+    fn select_from_docker(&self, manifest: impl Read, archive: &Archive) -> anyhow::Result<Manifest> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "PascalCase")]
+        struct Entry {
+            config: String,
+            repo_tags: Option<Vec<String>>,
+            layers: Option<Vec<String>>,
+        }
+        let entries = serde_json::from_slice(&read_document(manifest)?).context("invalid manifest.json")?;
+        let mut entries = self.select(entries, |entry: &Entry| entry.repo_tags.clone().unwrap_or_default())?;
+        ensure!(entries.len() == 1, "the archive has several images without distinct names; save only one");
+        let entry = entries.remove(0);
+        let blob = |path: String, digest| anyhow::Ok(Blob { size: archive.member(&path)?.remaining, path, digest });
+        let id = sha256(&read_document(archive.member(&entry.config)?)?);
+        let stem = Path::new(&entry.config).file_stem().unwrap_or_default();
+        let named = ImageDigest::new(format!("sha256:{}", stem.display()));
+        ensure!(named.is_err() || named.as_ref() == Ok(&id), "the configuration does not match its digest");
+        let layers = entry.layers.into_iter().flatten().map(|path| blob(path, None)).collect::<Result<_, _>>()?;
+        Ok(Manifest { config: blob(entry.config, Some(id.clone()))?, id, layers })
+    }
+
+    /// Keeps the entries with the requested tag. Without one, all must have the same tags, or else `latest` is used.
+    fn select<T>(&self, mut entries: Vec<T>, tags: impl Fn(&T) -> Vec<String>) -> anyhow::Result<Vec<T>> {
+        ensure!(!entries.is_empty(), "it contains no image");
+        if self.tag.is_none() && entries.iter().all(|entry| tags(entry) == tags(&entries[0])) {
+            return Ok(entries);
+        }
+        let wanted = self.tag.as_deref().unwrap_or("latest");
+        let available = entries.iter().flat_map(&tags).collect::<Vec<_>>().join(", ");
+        entries.retain(|entry| tags(entry).iter().any(|tag| normalize(tag) == normalize(wanted)));
+        ensure!(!entries.is_empty(), "it has no image {wanted:?}; append `:` and one of these names: {available}");
+        Ok(entries)
+    }
+}
+
+/// An OCI image layout.
+struct Layout<'a>(&'a Path);
+
+impl Layout<'_> {
+    fn file(&self, name: &str) -> anyhow::Result<File> {
+        open_regular(&self.0.join(name))
+    }
+}
+
+impl Source for Layout<'_> {
+    fn open(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>> {
+        Ok(Box::new(self.file(&blob.path)?))
+    }
+}
+
+/// A tar file whose members are read in place. Their names never reach the file system.
+struct Archive {
+    file: File,
+    /// Offsets and sizes.
+    members: HashMap<PathBuf, (u64, u64)>,
+}
+
+impl Archive {
+    fn open(path: &Path, store: &ImageStore) -> anyhow::Result<Self> {
+        let mut file = open_regular(path)?;
+        let mut magic = [0; 5];
+        if file.read_exact_at(&mut magic, 257).is_err() || magic != *b"ustar" {
+            let plain = tempfile::tempfile_in(store.stage()?.path())?;
+            let mut output = BufWriter::with_capacity(1 << 16, &plain);
+            io::copy(&mut decompress(&file)?, &mut output).and_then(|_| output.flush())?;
+            drop(output);
+            file = plain;
+        }
+        let members = Self::index(&file).ok().context("not a valid tar archive")?;
+        Ok(Self { file, members })
+    }
+
+    fn index(mut file: &File) -> io::Result<HashMap<PathBuf, (u64, u64)>> {
+        file.rewind()?;
+        let (mut members, mut links) = (HashMap::new(), Vec::new());
+        // The names in these archives fit the basic header. Raw mode skips extended headers, whatever their size.
+        for entry in tar::Archive::new(file).entries_with_seek()?.raw(true).take(MAX_ARCHIVE_HEADERS) {
+            let entry = entry?;
+            let (path, kind) = (clean(&entry.path()?), entry.header().entry_type());
+            match entry.link_name()? {
+                // Docker stores a repeated layer as a link.
+                Some(target) if kind.is_symlink() => links.push((clean(&path.with_file_name("").join(target)), path)),
+                Some(target) if kind.is_hard_link() => links.push((clean(&target), path)),
+                _ if kind.is_file() => _ = members.insert(path, (entry.raw_file_position(), entry.size())),
+                _ => {}
+            }
+        }
+        for (target, path) in links {
+            members.extend(members.get(&target).copied().map(|member| (path, member)));
+        }
+        Ok(members)
+    }
+
+    fn member(&self, name: &str) -> anyhow::Result<Member<'_>> {
+        let found =
+            self.members.get(&clean(name.as_ref())).with_context(|| format!("the archive has no file {name:?}"));
+        found.map(|&(offset, remaining)| Member { file: &self.file, offset, remaining })
+    }
+}
+
+impl Source for Archive {
+    fn open(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>> {
+        Ok(Box::new(self.member(&blob.path)?))
+    }
+}
+
+/// A range of a file that several threads read.
+struct Member<'a> {
+    file: &'a File,
+    offset: u64,
+    remaining: u64,
+}
+
+impl Read for Member<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let limit = buffer.len().min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
+        let length = self.file.read_at(&mut buffer[..limit], self.offset)?;
+        self.offset += length as u64;
+        self.remaining -= length as u64;
+        Ok(length)
+    }
+}
+
+/// Refuses devices and FIFOs, which could block or never end.
+fn open_regular(path: &Path) -> anyhow::Result<File> {
+    let context = || format!("failed to open {}", path.display());
+    ensure!(fs::metadata(path).with_context(context)?.is_file(), "{} is not a regular file", path.display());
+    File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path).with_context(context)
+}

@@ -1,0 +1,137 @@
+//! `nova`: runs OCI images on a local node, which it starts on first use.
+//!
+//! ```text
+//! flags or Compose file --> workload record --> rules, signed bundle, SVIDs, placements --> nova-agent, supervisors
+//! ```
+//!
+//! The [workload records](workload) are the only state that commands edit. [`node`] derives the inputs of the
+//! production daemons from them.
+
+mod compose;
+mod daemon;
+mod doctor;
+mod grant;
+mod home;
+mod host;
+mod image;
+mod lifecycle;
+mod node;
+mod observe;
+mod output;
+mod profile;
+mod rules;
+mod run;
+mod secret;
+mod terminal;
+mod volume;
+mod workload;
+
+use std::io::{Write, stderr};
+use std::process::ExitCode;
+
+use clap::{Parser, Subcommand};
+
+use crate::home::Home;
+
+#[global_allocator]
+static ALLOCATOR: nova_alloc::AccountingAllocator = nova_alloc::AccountingAllocator;
+
+/// Exit code when `run` or `exec` itself fails, as under Docker. Other codes are the container's.
+const EXIT_NOT_RUN: u8 = 125;
+
+/// Run OCI images in microVMs that can reach only what you allow
+#[derive(Parser)]
+#[command(max_term_width = 80, name = "nova", version)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Run an image
+    Run(Box<run::RunArgs>),
+    /// List workloads
+    Ps(lifecycle::PsArgs),
+    /// Print the output of a workload
+    Logs(terminal::LogsArgs),
+    /// Run a command in a workload
+    Exec(terminal::ExecArgs),
+    /// Stop workloads
+    Stop(lifecycle::Names),
+    /// Start stopped workloads
+    Start(lifecycle::Names),
+    /// Stop and start workloads
+    Restart(lifecycle::Names),
+    /// Remove workloads
+    Rm(lifecycle::RmArgs),
+    /// List network and syscall decisions
+    Observe(observe::ObserveArgs),
+    /// Explain a decision
+    Why(observe::WhyArgs),
+    /// Add the narrowest rule that allows a denied call
+    Allow(observe::AllowArgs),
+    /// Print the rules in force
+    Export(rules::ExportArgs),
+    /// Manage syscall profiles
+    #[command(subcommand)]
+    Profile(profile::ProfileCommand),
+    /// Start the services of a Compose file
+    Up(compose::UpArgs),
+    /// Remove the services of a Compose file
+    Down(compose::DownArgs),
+    /// Download or import an image
+    Pull(image::PullArgs),
+    /// List images
+    Images(image::ImagesArgs),
+    /// Remove images
+    Rmi(image::RmiArgs),
+    /// Manage named volumes
+    #[command(subcommand)]
+    Volume(volume::VolumeCommand),
+    /// Manage the local node
+    #[command(subcommand)]
+    Node(daemon::NodeCommand),
+    /// Check this host and the local node
+    Doctor(doctor::DoctorArgs),
+}
+
+fn main() -> ExitCode {
+    // Secrets and keys pass through buffers that are not otherwise zeroed.
+    nova_alloc::enable_wipe_on_free();
+    let command = Cli::parse().command;
+    let failure = if matches!(command, Command::Run(_) | Command::Exec(_)) { EXIT_NOT_RUN } else { 1 };
+    dispatch(command).unwrap_or_else(|error| {
+        // stderr may be a closed pipe.
+        let _ = writeln!(stderr(), "{}", output::wrap(&format!("nova: {error:#}")));
+        ExitCode::from(failure)
+    })
+}
+
+fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
+    let home = &Home::open()?;
+    match command {
+        Command::Run(args) => return run::run(home, *args),
+        Command::Exec(args) => return terminal::exec(home, &args),
+        Command::Doctor(args) => return doctor::run(home, &args),
+        Command::Ps(args) => lifecycle::ps(home, &args),
+        Command::Logs(args) => terminal::logs(home, &args),
+        Command::Stop(args) => lifecycle::stop(home, &args.names),
+        Command::Start(args) => lifecycle::start(home, &args.names),
+        Command::Restart(args) => lifecycle::restart(home, &args.names),
+        Command::Rm(args) => lifecycle::rm(home, &args),
+        Command::Observe(args) => observe::observe(home, &args),
+        Command::Why(args) => observe::why(home, &args),
+        Command::Allow(args) => observe::allow(home, &args),
+        Command::Export(args) => rules::export(home, &args),
+        Command::Profile(command) => profile::run(home, &command),
+        Command::Up(args) => compose::up(home, &args),
+        Command::Down(args) => compose::down(home, &args),
+        Command::Pull(args) => image::pull(home, &args),
+        Command::Images(args) => image::list(home, &args),
+        Command::Rmi(args) => image::remove(home, &args),
+        Command::Volume(command) => volume::run(home, &command),
+        Command::Node(command) => daemon::run(home, &command),
+    }?;
+    Ok(ExitCode::SUCCESS)
+}

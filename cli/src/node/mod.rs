@@ -1,0 +1,123 @@
+//! The local node: the production daemons, with generated keys and configuration.
+//!
+//! ```text
+//! nova node run --> nova-syscall-supervisor
+//!               \-> nova-agent --keep --> nova-supervisor, guests
+//! ```
+//!
+//! Any of these processes can be killed. `nova node run` (see [`crate::daemon`]) restarts its children, the agent
+//! adopts or restarts its own, and the next command restarts `nova node run`.
+//!
+//! A supervisor's sandbox covers the whole directory of each file that it uses, so they are kept apart:
+//!
+//! | Under `node/` | Contents | Visible to |
+//! |---|---|---|
+//! | `.` | Signing keys, configuration, rules and placements | No supervisor |
+//! | `policy/` | Bundle, verification keys, hosts file | All supervisors |
+//! | `secrets/NAME/` | SVIDs and credentials | One network supervisor |
+//! | `shared/`, `dedicated/NAME/own/` | Audit log, admin socket, bundle store | One network supervisor |
+//! | `syscalls/`, `syscall-inputs/` | Audit log and admin socket; profiles and endpoints | The syscall supervisor |
+//! | `recordings/` | Syscalls of `--record` runs | The syscall supervisor |
+
+mod client;
+mod config;
+mod pki;
+mod publish;
+
+use std::fs::{self, File};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use nix::sys::signal::Signal;
+use nova_agent::admin::NodeStatus;
+
+pub(crate) use self::client::{Instance, instances, poll, query, remove_tree, request, signal, status};
+pub(crate) use self::config::{
+    KEY_ID, NODE_ID, TRUST_DOMAIN, address, agent_command, dns_servers, has_vmm_users, placements, pod,
+    syscall_supervisor_command,
+};
+pub(crate) use self::publish::{apply, compile, remove_secrets, store_secrets};
+use crate::home::{self, Home, StateLock};
+use crate::{host, output};
+
+/// Covers building the initramfs and probing KVM.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// The only variables that the daemons inherit. The rest of the environment may hold secrets.
+const INHERITED_VARIABLES: [&str; 5] = ["NOVA_KERNEL", "RUST_LOG", "SSL_CERT_FILE", "SSL_CERT_DIR", "TMPDIR"];
+
+/// Starts the node unless it is running, and returns its status once it can run workloads.
+pub(crate) fn ensure_running(home: &Home) -> anyhow::Result<NodeStatus> {
+    let mut daemon: Option<Child> = None;
+    let mut problem = "the node agent is not responding".to_owned();
+    let log_start = fs::metadata(home.join("node/node.log")).map_or(0, |metadata| metadata.len());
+    let started = poll(START_TIMEOUT, || {
+        if daemon_pid(home).is_none() {
+            match daemon.as_mut().map(Child::try_wait).transpose()? {
+                None => daemon = Some(spawn_daemon(home)?),
+                Some(Some(exit)) if !exit.success() => {
+                    bail!("failed to start the node:\n{}", log_tail(home, log_start))
+                }
+                // It found another one running, which has stopped since.
+                Some(Some(_)) => daemon = None,
+                Some(None) => {}
+            }
+            return Ok(None);
+        }
+        let Ok(status) = status(home) else { return Ok(None) };
+        if let Some(supervisor) = status.supervisors.first().filter(|supervisor| supervisor.pid == 0) {
+            problem.clone_from(&supervisor.reason);
+        }
+        let is_synced = status.slots.iter().any(|slot| slot.live && slot.dedicated.is_empty());
+        Ok((is_synced && UnixStream::connect(home.join("node/syscalls/admin.sock")).is_ok()).then_some(status))
+    })?;
+    started.with_context(|| format!("failed to start the node: {problem}\n{}", log_tail(home, log_start)))
+}
+
+fn spawn_daemon(home: &Home) -> anyhow::Result<Child> {
+    let log = File::options().create(true).append(true).open(home.join("node/node.log"))?;
+    let inherited = INHERITED_VARIABLES.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
+    let mut command = Command::new(std::env::current_exe()?);
+    command.arg0("nova").args(["node", "run"]).current_dir("/").env_clear().envs(inherited);
+    command.env(home::VARIABLE, home.dir()).env("PATH", std::env::join_paths(host::search_path())?);
+    command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn().context("failed to start the node")
+}
+
+/// Returns the last lines that the node has logged since `offset`.
+fn log_tail(home: &Home, offset: u64) -> String {
+    let log = fs::read(home.join("node/node.log")).unwrap_or_default();
+    let text = String::from_utf8_lossy(log.get(usize::try_from(offset).unwrap_or(0)..).unwrap_or_default());
+    let lines: Vec<&str> = text.lines().collect();
+    lines[lines.len().saturating_sub(5)..].iter().map(|line| format!("  {}\n", output::escape(line))).collect()
+}
+
+/// Returns the PID of `nova node run`, which holds a lock on its PID file.
+pub(crate) fn daemon_pid(home: &Home) -> Option<u32> {
+    let path = home.join("node/node.pid");
+    File::open(&path).ok()?.try_lock_shared().err()?;
+    fs::read_to_string(path).ok()?.parse().ok()
+}
+
+/// Creates or renews all inputs of the daemons. Supervisors restart if their configuration has changed.
+pub(crate) fn refresh(home: &Home, lock: &StateLock) -> anyhow::Result<()> {
+    for dir in ["policy", "shared", "dedicated", "syscalls", "syscall-inputs/profiles", "recordings"] {
+        home::create_private_dir(&home.join("node").join(dir))?;
+    }
+    pki::create(home)?;
+    let has_changed = config::write(home)?;
+    apply(home, lock)?;
+    if has_changed && let Ok(status) = status(home) {
+        // The agent restarts it. Dedicated supervisors keep the configuration that they started with.
+        let shared = status.supervisors.iter().filter(|supervisor| supervisor.dedicated.is_empty());
+        shared.for_each(|supervisor| signal(supervisor.pid, Signal::SIGTERM));
+    }
+    Ok(())
+}
+
+/// Waits until all of `pids` have exited.
+pub(crate) fn wait_for_exit(pids: &[u32]) -> anyhow::Result<()> {
+    let exited = poll(START_TIMEOUT, || Ok((!pids.iter().any(|pid| client::is_running(*pid))).then_some(())))?;
+    exited.with_context(|| format!("timed out waiting for the processes {pids:?} to exit"))
+}

@@ -1,0 +1,151 @@
+//! Derives the daemons' inputs from the workload records, and waits until they are in force.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, anyhow};
+use nix::sys::signal::Signal;
+use nova_bundle::SigningKey;
+use nova_engine::data::NodeData;
+use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
+use nova_policy::publish::{PublishOptions, build_bundle};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use super::client::{self, Instance};
+use super::config::{self, KEY_ID, NODE_ID};
+use super::pki;
+use crate::home::{Home, StateLock, create_private_dir, write_private};
+use crate::output::now_ms;
+use crate::rules::{self, SecretValues};
+use crate::workload::Workload;
+
+const BUNDLE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+const BUNDLE_RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+
+/// The latest bundle.
+#[derive(Default, Serialize, Deserialize)]
+struct Published {
+    serial: u64,
+    /// Hash of its data, or empty if it has not been written yet.
+    data_hash: String,
+}
+
+/// Validated inputs for the daemons.
+pub(crate) struct Compiled {
+    rules: String,
+    placements: String,
+    data: NodeData,
+}
+
+/// Compiles the rules and placements of `workloads` without publishing them.
+pub(crate) fn compile(workloads: &[Workload]) -> anyhow::Result<Compiled> {
+    let (rules, placements) = (rules::render(workloads)?, config::placements(workloads)?);
+    let data = compile_texts(
+        SourceText { file: "rules.yaml", text: &rules },
+        SourceText { file: "placements.yaml", text: &placements },
+        &CompileOptions { node: NODE_ID.to_owned(), lab: false },
+        &|_| Err(std::io::Error::other("local rules refer to no files").into()),
+    );
+    // The locations are in generated files, so they would not help.
+    let data = data.map_err(|report| {
+        let problems = report.problems.iter().map(|problem| format!("{}: {}", problem.message, problem.remedy));
+        anyhow!(problems.collect::<Vec<_>>().join("\n"))
+    })?;
+    Ok(Compiled { rules, placements, data })
+}
+
+/// Brings the node in line with the workload records, renewing whatever is due. When this returns, every running
+/// supervisor enforces the new rules.
+pub(crate) fn apply(home: &Home, _lock: &StateLock) -> anyhow::Result<()> {
+    let workloads = Workload::list(home)?;
+    let Compiled { rules, placements, data } = compile(&workloads)?;
+    let mut has_changed = write_identities(home, &workloads)?;
+    has_changed |= write_private(&home.join("node/policy/hosts"), config::hosts(&workloads).as_bytes())?;
+    write_private(&home.join("node/rules.yaml"), rules.as_bytes())?;
+    let (revision, is_new) = write_bundle(home, &data)?;
+
+    // Rules and identities come first, so that a new guest never runs without them.
+    let status = client::status(home).ok();
+    if let Some(status) = status.as_ref().filter(|_| has_changed || is_new) {
+        let instances = client::live_instances(home, status);
+        instances.iter().for_each(|(_, pid)| client::signal(*pid, Signal::SIGHUP));
+        instances.iter().try_for_each(|(instance, _)| wait_for_revision(instance, &revision))?;
+    }
+    if write_private(&home.join("node/placements.yaml"), placements.as_bytes())?
+        && let Some(status) = status
+    {
+        client::signal(status.pid, Signal::SIGHUP);
+    }
+    Ok(())
+}
+
+/// Stores the values of a workload's secrets where only its supervisor reads them.
+pub(crate) fn store_secrets(home: &Home, workload: &Workload, values: &SecretValues) -> anyhow::Result<()> {
+    let dir = secrets_dir(home, workload).join("credentials");
+    create_private_dir(&dir)?;
+    values.iter().try_for_each(|(credential, value)| write_private(&dir.join(credential), value).map(drop))
+}
+
+/// Deletes the SVID and the secrets of a workload whose guest is gone.
+pub(crate) fn remove_secrets(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    let dir = secrets_dir(home, workload);
+    if workload.is_dedicated {
+        return client::remove_tree(&dir);
+    }
+    let svid = pki::svid_files(&workload.name).map(|name| dir.join("svids").join(name));
+    let credentials = workload.secrets.iter().map(|secret| dir.join("credentials").join(&secret.credential));
+    credentials.chain(svid).try_for_each(|path| client::remove_tree(&path))
+}
+
+fn secrets_dir(home: &Home, workload: &Workload) -> PathBuf {
+    config::secrets_dir(home, workload.is_dedicated.then_some(&workload.name))
+}
+
+fn write_identities(home: &Home, workloads: &[Workload]) -> anyhow::Result<bool> {
+    let dirs = workloads.iter().map(|workload| secrets_dir(home, workload)).chain([config::secrets_dir(home, None)]);
+    let mut has_changed = false;
+    for dir in BTreeSet::from_iter(dirs) {
+        ["svids", "credentials"].iter().try_for_each(|name| create_private_dir(&dir.join(name)))?;
+        has_changed |= pki::install_roots(home, &dir.join("svids"))?;
+    }
+    for workload in workloads {
+        has_changed |= pki::renew_svid(home, &secrets_dir(home, workload).join("svids"), &workload.name)?;
+    }
+    Ok(has_changed)
+}
+
+/// Signs a bundle if the data changed or the current one is due for renewal. Returns the current revision, and
+/// whether it is new.
+fn write_bundle(home: &Home, data: &NodeData) -> anyhow::Result<(String, bool)> {
+    let (path, state_path) = (home.join("node/policy/bundle.tar.gz"), home.join("node/bundle.json"));
+    let data_hash = hex::encode(Sha256::digest(serde_json::to_vec(data)?));
+    let last: Published = read_json(&state_path).unwrap_or_default();
+    if last.data_hash == data_hash && pki::is_fresh(&path, BUNDLE_RENEWAL_INTERVAL) {
+        return Ok((format!("{NODE_ID}@{}", last.serial), false));
+    }
+    let (key, serial) = (SigningKey::from_file(&home.join("node/key.pem"))?, now_ms().max(last.serial + 1));
+    let (now, expires_in) = (now_ms() / 1000, BUNDLE_LIFETIME.as_secs());
+    let bundle = build_bundle(data, &PublishOptions { key: &key, key_id: KEY_ID, serial, now, expires_in })?;
+    // After a crash between these writes, the next call signs again with a higher serial.
+    write_private(&state_path, &serde_json::to_vec(&Published { serial, data_hash: String::new() })?)?;
+    write_private(&path, &bundle)?;
+    write_private(&state_path, &serde_json::to_vec(&Published { serial, data_hash })?)?;
+    Ok((format!("{NODE_ID}@{serial}"), true))
+}
+
+fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
+}
+
+fn wait_for_revision(instance: &Instance, revision: &str) -> anyhow::Result<()> {
+    let is_active = || match instance.query(&serde_json::json!({"op": "policy"})) {
+        Ok(policy) => policy["revision"] == revision,
+        // A supervisor that has exited loads the current bundle before it serves again.
+        Err(_) => !instance.is_listening(),
+    };
+    client::poll(client::RESPONSE_TIMEOUT, || Ok(is_active().then_some(())))?
+        .context("the supervisor did not activate the new rules: run `nova doctor`")
+}

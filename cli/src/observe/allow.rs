@@ -1,0 +1,120 @@
+//! `nova allow`.
+
+use std::io::{IsTerminal, stdin};
+
+use anyhow::{Context, bail, ensure};
+use nova_engine::explain::ForecastVerdict;
+use nova_engine::input::Input;
+
+use super::event::Event;
+use super::log;
+use super::proposal::{Proposal, Restriction, propose};
+use super::why::{self, current_forecast, owner};
+use crate::grant::{Destination, Grant, Scheme};
+use crate::home::Home;
+use crate::node;
+use crate::output::{self, escape};
+use crate::rules;
+use crate::workload::Workload;
+
+#[derive(clap::Args)]
+pub(crate) struct AllowArgs {
+    /// ID from `nova observe`, a prefix of it, or an x-nova-decision-id
+    id: String,
+    /// Allow only these requests, such as 'GET,POST /v1/**'
+    #[arg(long, value_name = "METHODS PATH")]
+    only: Option<String>,
+    /// With --only: the host serves HTTP without TLS, on a port other than 80
+    #[arg(long, requires = "only")]
+    plain_http: bool,
+    /// Do not ask for confirmation
+    #[arg(short, long)]
+    yes: bool,
+}
+
+pub(crate) fn allow(home: &Home, args: &AllowArgs) -> anyhow::Result<()> {
+    let logs = log::open_all(home)?;
+    let event = Event::find(&logs, &args.id)?;
+    let (id, name) = (event.id(), escape(event.text("workload")));
+    ensure!(event.is_failure(), "{id} was not denied");
+    ensure!(
+        !event.is_syscall(),
+        "{id} is a system call, which no network rule allows. {}",
+        why::profile_advice(&event)
+    );
+    let refusal = || format!("cannot allow {} (see `nova why {id}`)", event.call());
+    let input =
+        Input::from_audit_record(&event.0)?.context("it was rejected before any rule applied").with_context(refusal)?;
+    let only = args.only.as_deref().map(|requests| Restriction { requests, is_plain_http: args.plain_http });
+    let proposal = propose(&event, &input, &logs, only.as_ref()).with_context(refusal)?;
+    let Some(workload) = owner(home, &event)? else {
+        say(&format!("{name} no longer exists. Add this flag to its next `nova run`:"))?;
+        return describe(&proposal, &id);
+    };
+    if only.is_none() && current_forecast(home, &event, &input)?.verdict != ForecastVerdict::Deny {
+        return say(&format!("Nothing to add: the rules already cover this call. See `nova why {id}`."));
+    }
+    let (changed, yaml) =
+        rules::with_grant(&workload, &proposal.grant, &Workload::list(home)?).with_context(refusal)?;
+    say(&format!("Grant for {name}:"))?;
+    describe(&proposal, &id)?;
+    output::print(&format!("It becomes:\n{yaml}"))?;
+    if !args.yes {
+        confirm()?;
+    }
+    save(home, &event, &proposal.grant)?;
+    let forecast = current_forecast(home, &event, &input)?;
+    ensure!(
+        forecast.verdict != ForecastVerdict::Deny,
+        "the grant is active, but the call would still be denied ({}): see `nova why {id}`",
+        forecast.reason
+    );
+    say("The grant is active.")?;
+    let intercepted = rules::intercepted_hosts(&workload);
+    if rules::intercepted_hosts(&changed).difference(&intercepted).next().is_some() {
+        say(&format!(
+            "nova now inspects HTTPS to this host with a new CA. Programs that are already running may not trust it \
+             until you run `nova restart {name}`."
+        ))?;
+    }
+    Ok(())
+}
+
+fn describe(Proposal { grant, warnings }: &Proposal, id: &str) -> anyhow::Result<()> {
+    // Not wrapped, so that it can be pasted.
+    output::print(&format!("  {}\n", escape(&rules::flag(grant))))?;
+    let is_narrowable = matches!(grant.scheme, Scheme::Tcp | Scheme::Http) && grant.path.is_none();
+    if is_narrowable && !matches!(grant.to, Destination::Workload(_)) {
+        say(
+            "Only the host and port of this call are known, so the grant covers every request to them. For HTTP, you \
+             can narrow it:",
+        )?;
+        output::print(&format!("  nova allow {id} --only 'GET /path'\n"))?;
+    } else if is_narrowable {
+        say("The grant covers all traffic to this port. If it is exposed as http, you can narrow it with --only.")?;
+    }
+    warnings.iter().try_for_each(|warning| say(&format!("Warning: {warning}.")))
+}
+
+fn confirm() -> anyhow::Result<()> {
+    ensure!(stdin().is_terminal(), "nothing was changed, since there is no terminal to ask on: pass --yes to confirm");
+    output::print("Allow? [y/N] ")?;
+    let mut answer = String::new();
+    stdin().read_line(&mut answer)?;
+    if !matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
+        bail!("nothing was changed");
+    }
+    Ok(())
+}
+
+/// Adds the grant to the record, which may have changed during the prompt, and waits until it is in force.
+fn save(home: &Home, event: &Event, grant: &Grant) -> anyhow::Result<()> {
+    let lock = home.lock()?;
+    let workload = owner(home, event)?.context("the workload has just been removed")?;
+    rules::with_grant(&workload, grant, &Workload::list(home)?)?.0.save(home, &lock)?;
+    node::apply(home, &lock)
+}
+
+fn say(text: &str) -> anyhow::Result<()> {
+    output::print(&(output::wrap(text) + "\n"))
+}

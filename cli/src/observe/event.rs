@@ -1,0 +1,200 @@
+//! A network or syscall decision from an audit log. Hosts, paths and program names in it are chosen by a guest.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use anyhow::{bail, ensure};
+use serde_json::Value;
+use sha2::{Digest, Sha256};
+
+use super::log::{Log, raw_field};
+use crate::output::{self, escape};
+
+const SHORT_ID_LEN: usize = 8;
+/// Reasons that the verdict already conveys.
+const PLAIN_REASONS: [&str; 6] = ["rule", "connect", "listed", "recorded", "no_grant", "l7_mismatch"];
+/// Reasons that say only that one side went away.
+const HANGUP_REASONS: [&str; 4] = ["aborted", "done", "draining", "reset"];
+/// Failures of the destination or of the guest's trust in it, which affect any call to it.
+const DESTINATION_FAILURES: [&str; 8] = [
+    "address_forbidden",
+    "client_rejected_ca",
+    "intercept_needs_restart",
+    "resolve_failed",
+    "upstream_identity",
+    "upstream_proxy",
+    "upstream_refused",
+    "upstream_timeout",
+];
+
+#[derive(Debug, Clone)]
+pub(super) struct Event(pub(super) Value);
+
+impl Event {
+    /// Parses a line. Returns `None` unless it reports a decision that no other record reports.
+    pub(super) fn parse(line: &str) -> Option<Self> {
+        let event = Self(serde_json::from_str(line).ok()?);
+        let is_redundant = match event.text("verdict") {
+            "" => true,
+            "allow" if event.is_lookup() => false,
+            "allow" => matches!(event.text("kind"), "close" | "lost" | "connection") || event.reason() == "connect",
+            _ => HANGUP_REASONS.contains(&event.reason()),
+        };
+        (!is_redundant).then_some(event)
+    }
+
+    /// Returns the newest record with this decision ID, or with the only short ID that starts with `id`.
+    pub(super) fn find(logs: &[Log], id: &str) -> anyhow::Result<Self> {
+        ensure!(!id.is_empty(), "the ID is empty: see `nova observe`");
+        let is_full = id.contains('-');
+        let mut found = BTreeMap::new();
+        for log in logs {
+            log.history(|line| {
+                let full = raw_field(line, "decision_id").or_else(|| raw_field(line, "id"));
+                let full = full.filter(|full| if is_full { *full == id } else { short_id(full).starts_with(id) });
+                // A prefix only has to be unique among the records that `observe` shows.
+                let parse = || if is_full { serde_json::from_str(line).ok().map(Self) } else { Self::parse(line) };
+                if let Some((full, event)) = full.and_then(|full| Some((full, parse()?))) {
+                    found.entry(full.to_owned()).or_insert(event);
+                }
+                if found.len() > usize::from(!is_full) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+        }
+        match (found.pop_first(), found.pop_first()) {
+            (Some((_, event)), None) => Ok(event),
+            (Some((first, _)), Some((second, _))) => {
+                bail!("{id:?} matches several decisions: give more digits, or a full ID such as {first} or {second}")
+            }
+            _ => bail!("no decision {id:?} in the audit logs: see `nova observe`"),
+        }
+    }
+
+    /// Returns the newest event that shows whether this pod can reach the same destination.
+    pub(super) fn last_contact(&self, logs: &[Log]) -> anyhow::Result<Option<Self>> {
+        let is_same = |other: &Self| {
+            ["pod_uid", "direction", "dest_port"].iter().all(|field| other.0[field] == self.0[field])
+                && other.0["input"]["protocol"] == self.0["input"]["protocol"]
+        };
+        self.newest_for_host(logs, |other| {
+            is_same(other) && (other.text("verdict") == "allow" || other.is_destination_failure())
+        })
+    }
+
+    /// Returns the newest event for the same host that satisfies `predicate`.
+    pub(super) fn newest_for_host(
+        &self,
+        logs: &[Log],
+        predicate: impl Fn(&Self) -> bool,
+    ) -> anyhow::Result<Option<Self>> {
+        let mut found = Vec::new();
+        for log in logs {
+            log.history(|line| {
+                let line = Some(line).filter(|line| raw_field(line, "dest_host") == Some(self.text("dest_host")));
+                let Some(event) = line.and_then(Self::parse).filter(&predicate) else {
+                    return ControlFlow::Continue(());
+                };
+                found.push(event);
+                ControlFlow::Break(())
+            })?;
+        }
+        Ok(found.into_iter().max_by(|a, b| a.text("time").cmp(b.text("time"))))
+    }
+
+    /// Returns a string field, or an empty string. It is not escaped.
+    pub(super) fn text(&self, field: &str) -> &str {
+        self.0[field].as_str().unwrap_or_default()
+    }
+
+    pub(super) fn reason(&self) -> &str {
+        self.text("reason")
+    }
+
+    pub(super) fn is_syscall(&self) -> bool {
+        self.0["direction"].is_null()
+    }
+
+    fn is_lookup(&self) -> bool {
+        self.0["query"].is_string()
+    }
+
+    /// Returns whether the call was denied, or failed after it was allowed.
+    pub(super) fn is_failure(&self) -> bool {
+        matches!(self.text("verdict"), "deny" | "error")
+    }
+
+    pub(super) fn is_destination_failure(&self) -> bool {
+        DESTINATION_FAILURES.contains(&self.reason())
+    }
+
+    /// Returns the number of calls that the record stands for.
+    pub(super) fn count(&self) -> u64 {
+        self.0["count"].as_u64().unwrap_or(1)
+    }
+
+    pub(super) fn full_id(&self) -> &str {
+        self.text(if self.is_syscall() { "id" } else { "decision_id" })
+    }
+
+    /// Returns the short ID, or `-` for a record that only counts calls.
+    pub(super) fn id(&self) -> String {
+        if self.full_id().is_empty() { "-".to_owned() } else { short_id(self.full_id()) }
+    }
+
+    /// Describes the call in full.
+    pub(super) fn call(&self) -> String {
+        self.call_parts().concat()
+    }
+
+    /// Describes the call, its count and any unusual reason in `width` columns.
+    pub(super) fn brief(&self, width: usize) -> String {
+        let count = (self.count() > 1).then(|| format!(" x{}", self.count()));
+        let reason = (!PLAIN_REASONS.contains(&self.reason())).then(|| format!(" ({})", escape(self.reason())));
+        let [before, name, after] = self.call_parts();
+        let (before, mut suffix) = (output::truncate(&before, 12), count.into_iter().chain(reason).collect::<String>());
+        let after_len = after.len().min(":65535/...".len());
+        let spare = width.saturating_sub(before.len() + name.len() + after_len);
+        suffix = if suffix.len() > spare && spare < " (abc...".len() {
+            String::new()
+        } else {
+            output::truncate(&suffix, spare)
+        };
+        // The end of a host name says who owns it, so a long one loses its start.
+        let excess = (before.len() + name.len() + after_len).saturating_sub(width);
+        let name = if excess == 0 { name } else { format!("...{}", &name[name.len().min(excess + 3)..]) };
+        output::truncate(&format!("{before}{name}{after}"), width.saturating_sub(suffix.len())) + &suffix
+    }
+
+    /// Returns the escaped text before the host or program, its name, and the text after it.
+    fn call_parts(&self) -> [String; 3] {
+        let host = self.text("dest_host");
+        let name = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+        let port = self.0["dest_port"].as_u64().map(|port| format!(":{port}")).unwrap_or_default();
+        let parts = match (self.text("kind"), self.text("method"), self.text("path")) {
+            ("summary" | "dropped", ..) => ["".into(), "calls over the log's limit".into(), "".into()],
+            _ if !self.text("program").is_empty() => ["exec ".into(), self.text("program").into(), "".into()],
+            _ if !self.text("call").is_empty() => ["syscall ".into(), self.text("call").into(), "".into()],
+            (kind, ..) if self.is_syscall() => ["syscall ".into(), format!("supervisor {kind}"), "".into()],
+            _ if self.text("direction") == "ingress" => {
+                let peer = self.text("peer").rsplit('/').next().filter(|peer| !peer.is_empty());
+                let request = format!(" {} {}", self.text("method"), self.text("path"));
+                ["from ".into(), peer.unwrap_or(self.text("src")).into(), request.trim_end().into()]
+            }
+            _ if self.is_lookup() => ["dns ".into(), self.text("query").into(), "".into()],
+            _ if host.is_empty() => ["".into(), "a connection".into(), "".into()],
+            _ if port.is_empty() => ["ping ".into(), name, port],
+            _ if self.0["input"]["protocol"] == "udp" => ["udp ".into(), name, port],
+            (_, "" | "CONNECT", _) | (_, "SOCKS5", "" | "unparsed") => ["tcp ".into(), name, port],
+            (_, method, path) => {
+                let default = if self.0["intercepted"] == true { ":443" } else { ":80" };
+                let path = if path == "unparsed" { " (invalid path)" } else { path };
+                [format!("{method} "), name, format!("{}{path}", if port == default { "" } else { &port })]
+            }
+        };
+        parts.map(|part| escape(&part))
+    }
+}
+
+/// Hashes a decision ID. The IDs themselves share a long prefix and end in a counter.
+fn short_id(full: &str) -> String {
+    hex::encode(&Sha256::digest(full)[..SHORT_ID_LEN / 2])
+}

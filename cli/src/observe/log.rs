@@ -1,0 +1,148 @@
+//! Reads the node's audit logs, backwards for history and forwards to follow them.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
+use std::ops::ControlFlow;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::PathBuf;
+
+use anyhow::Context;
+use nova_daemon::audit::{decompress, rotations};
+
+use crate::home::Home;
+use crate::node;
+
+/// Bytes read at a time. It exceeds the longest record.
+const BLOCK_SIZE: u64 = 1 << 20;
+
+/// An audit log, divided at the time it was opened into history and new lines.
+pub(super) struct Log {
+    path: PathBuf,
+    current: Option<Cursor>,
+    /// The file before the last rotation, which the writer uses until it notices the rename.
+    previous: Option<Cursor>,
+}
+
+struct Cursor {
+    file: File,
+    offset: u64,
+}
+
+/// Returns the paths of all network and syscall logs.
+pub(super) fn paths(home: &Home) -> Vec<PathBuf> {
+    let network = node::instances(home).into_iter().map(|instance| instance.audit_log);
+    network.chain([home.join("node/syscalls/audit.jsonl")]).collect()
+}
+
+pub(super) fn open_all(home: &Home) -> anyhow::Result<Vec<Log>> {
+    paths(home).into_iter().map(Log::open).collect()
+}
+
+impl Log {
+    pub(super) fn open(path: PathBuf) -> anyhow::Result<Self> {
+        let at_end = |file: File| Ok(Cursor { offset: file.metadata()?.len(), file });
+        let current = unless_missing(File::open(&path).and_then(at_end));
+        let current = current.with_context(|| format!("failed to open {}", path.display()))?;
+        Ok(Self { path, current, previous: None })
+    }
+
+    /// Creates a log without history, all of whose lines are new.
+    pub(super) fn from_start(path: PathBuf) -> Self {
+        Self { path, current: None, previous: None }
+    }
+
+    pub(super) fn path(&self) -> &PathBuf {
+        &self.path
+    }
+
+    /// Visits the lines of the history, newest first, including those of rotated files.
+    pub(super) fn history(&self, mut visit: impl FnMut(&str) -> ControlFlow<()>) -> anyhow::Result<()> {
+        let mut scan = || -> io::Result<()> {
+            if let Some(Cursor { file, offset }) = &self.current
+                && scan_backwards(file, *offset, &mut visit)?.is_break()
+            {
+                return Ok(());
+            }
+            for path in rotations(&self.path) {
+                let Some(file) = unless_missing(File::open(path))? else { continue };
+                let flow = match decompress(&file)? {
+                    Some(mut reader) => {
+                        let mut contents = Vec::new();
+                        reader.read_to_end(&mut contents)?;
+                        String::from_utf8_lossy(&contents).rsplit('\n').try_for_each(&mut visit)
+                    }
+                    None => scan_backwards(&file, file.metadata()?.len(), &mut visit)?,
+                };
+                if flow.is_break() {
+                    break;
+                }
+            }
+            Ok(())
+        };
+        scan().with_context(|| format!("failed to read {} or one of its rotated files", self.path.display()))
+    }
+
+    /// Visits the complete lines that were written since the last call, oldest first.
+    pub(super) fn poll(&mut self, mut visit: impl FnMut(&str)) -> io::Result<()> {
+        let inode = unless_missing(fs::metadata(&self.path))?.map(|metadata| metadata.ino());
+        let open_inode = self.current.as_ref().map(|cursor| cursor.file.metadata()).transpose()?.map(|open| open.ino());
+        if inode != open_inode
+            && let Some(file) = unless_missing(File::open(&self.path))?
+        {
+            self.previous.iter_mut().try_for_each(|cursor| cursor.drain(&mut visit))?;
+            self.previous = self.current.replace(Cursor { file, offset: 0 });
+        }
+        self.previous.iter_mut().chain(&mut self.current).try_for_each(|cursor| cursor.drain(&mut visit))
+    }
+}
+
+impl Cursor {
+    fn drain(&mut self, visit: &mut impl FnMut(&str)) -> io::Result<()> {
+        let end = self.file.metadata()?.len();
+        while self.offset < end {
+            let block = read_range(&self.file, self.offset, end.min(self.offset + BLOCK_SIZE))?;
+            let Some(last) = block.iter().rposition(|byte| *byte == b'\n') else { break };
+            String::from_utf8_lossy(&block[..last]).split('\n').for_each(&mut *visit);
+            self.offset += last as u64 + 1;
+        }
+        Ok(())
+    }
+}
+
+fn scan_backwards(
+    file: &File,
+    mut end: u64,
+    visit: &mut impl FnMut(&str) -> ControlFlow<()>,
+) -> io::Result<ControlFlow<()>> {
+    while end > 0 {
+        let start = end.saturating_sub(BLOCK_SIZE);
+        let block = read_range(file, start, end)?;
+        // The first line may begin in the next block to be read.
+        let skipped = block.iter().position(|byte| *byte == b'\n').filter(|_| start > 0).unwrap_or(0);
+        if String::from_utf8_lossy(&block[skipped..]).rsplit('\n').try_for_each(&mut *visit).is_break() {
+            return Ok(ControlFlow::Break(()));
+        }
+        end = start + skipped as u64;
+    }
+    Ok(ControlFlow::Continue(()))
+}
+
+fn read_range(file: &File, start: u64, end: u64) -> io::Result<Vec<u8>> {
+    let mut block = vec![0; usize::try_from(end - start).map_err(io::Error::other)?];
+    file.read_exact_at(&mut block, start).map(|()| block)
+}
+
+fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Returns the value of a string field without parsing the line. Only for fields whose values have no escapes.
+///
+/// A guest cannot forge a match, because quotes inside JSON strings are escaped.
+pub(super) fn raw_field<'a>(line: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = line.split_once(&format!("\"{name}\":\""))?;
+    rest.split_once('"').map(|(value, _)| value)
+}

@@ -1,0 +1,108 @@
+//! `nova observe`, `nova why` and `nova allow`.
+
+mod allow;
+mod event;
+mod log;
+mod proposal;
+mod summary;
+mod why;
+
+use std::io::{self, Write};
+use std::ops::ControlFlow;
+use std::thread;
+use std::time::Duration;
+
+pub(crate) use self::allow::{AllowArgs, allow};
+use self::event::Event;
+use self::log::{Log, raw_field};
+pub(crate) use self::summary::print_summary;
+pub(crate) use self::why::{WhyArgs, why};
+use crate::home::Home;
+use crate::output::{self, WIDTH, escape};
+
+const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
+const NAME_WIDTH: usize = 14;
+
+#[derive(clap::Args)]
+pub(crate) struct ObserveArgs {
+    /// Show only this workload
+    name: Option<String>,
+    /// Show only calls that were denied or that failed
+    #[arg(long)]
+    denied: bool,
+    /// Keep printing new decisions
+    #[arg(short, long)]
+    follow: bool,
+    /// Number of past decisions to show
+    #[arg(short = 'n', long, value_name = "N", default_value_t = 100)]
+    tail: usize,
+    /// Print one audit record per line, with its `short_id`
+    #[arg(long)]
+    json: bool,
+}
+
+/// `nova observe`.
+pub(crate) fn observe(home: &Home, args: &ObserveArgs) -> anyhow::Result<()> {
+    let mut logs = log::open_all(home)?;
+    let mut events = args.history(&logs)?;
+    let mut text = if args.json { String::new() } else { columns("ID", "UTC", "WORKLOAD", "RESULT") + "CALL\n" };
+    loop {
+        events.sort_by(|a, b| a.text("time").cmp(b.text("time")));
+        text.extend(events.drain(..).map(|event| if args.json { json_line(event) } else { line(&event) }));
+        match io::stdout().write_all(text.as_bytes()) {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
+            result if !args.follow => return Ok(result?),
+            result => result?,
+        }
+        text.clear();
+        thread::sleep(FOLLOW_INTERVAL);
+        // A dedicated supervisor brings its own log.
+        let added: Vec<_> =
+            log::paths(home).into_iter().filter(|path| logs.iter().all(|log| log.path() != path)).collect();
+        logs.extend(added.into_iter().map(Log::from_start));
+        logs.iter_mut().try_for_each(|log| log.poll(|line| events.extend(args.select(line))))?;
+    }
+}
+
+impl ObserveArgs {
+    fn history(&self, logs: &[Log]) -> anyhow::Result<Vec<Event>> {
+        let mut events = Vec::new();
+        for log in logs {
+            let limit = events.len().saturating_add(self.tail);
+            log.history(|line| {
+                events.extend(self.select(line));
+                if events.len() >= limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            })?;
+        }
+        events.reverse();
+        events.sort_by(|a, b| a.text("time").cmp(b.text("time")));
+        Ok(events.split_off(events.len().saturating_sub(self.tail)))
+    }
+
+    fn select(&self, line: &str) -> Option<Event> {
+        let is_selected = self.name.as_deref().is_none_or(|name| raw_field(line, "workload") == Some(name))
+            && (!self.denied || matches!(raw_field(line, "verdict"), Some("deny" | "error")));
+        is_selected.then(|| Event::parse(line)).flatten()
+    }
+}
+
+fn line(event: &Event) -> String {
+    let time = escape(event.text("time").get("2026-01-31T".len().."2026-01-31T12:00:00".len()).unwrap_or_default());
+    let verdict = if event.text("verdict") == "recorded" { "record" } else { event.text("verdict") };
+    let start = columns(&event.id(), &time, &escape(event.text("workload")), &escape(verdict));
+    format!("{start}{}\n", event.brief(WIDTH.saturating_sub(start.len())))
+}
+
+fn columns(id: &str, time: &str, name: &str, verdict: &str) -> String {
+    format!("{id:8} {time:8} {:NAME_WIDTH$} {verdict:6} ", output::truncate(name, NAME_WIDTH))
+}
+
+fn json_line(mut event: Event) -> String {
+    if !event.full_id().is_empty() {
+        event.0["short_id"] = event.id().into();
+    }
+    format!("{}\n", event.0)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,155 @@
+//! Derives the narrowest grant from a denied call. The guest chose the call, so its strings must stay literal.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use anyhow::{Context, bail, ensure};
+use nova_engine::explain::recorded_address;
+use nova_engine::input::{Direction, Input};
+use nova_engine::path::Ambiguity;
+use nova_engine::path::pattern::PathPattern;
+
+use super::event::Event;
+use super::log::Log;
+use crate::grant::{Destination, Grant, SNI_OPTIONAL, Scheme, WEBSOCKET};
+use crate::node;
+use crate::output::escape;
+use crate::rules;
+
+/// The user's own choice of requests, from `--only`.
+pub(super) struct Restriction<'a> {
+    pub(super) requests: &'a str,
+    pub(super) is_plain_http: bool,
+}
+
+pub(super) struct Proposal {
+    pub(super) grant: Grant,
+    pub(super) warnings: Vec<String>,
+}
+
+/// Returns the grant that makes the call work.
+///
+/// # Errors
+/// Explains why no grant would help, or why none is proposed.
+pub(super) fn propose(
+    event: &Event,
+    input: &Input,
+    logs: &[Log],
+    only: Option<&Restriction<'_>>,
+) -> anyhow::Result<Proposal> {
+    ensure!(input.direction() == Direction::Egress, "a grant belongs to the caller; see the caller's own denial");
+    ensure!(
+        !input.is_lookup(),
+        "a lookup needs no grant of its own; it works once a connection to the host is granted"
+    );
+    let to = Destination::from_host(input.host().context("the call has no destination")?)?;
+    let mut grant = Grant::new(scheme(event, input, &to), to, input.dest_port());
+    let mut warnings = Vec::new();
+    if let Destination::Range(range) = &grant.to {
+        warnings.extend(check_address(range.addr())?);
+    }
+    let is_off_limits = |other: &Event| {
+        let is_grantable = recorded_address(&other.0).is_some_and(|address| check_address(address).is_ok());
+        other.reason() == "address_forbidden" && !(other.text("detail") == "private" && is_grantable)
+    };
+    if let Some(other) = event.newest_for_host(logs, is_off_limits)? {
+        let address = escape(other.text("dest_addr"));
+        bail!("{} has led to {address}, a local or reserved address that is never granted", grant.to);
+    }
+    match (event.reason(), event.text("detail"), recorded_address(&event.0)) {
+        (
+            "no_grant" | "l7_mismatch" | "needs_opaque_grant" | "escaped_slash" | "escaped_percent" | "empty_segment",
+            ..,
+        ) => {}
+        ("name_forbidden", "name_labels" | "name_length", _) => {}
+        ("sni_mismatch", "no_name", _) => grant.options.extend([SNI_OPTIONAL]),
+        ("address_forbidden", "private", Some(address)) => {
+            warnings.extend(check_address(address)?);
+            grant.addresses.insert(address.into());
+        }
+        _ => bail!("the call did not fail for lack of a grant"),
+    }
+    match only {
+        Some(only) => restrict(&mut grant, input, only)?,
+        None => copy_request(&mut grant, input)?,
+    }
+    // The record stores the grant as text, which must mean the same when it is read back.
+    let read_back: Grant = grant.to_string().parse()?;
+    ensure!(read_back == grant, "the call cannot be written as an exact grant");
+    rules::check_grant(&grant)?;
+    if grant.scheme == Scheme::Udp && grant.port == Some(53) {
+        warnings.push("direct DNS lets the workload send data to any domain".to_owned());
+    }
+    Ok(Proposal { grant, warnings })
+}
+
+fn scheme(event: &Event, input: &Input, to: &Destination) -> Scheme {
+    let is_host = matches!(to, Destination::Host(_));
+    match (input.method(), input.dest_port()) {
+        _ if input.icmp().is_some() => Scheme::Icmp,
+        _ if input.is_udp() => Scheme::Udp,
+        (Some(_), port) if is_host && (event.0["intercepted"] == true || port == Some(443)) => Scheme::Https,
+        (Some(_), _) => Scheme::Http,
+        (None, Some(80)) if is_host && event.reason() == "no_grant" => Scheme::Http,
+        (None, _) => Scheme::Tcp,
+    }
+}
+
+/// Limits `grant` to exactly the method and path of a request.
+fn copy_request(grant: &mut Grant, input: &Input) -> anyhow::Result<()> {
+    let Some((method, path)) = input.method().zip(input.path()) else { return Ok(()) };
+    for method in [method].into_iter().chain(input.method_override()) {
+        let is_literal = method.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'-');
+        ensure!(is_literal, "the method cannot be written as an exact grant");
+        grant.methods.insert(method.to_owned());
+    }
+    let is_exact = path.starts_with('/') && PathPattern::parse(path) == Ok(PathPattern::Exact(path.to_owned()));
+    ensure!(is_exact, "no rule can match exactly this path; choose a pattern yourself with --only 'METHOD /PATH'");
+    grant.path = Some(path.to_owned());
+    copy_options(grant, input);
+    Ok(())
+}
+
+fn restrict(grant: &mut Grant, input: &Input, only: &Restriction<'_>) -> anyhow::Result<()> {
+    ensure!(!matches!(grant.scheme, Scheme::Udp | Scheme::Icmp), "--only applies only to HTTP");
+    let words: Vec<&str> = only.requests.split_whitespace().collect();
+    let (methods, path) = match words.as_slice() {
+        [methods, path] if path.starts_with('/') => (methods, path),
+        _ => bail!("invalid --only: expected methods and a path, such as 'GET,POST /v1/**'"),
+    };
+    if grant.scheme == Scheme::Tcp {
+        let is_https = matches!(grant.to, Destination::Host(_)) && !only.is_plain_http;
+        grant.scheme = if is_https { Scheme::Https } else { Scheme::Http };
+    }
+    grant.methods = methods.split(',').map(str::to_ascii_uppercase).collect();
+    grant.path = Some((*path).to_owned());
+    grant.options.extend(Ambiguity::EscapedSlash.is_in(path).then(|| Ambiguity::EscapedSlash.option()));
+    copy_options(grant, input);
+    Ok(())
+}
+
+fn copy_options(grant: &mut Grant, input: &Input) {
+    grant.options.extend(Ambiguity::all_in(input.path().unwrap_or_default()).map(Ambiguity::option));
+    grant.options.extend(input.upgrade().map(|_| WEBSOCKET));
+}
+
+/// Refuses addresses of this machine and its workloads, and special ones. Returns a warning for a private address.
+/// The rule compiler rejects the metadata services that are not link-local.
+fn check_address(address: IpAddr) -> anyhow::Result<Option<String>> {
+    let IpAddr::V4(v4) = address else { bail!("IPv6 addresses are not proposed; grant the host's name instead") };
+    let is_reserved = matches!(v4.octets(), [0 | 224.., ..] | [192, 0, 0, _] | [192, 88, 99, _] | [198, 18 | 19, ..]);
+    ensure!(
+        !(v4.is_loopback() || v4.is_link_local() || v4.is_documentation() || is_reserved),
+        "{v4} is a loopback, link-local or reserved address, which is never granted"
+    );
+    ensure!(!is_node_address(v4)?, "{v4} belongs to this machine or one of its workloads, and is never granted");
+    let is_private = v4.is_private() || matches!(v4.octets(), [100, 64..=127, ..]);
+    Ok(is_private.then(|| format!("{v4} is on a private network; grant it only if you know what runs there")))
+}
+
+fn is_node_address(address: Ipv4Addr) -> anyhow::Result<bool> {
+    let mut interfaces = nix::ifaddrs::getifaddrs().context("failed to list this machine's addresses")?;
+    let is_own = interfaces.any(|interface| {
+        interface.address.is_some_and(|own| own.as_sockaddr_in().is_some_and(|own| own.ip() == address))
+    });
+    Ok(is_own || address == node::address(address.octets()[3]))
+}

@@ -1,0 +1,97 @@
+//! The list of denials that ends a foreground run.
+
+use std::ops::ControlFlow;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::json;
+
+use super::event::Event;
+use super::log::{self, Log, raw_field};
+use crate::home::Home;
+use crate::node;
+use crate::output::{self, WIDTH};
+use crate::workload::Workload;
+
+const MAX_GROUPS: usize = 8;
+/// Limits the time that a flood of denials can add to a run.
+const MAX_RECORDS: usize = 2_000;
+const MAX_LINES: usize = 200_000;
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Prints a summary of the denials of a workload that has just exited to stderr. Prints nothing if there were none.
+pub(crate) fn print_summary(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    wait_for_records(home, workload)?;
+    let text = summarize(&log::open_all(home)?, workload)?;
+    if !text.is_empty() {
+        output::note(&text);
+    }
+    Ok(())
+}
+
+/// Waits until the supervisor has written the workload's last records. Each is queued by the time its connection ends.
+fn wait_for_records(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    let dedicated = workload.is_dedicated.then_some(&workload.name);
+    let instance = node::instances(home).into_iter().find(|instance| instance.workload.as_ref() == dedicated);
+    // A supervisor that does not respond has exited, and has flushed its log if it could.
+    let query = |op: &str| instance.as_ref().and_then(|instance| instance.query(&json!({"op": op})).ok());
+    node::poll(CLOSE_TIMEOUT, || {
+        let open = query("connections").unwrap_or_default();
+        let mut open = open.as_array().into_iter().flatten();
+        Ok(open.all(|connection| connection["workload"] != *workload.name).then_some(()))
+    })?;
+    query("flush_audit");
+    Ok(())
+}
+
+pub(super) fn summarize(logs: &[Log], workload: &Workload) -> anyhow::Result<String> {
+    let (mut events, is_complete) = failures(logs, workload)?;
+    events.sort_by(|a, b| b.text("time").cmp(a.text("time")));
+    let total: u64 = events.iter().map(Event::count).sum();
+    // Each group is represented by its newest event.
+    let (mut groups, mut is_cut): (Vec<(String, Event)>, _) = (Vec::new(), false);
+    for event in events {
+        let key = format!("{} {}", event.reason(), event.call());
+        match groups.iter().position(|(other, _)| *other == key) {
+            Some(index) => groups[index].1.0["count"] = (groups[index].1.count() + event.count()).into(),
+            None if groups.len() < MAX_GROUPS => groups.push((key, event)),
+            None => is_cut = true,
+        }
+    }
+    if groups.is_empty() {
+        return Ok(String::new());
+    }
+    let calls = if total == 1 { "call was" } else { "calls were" };
+    let mut text = format!("nova: {}{total} {calls} denied or failed:\n", if is_complete { "" } else { "at least " });
+    for (_, event) in groups.iter().rev() {
+        let start = format!("  {:8}  ", event.id());
+        text += &format!("{start}{}\n", event.brief(WIDTH - start.len()));
+    }
+    if is_cut {
+        text += &format!("These are the latest. See the others with `nova observe --denied {}`.\n", workload.name);
+    }
+    Ok(text + "Explain one with `nova why ID`, or grant it with `nova allow ID`.")
+}
+
+/// Returns the workload's latest failed calls, and whether these are all of them.
+fn failures(logs: &[Log], workload: &Workload) -> anyhow::Result<(Vec<Event>, bool)> {
+    // Records from different threads are not strictly in order.
+    let start = UNIX_EPOCH + Duration::from_millis(workload.created_at).saturating_sub(Duration::from_secs(2));
+    let start = humantime::format_rfc3339_micros(start).to_string();
+    let (mut events, mut is_complete) = (Vec::new(), true);
+    for log in logs {
+        let (mut lines, limit) = (0, events.len() + MAX_RECORDS);
+        log.history(|line| {
+            lines += 1;
+            if line.contains(&workload.pod_uid) && matches!(raw_field(line, "verdict"), Some("deny" | "error")) {
+                let is_own =
+                    |event: &Event| event.text("pod_uid") == workload.pod_uid && event.text("direction") != "ingress";
+                events.extend(Event::parse(line).filter(is_own));
+            }
+            let is_over_limit = lines >= MAX_LINES || events.len() >= limit;
+            is_complete &= !is_over_limit;
+            let is_older = raw_field(line, "time").is_some_and(|time| *time < *start);
+            if is_older || is_over_limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+    }
+    Ok((events, is_complete))
+}

@@ -1,0 +1,161 @@
+//! Runs on hand-written audit records. `cli/tests/grants.rs` uses a real node.
+
+use std::fs::{self, File};
+use std::path::Path;
+
+use nova_engine::input::Input;
+use serde_json::{Value, json};
+
+use super::proposal::propose;
+use super::*;
+use crate::rules;
+use crate::workload::Workload;
+
+/// Returns the record of a denied connection, or of a denied HTTPS request if `request` is `METHOD PATH`.
+fn denial(number: usize, host: &str, request: &str) -> Value {
+    let mut input =
+        json!({"direction": "egress", "phase": "opaque", "source": "app", "dest_host": host, "dest_port": 443});
+    if let Some((method, path)) = request.split_once(' ') {
+        (input["phase"], input["method"], input["path"]) = ("request".into(), method.into(), path.into());
+    }
+    let fields = json!({
+        "time": format!("2026-01-31T12:00:00.{number:06}Z"), "decision_id": format!("abc-{number:x}"),
+        "workload": "app", "pod_uid": "pod-1", "verdict": "deny", "reason": "no_grant", "intercepted": true,
+        "kind": "request", "input": input,
+    });
+    with(input, &fields)
+}
+
+fn with(mut record: Value, fields: &Value) -> Value {
+    record.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+    record
+}
+
+fn lines(records: impl IntoIterator<Item = Value>) -> String {
+    records.into_iter().map(|record| format!("{record}\n")).collect()
+}
+
+fn append(path: &Path, text: &str) {
+    File::options().create(true).append(true).open(path).unwrap().write_all(text.as_bytes()).unwrap();
+}
+
+fn logs_of(records: impl IntoIterator<Item = Value>) -> Vec<Log> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    append(file.path(), &lines(records));
+    vec![Log::open(file.path().to_owned()).unwrap()]
+}
+
+/// Returns the flag for the last of `records`, and any warnings.
+fn proposed(records: &[Value]) -> anyhow::Result<String> {
+    let event = Event(records.last().unwrap().clone());
+    let input = Input::from_audit_record(&event.0).unwrap().unwrap();
+    let proposal = propose(&event, &input, &logs_of(records.to_vec()), None)?;
+    Ok(format!("{}{}", rules::flag(&proposal.grant), " (warning)".repeat(proposal.warnings.len())))
+}
+
+fn resolved(address: &str, detail: &str) -> Value {
+    let fields = json!({"verdict": "error", "reason": "address_forbidden", "detail": detail, "dest_addr": address});
+    with(denial(1, "a.test", ""), &fields)
+}
+
+#[test]
+fn proposes_narrowest_grant() {
+    for (record, expected) in [
+        (denial(1, "a.test", ""), "--allow a.test:443"),
+        (denial(1, "a.test", "POST /v1/a,b"), "--allow 'POST https://a.test/v1/a,b'"),
+        (denial(1, "a.test", "GET /$(id)'%20%2A"), r"--allow 'GET https://a.test/$(id)'\''%20%2A'"),
+        (denial(1, "a.test", "GET /@s%2Fp"), "--allow 'GET https://a.test/@s%2Fp encoded_slash'"),
+        (denial(1, "10.200.1.2", ""), "--allow 10.200.1.2:443 (warning)"),
+        (resolved("10.200.1.2:443", "private"), "--allow 'a.test:443 addresses=10.200.1.2/32' (warning)"),
+    ] {
+        assert_eq!(proposed(&[record]).unwrap(), expected);
+    }
+}
+
+#[test]
+fn guest_strings_never_become_wildcards() {
+    for request in ["GET /**", "GET /a/*/b", "GET /a/**", "OPTIONS *", "* /a", "get /a", "GET /a//b"] {
+        let flag = proposed(&[denial(1, "a.test", request)]);
+        assert!(flag.is_err(), "{request}: {flag:?}");
+    }
+}
+
+#[test]
+fn never_proposes_node_or_special_addresses() {
+    let literals =
+        ["169.254.169.254", "127.0.0.1", "10.77.0.2", "100.100.100.200", "198.18.0.1", "fe80::1", "localhost"];
+    let mut cases: Vec<_> = literals.map(|host| vec![denial(1, host, "")]).into();
+    cases.push(vec![resolved("169.254.169.254:443", "link_local")]);
+    cases.push(vec![resolved("10.77.0.2:443", "private")]);
+    cases.push(vec![resolved("127.0.0.1:443", "loopback"), denial(2, "a.test", "GET /")]);
+    cases.push(vec![resolved("10.77.0.2:443", "private"), denial(2, "a.test", "")]);
+    for records in cases {
+        let flag = proposed(&records);
+        assert!(flag.is_err(), "{records:?}: {flag:?}");
+    }
+}
+
+#[test]
+fn lines_are_escaped_and_keep_the_domain() {
+    let host = format!("github.com.{}.evil.test", "a".repeat(60));
+    let exec = json!({"id": "1-1", "kind": "syscall", "workload": "w".repeat(40), "verdict": "deny",
+        "reason": "program_not_listed", "program": "/\u{1b}[2J\n\u{202e}"});
+    let rendered = [denial(1, &host, &format!("GET /{}", "p".repeat(200))), exec].map(|record| line(&Event(record)));
+    for line in rendered.iter().map(|line| line.strip_suffix('\n').unwrap()) {
+        assert!(line.len() <= WIDTH && line.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{line:?}");
+    }
+    assert!(rendered[0].contains(".evil.test/"), "{rendered:?}");
+}
+
+#[test]
+fn finds_ids_in_rotated_and_compressed_logs() {
+    let dir = tempfile::tempdir().unwrap();
+    let record = |number| denial(number, "a.test", "");
+    append(&dir.path().join("audit.jsonl"), &lines([record(0x10)]));
+    // Spans several blocks.
+    let padded = |number| with(record(number), &json!({"fault": "x".repeat(70_000)}));
+    append(&dir.path().join("audit.jsonl.1"), &lines((0x20..0x50).map(padded)));
+    let file = File::create(dir.path().join("audit.jsonl.2.gz")).unwrap();
+    let mut gzip = flate2::write::GzEncoder::new(file, flate2::Compression::fast());
+    gzip.write_all(lines([record(1)]).as_bytes()).and_then(|()| gzip.finish()).unwrap();
+    let logs = [Log::open(dir.path().join("audit.jsonl")).unwrap()];
+    for event in [1, 0x10, 0x20].map(record).map(Event) {
+        for id in [event.full_id(), &event.id(), &event.id()[..5]] {
+            assert_eq!(Event::find(&logs, id).unwrap().full_id(), event.full_id());
+        }
+    }
+    let args = ObserveArgs { name: Some("app".into()), denied: true, follow: false, tail: 100, json: false };
+    assert_eq!(args.history(&logs).unwrap().len(), 50);
+    let mut errors = "0123456789abcdef".chars().filter_map(|digit| Event::find(&logs, &digit.to_string()).err());
+    assert!(errors.any(|error| error.to_string().contains("several")));
+}
+
+#[test]
+fn follows_rotation_without_losing_lines() {
+    let dir = tempfile::tempdir().unwrap();
+    let (path, rotated) = (dir.path().join("log"), dir.path().join("log.1"));
+    append(&path, "history\n");
+    let (mut log, mut seen) = (Log::open(path.clone()).unwrap(), Vec::new());
+    append(&path, "a\nb");
+    log.poll(|line| seen.push(line.to_owned())).unwrap();
+    fs::rename(&path, &rotated).unwrap();
+    append(&path, "");
+    log.poll(|line| seen.push(line.to_owned())).unwrap();
+    append(&rotated, "c\n");
+    append(&path, "d\n");
+    log.poll(|line| seen.push(line.to_owned())).unwrap();
+    assert_eq!(seen, ["a", "bc", "d"]);
+}
+
+#[test]
+fn summary_is_bounded_and_ends_with_latest_denial() {
+    let distinct = (0..20).map(|number| denial(number, &format!("h{number}.test"), ""));
+    let repeated = (20..23).map(|number| denial(number, "last.test", ""));
+    let predecessor = with(denial(23, "other.test", ""), &json!({"pod_uid": "pod-10"}));
+    let workload = Workload { name: "app".into(), pod_uid: "pod-1".into(), ..Workload::default() };
+    let text = summary::summarize(&logs_of(distinct.chain(repeated).chain([predecessor])), &workload).unwrap();
+    let lines: Vec<&str> = text.lines().collect();
+    assert_eq!((lines[0], lines.len()), ("nova: 23 calls were denied or failed:", 11), "{text}");
+    assert!(lines[8].ends_with("tcp last.test:443 x3"), "{text}");
+    assert_eq!(summary::summarize(&logs_of([]), &workload).unwrap(), "");
+}

@@ -1,0 +1,368 @@
+//! `nova profile`: turns the recordings of `nova run --record` into syscall profiles, which belong to an image ID.
+
+mod store;
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::io::{IsTerminal, Write as _, stderr, stdin};
+
+use anyhow::{Context, bail, ensure};
+use nova_profile::{Change, ChangeKind, Profile, compare};
+use nova_proto::ids::ImageDigest;
+use serde::Serialize;
+
+use self::store::Recording;
+use crate::home::{Home, StateLock};
+use crate::image::{self, PullPolicy, short_id};
+use crate::workload::Workload;
+use crate::{node, output};
+
+#[derive(clap::Subcommand)]
+pub(crate) enum ProfileCommand {
+    /// Review what `nova run --record` saw, and enforce it on later runs of the image
+    Approve {
+        /// A recorded workload, or an image for all of its recordings
+        #[arg(value_name = "WORKLOAD|IMAGE")]
+        target: String,
+        /// Do not ask
+        #[arg(short, long)]
+        yes: bool,
+    },
+    /// List images that have a profile or a recording
+    Ls {
+        /// Print the list as JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Show what a profile permits
+    Show {
+        #[arg(value_name = "WORKLOAD|IMAGE")]
+        target: String,
+        /// Print the profile as JSON
+        #[arg(long)]
+        json: bool,
+    },
+    /// Remove the profile and the recordings of an image
+    Rm {
+        #[arg(value_name = "WORKLOAD|IMAGE")]
+        target: String,
+        /// Discard only the recordings, and keep the profile
+        #[arg(long)]
+        recordings: bool,
+    },
+}
+
+/// A row of `nova profile ls`.
+#[derive(Serialize)]
+struct Listing {
+    image: ImageDigest,
+    name: String,
+    is_enforced: bool,
+    programs: usize,
+    /// Recorded permissions that have not been approved.
+    pending: usize,
+}
+
+pub(crate) fn run(home: &Home, command: &ProfileCommand) -> anyhow::Result<()> {
+    match command {
+        ProfileCommand::Approve { target, yes } => approve(home, target, *yes),
+        ProfileCommand::Ls { json } => list(home, *json),
+        ProfileCommand::Show { target, json } => show(home, target, *json),
+        ProfileCommand::Rm { target, recordings } => remove(home, target, *recordings),
+    }
+}
+
+/// Sets `is_supervised` for a workload that records or whose image has an approved profile, and installs that profile.
+/// Called before the record is saved, while the node is running.
+pub(crate) fn prepare(home: &Home, lock: &StateLock, workload: &mut Workload) -> anyhow::Result<()> {
+    if !workload.guest.record_syscalls {
+        let Some(profile) = store::active(home, &image_of(workload)?)? else { return Ok(()) };
+        store::install(home, lock, &profile, workload)?;
+    }
+    workload.is_supervised = true;
+    store::reload(home)
+}
+
+/// Applies a profile that was approved after the workload was created. Returns whether its placement has changed, which
+/// makes the agent boot it.
+pub(crate) fn enforce(home: &Home, name: &str) -> anyhow::Result<bool> {
+    let lock = home.lock()?;
+    let mut workload = Workload::find(home, name)?;
+    if std::mem::take(&mut workload.is_recording_approved) {
+        (workload.guest.record_syscalls, workload.is_supervised) = (false, false);
+    } else if workload.is_supervised {
+        return Ok(false);
+    }
+    prepare(home, &lock, &mut workload)?;
+    if workload.is_supervised {
+        workload.save(home, &lock)?;
+        node::apply(home, &lock)?;
+    }
+    Ok(workload.is_supervised)
+}
+
+/// Removes what [`prepare`] installed.
+pub(crate) fn release(home: &Home, _lock: &StateLock, workload: &Workload) -> anyhow::Result<()> {
+    node::remove_tree(&store::installed_path(home, workload))
+}
+
+fn approve(home: &Home, target: &str, yes: bool) -> anyhow::Result<()> {
+    // Read first, so that the recording of a pod that is missing here is known to be final.
+    let pods: BTreeSet<String> = Workload::all(home)?.into_iter().map(|workload| workload.pod_uid).collect();
+    let recordings = Recording::all(home)?;
+    let (image, selected) = select(home, target, &recordings)?;
+    let name = image_name(home, &image);
+    ensure!(!selected.is_empty(), "no recording of {target}: make one with `nova run --record {name}`");
+    let active = store::active(home, &image)?;
+    let proposal = store::propose(&image, active.as_ref(), &selected)?;
+    let changes = additions(active.as_ref(), &proposal.profile);
+
+    let mut text = match (&active, changes.is_empty()) {
+        (_, true) => format!("The profile of {name} permits all that was recorded.\n"),
+        (Some(_), false) => format!("The profile of {name} will also permit:\n{}", describe(&changes)),
+        (None, false) => format!("The profile of {name} will permit only:\n{}", describe(&changes)),
+    };
+    let incomplete = selected.iter().filter(|recording| recording.is_incomplete);
+    let incomplete = incomplete.map(|it| format!("the recording of {} lacks some syscalls: record again", it.workload));
+    text += &section("Recorded, but never permitted", proposal.skipped.iter().cloned());
+    text += &section("Warnings", incomplete.chain(proposal.warnings.iter().map(|warning| warning.replace('\n', " "))));
+    output::print(&(output::wrap(&text) + "\n"))?;
+    if !changes.is_empty() {
+        ensure!(yes || confirm()?, "not approved");
+        activate(home, active.as_ref(), proposal.profile)?;
+        output::print(&(output::wrap(&format!("Approved. Later runs of {name} are enforced.")) + "\n"))?;
+    }
+    selected.iter().filter(|it| !pods.contains(&it.pod_uid)).try_for_each(|it| node::remove_tree(&it.path))
+}
+
+/// Signs `profile` as the successor of `previous`, and applies it to the workloads that are already enforced.
+fn activate(home: &Home, previous: Option<&Profile>, mut profile: Profile) -> anyhow::Result<()> {
+    let lock = home.lock()?;
+    let is_current = store::active(home, &profile.image)?.as_ref() == previous;
+    ensure!(is_current, "the profile has changed meanwhile: run this command again");
+    // A running supervisor remembers the serials of removed profiles, and would take a lower one for a rollback.
+    profile.serial = profile.serial.max(output::now_ms());
+    store::save(home, &lock, &profile)?;
+    for workload in users(home, &profile.image)? {
+        if workload.guest.record_syscalls {
+            Workload { is_recording_approved: true, ..workload.clone() }.save(home, &lock)?;
+        } else if workload.is_supervised {
+            store::install(home, &lock, &profile, &workload)?;
+        }
+        output::note(&format!("To apply it to {0}, run `nova restart {0}`.", workload.name));
+    }
+    Ok(())
+}
+
+fn confirm() -> anyhow::Result<bool> {
+    ensure!(stdin().is_terminal(), "cannot ask without a terminal: pass --yes");
+    write!(stderr(), "Approve? [y/N] ")?;
+    let answer = stdin().lines().next().transpose()?.unwrap_or_default();
+    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+}
+
+fn list(home: &Home, json: bool) -> anyhow::Result<()> {
+    let (recordings, mut listings) = (Recording::all(home)?, Vec::new());
+    for image in store::images(home, &recordings)? {
+        let (active, recorded) = (store::active(home, &image)?, of_image(&recordings, &image));
+        let proposal = (!recorded.is_empty()).then(|| store::propose(&image, active.as_ref(), &recorded));
+        listings.push(Listing {
+            name: image_name(home, &image),
+            is_enforced: active.is_some(),
+            programs: active.as_ref().map_or(0, |profile| profile.nova.programs.len()),
+            pending: proposal.transpose()?.map_or(0, |next| additions(active.as_ref(), &next.profile).len()),
+            image,
+        });
+    }
+    if json {
+        return output::print_json(&listings);
+    }
+    let rows = listings.into_iter().map(|listing| {
+        let status = match (listing.is_enforced, listing.pending) {
+            (false, _) => "recorded".to_owned(),
+            (true, 0) => "enforced".to_owned(),
+            (true, pending) => format!("enforced, {pending} to approve"),
+        };
+        [short_id(&listing.image).to_owned(), listing.name, status, listing.programs.to_string()]
+    });
+    output::print(&output::table(["ID", "IMAGE", "STATUS", "PROGRAMS"], rows))
+}
+
+fn show(home: &Home, target: &str, json: bool) -> anyhow::Result<()> {
+    let (image, _) = select(home, target, &Recording::all(home)?)?;
+    let profile = store::active(home, &image)?;
+    let profile = profile.with_context(|| format!("{target} has no approved profile: see `nova profile ls`"))?;
+    if json {
+        return output::print(&profile.to_json());
+    }
+    let text = format!("The profile of {} permits only:\n", image_name(home, &image));
+    output::print(&(output::wrap(&(text + &describe(&additions(None, &profile)))) + "\n"))
+}
+
+fn remove(home: &Home, target: &str, keeps_profile: bool) -> anyhow::Result<()> {
+    let (_lock, recordings) = (home.lock()?, Recording::all(home)?);
+    let (image, _) = select(home, target, &recordings)?;
+    let is_known = store::images(home, &recordings)?.contains(&image);
+    ensure!(is_known, "{target} has no profile and no recording: see `nova profile ls`");
+    let needs_files = |user: &Workload| user.guest.record_syscalls || (user.is_supervised && !keeps_profile);
+    if let Some(Workload { name, .. }) = users(home, &image)?.into_iter().find(needs_files) {
+        bail!("cannot remove them while workload {name} is recorded or enforced: run `nova rm {name}` first");
+    }
+    of_image(&recordings, &image).iter().try_for_each(|recording| node::remove_tree(&recording.path))?;
+    if keeps_profile { Ok(()) } else { node::remove_tree(&store::profile_path(home, &image)) }
+}
+
+/// Resolves a workload, which may have been removed since it was recorded, or an image. Also returns its recordings.
+fn select<'a>(
+    home: &Home,
+    target: &str,
+    recordings: &'a [Recording],
+) -> anyhow::Result<(ImageDigest, Vec<&'a Recording>)> {
+    let existing = Workload::find(home, target).ok().as_ref().map(image_of).transpose()?;
+    let recorded = || Some(recordings.iter().rfind(|recording| recording.workload == target)?.image.clone());
+    if let Some(image) = existing.or_else(recorded) {
+        let selected = of_image(recordings, &image).into_iter().filter(|it| it.workload == target).collect();
+        return Ok((image, selected));
+    }
+    // A profile outlives its image, so the image store may not know the ID.
+    let has_id = |image: &ImageDigest| short_id(image) == target || image.as_str() == target;
+    let image = match store::images(home, recordings)?.into_iter().find(has_id) {
+        Some(image) => image,
+        None => {
+            let found = image::ensure(home, target, PullPolicy::Never).ok();
+            found.with_context(|| format!("no workload or image {target}: see `nova profile ls`"))?.id
+        }
+    };
+    let selected = of_image(recordings, &image);
+    Ok((image, selected))
+}
+
+fn of_image<'a>(recordings: &'a [Recording], image: &ImageDigest) -> Vec<&'a Recording> {
+    recordings.iter().filter(|recording| recording.image == *image).collect()
+}
+
+fn users(home: &Home, image: &ImageDigest) -> anyhow::Result<Vec<Workload>> {
+    Ok(Workload::list(home)?.into_iter().filter(|it| it.guest.image.as_deref() == Some(image.as_str())).collect())
+}
+
+fn image_of(workload: &Workload) -> anyhow::Result<ImageDigest> {
+    Ok(ImageDigest::new(workload.guest.image.clone().unwrap_or_default())?)
+}
+
+fn image_name(home: &Home, image: &ImageDigest) -> String {
+    let name = home.images().names().unwrap_or_default().into_iter().find(|(_, named)| named.id == *image);
+    name.map_or_else(|| short_id(image).to_owned(), |(name, _)| name)
+}
+
+fn additions(active: Option<&Profile>, next: &Profile) -> Vec<Change> {
+    compare(active, next).into_iter().filter(|change| change.added).collect()
+}
+
+/// Summarizes permissions for review, leaving out hashes and syscall arguments unless they are a risk.
+fn describe(changes: &[Change]) -> String {
+    let name = |change: &Change| match change.kind {
+        ChangeKind::Call => change.description.split('(').next().unwrap_or_default().to_owned(),
+        ChangeKind::Program => output::escape(change.description.rsplit_once(' ').unwrap_or_default().0),
+        ChangeKind::Execute => output::escape(&change.description),
+    };
+    let names = |kind| changes.iter().filter(move |change| change.kind == kind).map(name).collect::<BTreeSet<_>>();
+    let (basic, mut calls): (Vec<_>, Vec<_>) =
+        names(ChangeKind::Call).into_iter().partition(|call| nova_profile::is_baseline(call));
+    calls.extend((!basic.is_empty()).then(|| format!("{} basic ones", basic.len())));
+    let programs = names(ChangeKind::Program);
+    let paths = names(ChangeKind::Execute).difference(&programs).cloned().collect();
+    let mut text = String::new();
+    for (title, items) in
+        [("Programs", Vec::from_iter(programs)), ("Loaders and directories", paths), ("Syscalls", calls)]
+    {
+        if !items.is_empty() {
+            let _ = writeln!(text, "  {title}: {}", items.join(", "));
+        }
+    }
+    let risk = |change: &Change| {
+        let subject = if change.kind == ChangeKind::Call { change.description.clone() } else { name(change) };
+        format!("{subject}: {}", change.risk)
+    };
+    text + &section("Risks", changes.iter().filter(|change| !change.risk.is_empty()).map(risk))
+}
+
+fn section(title: &str, lines: impl Iterator<Item = String>) -> String {
+    let lines: String = lines.map(|line| format!("  {}\n", output::escape(&line))).collect();
+    if lines.is_empty() { lines } else { format!("{title}:\n{lines}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use nova_bundle::{KeyPair, VerifyKeys};
+    use serde_json::json;
+
+    use super::*;
+
+    fn digest(digit: &str) -> ImageDigest {
+        ImageDigest::new(format!("sha256:{}", digit.repeat(64))).unwrap()
+    }
+
+    fn new_home() -> (tempfile::TempDir, Home) {
+        let dir = tempfile::tempdir().unwrap();
+        let home = Home::at(dir.path()).unwrap();
+        ["node/policy", "node/recordings"].iter().for_each(|dir| fs::create_dir(home.join(dir)).unwrap());
+        let (pair, mut keys) = (KeyPair::es256().unwrap(), VerifyKeys::default());
+        keys.insert(node::KEY_ID, pair.algorithm, &pair.public_pem);
+        crate::home::write_private(&home.join("node/key.pem"), pair.private_pem.as_bytes()).unwrap();
+        fs::write(home.join("node/policy/keys.json"), keys.to_json()).unwrap();
+        (dir, home)
+    }
+
+    /// Writes the recording of a workload that has run `program`, followed by `tail`.
+    fn record(home: &Home, workload: &str, image: &ImageDigest, program: &str, tail: &str) {
+        let exec = json!({
+            "tenant": "local", "workload": workload, "image": image, "kind": "syscall", "reason": "recorded",
+            "arch": "x86_64", "number": 59, "program": program, "sha256": "7".repeat(64),
+        });
+        fs::write(home.join(format!("node/recordings/{workload}.jsonl")), format!("{exec}\n{tail}")).unwrap();
+    }
+
+    fn programs(home: &Home, image: &ImageDigest) -> Vec<String> {
+        store::active(home, image).unwrap().unwrap().nova.programs.into_iter().map(|program| program.path).collect()
+    }
+
+    #[test]
+    fn merges_only_selected_recordings() {
+        let ((_dir, home), image) = (new_home(), digest("a"));
+        record(&home, "first", &image, "/bin/one", "");
+        record(&home, "second", &image, "/bin/two", "");
+        record(&home, "other", &digest("b"), "/bin/three", "");
+        approve(&home, "first", true).unwrap();
+        assert_eq!(programs(&home, &image), ["/bin/one"]);
+        approve(&home, short_id(&image), true).unwrap();
+        assert_eq!(programs(&home, &image), ["/bin/one", "/bin/two"]);
+        assert_eq!(Vec::from_iter(Recording::all(&home).unwrap().into_iter().map(|it| it.workload)), ["other"]);
+    }
+
+    #[test]
+    fn damaged_profile_stops_image_from_running() {
+        let ((_dir, home), image) = (new_home(), digest("a"));
+        record(&home, "first", &image, "/bin/one", "");
+        approve(&home, "first", true).unwrap();
+        let path = store::profile_path(&home, &image);
+        fs::write(&path, fs::read_to_string(&path).unwrap().replace("/bin/one", "/bin/sh")).unwrap();
+        let mut workload = Workload { name: "web".into(), ..Workload::default() };
+        workload.guest.image = Some(image.to_string());
+        let error = prepare(&home, &home.lock().unwrap(), &mut workload).unwrap_err();
+        assert!(error.to_string().contains("nova profile rm"), "{error}");
+        remove(&home, short_id(&image), false).unwrap();
+        assert!(store::active(&home, &image).unwrap().is_none());
+    }
+
+    #[test]
+    fn notices_gaps_in_recordings() {
+        let (_dir, home) = new_home();
+        for (tail, is_incomplete) in [("{\"kind\":\"sys", false), ("{\"kind\":\"dropped\"}\n", true), ("{\"ki\n", true)]
+        {
+            record(&home, "first", &digest("a"), "/bin/one", tail);
+            assert_eq!(Recording::all(&home).unwrap()[0].is_incomplete, is_incomplete, "{tail}");
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! The files behind `nova profile`.
+//!
+//! | Path | Contents |
+//! |---|---|
+//! | `node/recordings/<pod>.jsonl` | Written by the syscall supervisor, and kept until approved |
+//! | `profiles/<image ID>.json` | The approved profile of an image |
+//! | `node/syscall-inputs/profiles/<workload>.json` | A copy of it that is signed for one workload |
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use anyhow::Context;
+use nova_bundle::{SigningKey, VerifyKeys};
+use nova_profile::{Profile, Proposal, ProposalOptions};
+use nova_proto::ids::{ImageDigest, WorkloadId};
+use serde_json::{Value, json};
+
+use crate::home::{Home, StateLock, write_private};
+use crate::node;
+use crate::workload::Workload;
+
+/// Stands for the workload in the profile of an image.
+const ANY_WORKLOAD: &str = "any";
+const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The syscalls that one pod has made under `--record`.
+pub(super) struct Recording {
+    pub(super) path: PathBuf,
+    pub(super) pod_uid: String,
+    pub(super) workload: String,
+    pub(super) image: ImageDigest,
+    pub(super) is_incomplete: bool,
+    /// Its syscall records, attributed to [`ANY_WORKLOAD`].
+    log: String,
+    modified: SystemTime,
+}
+
+impl Recording {
+    /// Returns all recordings that are not empty, oldest first.
+    pub(super) fn all(home: &Home) -> anyhow::Result<Vec<Self>> {
+        let mut recordings = Vec::new();
+        for (pod_uid, path) in files(&home.join("node/recordings"), "jsonl")? {
+            let context = || format!("failed to read {}; delete it and record again", path.display());
+            recordings.extend(Self::read(pod_uid, &path).with_context(context)?);
+        }
+        recordings.sort_by_key(|recording| recording.modified);
+        Ok(recordings)
+    }
+
+    fn read(pod_uid: String, path: &Path) -> anyhow::Result<Option<Self>> {
+        let (text, modified) = (fs::read(path)?, fs::metadata(path)?.modified()?);
+        // The last line may still be being written. Any other damage means that a syscall is missing.
+        let lines = text.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n"));
+        let records: Vec<Value> = lines.map(|line| serde_json::from_slice(line).unwrap_or_default()).collect();
+        let (mut calls, gaps): (Vec<_>, Vec<_>) = records.into_iter().partition(|record| record["kind"] == "syscall");
+        let Some(first) = calls.first() else { return Ok(None) };
+        let field = |name: &str| first[name].as_str().unwrap_or_default().to_owned();
+        let (workload, image) = (field("workload"), ImageDigest::new(field("image"))?);
+        calls.iter_mut().for_each(|record| record["workload"] = ANY_WORKLOAD.into());
+        let log = calls.iter().map(|record| record.to_string() + "\n").collect();
+        let is_incomplete = !gaps.is_empty();
+        Ok(Some(Self { path: path.to_owned(), pod_uid, workload, image, is_incomplete, log, modified }))
+    }
+}
+
+/// Extends `active` with `recordings`, all of which must be of `image`.
+pub(super) fn propose(
+    image: &ImageDigest,
+    active: Option<&Profile>,
+    recordings: &[&Recording],
+) -> anyhow::Result<Proposal> {
+    let log: String = recordings.iter().map(|recording| recording.log.as_str()).collect();
+    let (workload, image) = (WorkloadId::new(ANY_WORKLOAD)?, Some(image.clone()));
+    Ok(nova_profile::propose(&log, ProposalOptions { tenant: None, workload, image, from: active.cloned() })?)
+}
+
+/// Returns the images that have a profile or one of `recordings`.
+pub(super) fn images(home: &Home, recordings: &[Recording]) -> anyhow::Result<BTreeSet<ImageDigest>> {
+    let approved = files(&home.join("profiles"), "json")?.into_iter();
+    let approved = approved.filter_map(|(hex, _)| ImageDigest::new(format!("sha256:{hex}")).ok());
+    Ok(approved.chain(recordings.iter().map(|recording| recording.image.clone())).collect())
+}
+
+/// Returns the approved profile of `image`. A damaged one is an error, so that the image never runs unsupervised.
+pub(super) fn active(home: &Home, image: &ImageDigest) -> anyhow::Result<Option<Profile>> {
+    let read = || {
+        let text = match fs::read(profile_path(home, image)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            text => text?,
+        };
+        let keys = VerifyKeys::from_json(&fs::read_to_string(home.join("node/policy/keys.json"))?)?;
+        let profile = nova_profile::verify(&text, &keys)?.profile;
+        anyhow::ensure!(profile.image == *image, "it is for another image");
+        Ok(Some(profile))
+    };
+    let id = super::short_id(image);
+    read().with_context(|| format!("the syscall profile of {id} is unusable; remove it with `nova profile rm {id}`"))
+}
+
+pub(super) fn save(home: &Home, _lock: &StateLock, profile: &Profile) -> anyhow::Result<()> {
+    write_signed(home, &profile_path(home, &profile.image), profile)
+}
+
+/// Gives the syscall supervisor a copy of `profile` for `workload`.
+pub(super) fn install(home: &Home, _lock: &StateLock, profile: &Profile, workload: &Workload) -> anyhow::Result<()> {
+    let profile = Profile { workload: WorkloadId::new(workload.name.as_str())?, ..profile.clone() };
+    write_signed(home, &installed_path(home, workload), &profile)
+}
+
+/// Makes the syscall supervisor read its files now. It may still be starting.
+pub(super) fn reload(home: &Home) -> anyhow::Result<()> {
+    let socket = home.join("node/syscalls/admin.sock");
+    let response = node::poll(SUPERVISOR_TIMEOUT, || Ok(node::query(&socket, &json!({"op": "reload"})).ok()))?;
+    response.map(drop).context("the syscall supervisor is not responding: run `nova doctor`")
+}
+
+pub(super) fn profile_path(home: &Home, image: &ImageDigest) -> PathBuf {
+    home.join("profiles").join(format!("{}.json", image.as_str().trim_start_matches("sha256:")))
+}
+
+pub(super) fn installed_path(home: &Home, workload: &Workload) -> PathBuf {
+    home.join("node/syscall-inputs/profiles").join(format!("{}.json", workload.name))
+}
+
+fn write_signed(home: &Home, path: &Path, profile: &Profile) -> anyhow::Result<()> {
+    let key = SigningKey::from_file(&home.join("node/key.pem"))?;
+    write_private(path, nova_profile::sign_without_approvals(profile, &key, node::KEY_ID)?.as_bytes()).map(drop)
+}
+
+/// Lists the files of `dir` that have `extension`, with their names without it.
+fn files(dir: &Path, extension: &str) -> anyhow::Result<Vec<(String, PathBuf)>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.with_context(|| format!("failed to list {}", dir.display()))?,
+    };
+    let paths = entries.flatten().map(|entry| entry.path()).filter(|path| path.extension() == Some(extension.as_ref()));
+    Ok(paths.filter_map(|path| Some((path.file_stem()?.to_str()?.to_owned(), path))).collect())
+}

@@ -1,0 +1,226 @@
+//! Grants, presets and secrets, and their translation to rules.
+//!
+//! ```text
+//! --allow, --preset --> Grant  --\
+//! --secret          --> Secret ---> workload record --plan--> effective grants --render--> rules.yaml
+//! ```
+
+mod plan;
+mod render;
+
+use std::collections::BTreeSet;
+use std::slice;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use serde_json::Value;
+
+pub(crate) use self::render::render;
+use crate::grant::{Destination, Grant};
+use crate::home::Home;
+use crate::output;
+use crate::secret::Secret;
+use crate::workload::{ExposedPort, Workload};
+
+/// Each file lists grants in the syntax of `--allow`, one per line.
+const PRESETS: [(&str, &str); 6] = [
+    ("apt", include_str!("../../presets/apt.txt")),
+    ("cargo", include_str!("../../presets/cargo.txt")),
+    ("github-read", include_str!("../../presets/github-read.txt")),
+    ("go", include_str!("../../presets/go.txt")),
+    ("npm", include_str!("../../presets/npm.txt")),
+    ("pypi", include_str!("../../presets/pypi.txt")),
+];
+const EXAMPLES: &str = "Examples:
+  --allow db:5432
+  --allow example.com
+  --allow 'GET,POST https://api.example.com/v1/**'
+  --allow 'git.corp.example:22 addresses=10.1.0.0/16'
+  --allow udp://ntp.example.com:123";
+
+/// The flags of `nova run` that become rules.
+#[derive(Default, clap::Args)]
+pub(crate) struct RuleArgs {
+    /// Allow calls to a workload, host, URL or address
+    ///
+    /// For example: db, db:5432, example.com, '*.example.com', 10.1.0.0/16:22, udp://ntp.example.com:123 or 'GET,POST
+    /// https://api.example.com/v1/**'. Append ' addresses=CIDR' for a name with private addresses, or ' websocket' to
+    /// allow upgrades.
+    #[arg(long, value_name = "GRANT")]
+    pub(crate) allow: Vec<String>,
+    /// Allow downloads from a registry: apt, cargo, github-read, go, npm or pypi
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    pub(crate) preset: Vec<String>,
+    /// Add the value of the variable NAME to HTTPS requests to HOST
+    ///
+    /// The app sees only a placeholder in NAME. Append ',HOST' for more hosts, ',file=PATH' to read the value from a
+    /// file, and ',header=NAME' or ',parameter=NAME' to choose where the placeholder is replaced.
+    #[arg(long, value_name = "NAME@HOST")]
+    pub(crate) secret: Vec<String>,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct ExportArgs {
+    /// Print the matching workloads file instead, without environment values
+    #[arg(long)]
+    workloads: bool,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Secret values by credential name.
+pub(crate) type SecretValues = Vec<(String, zeroize::Zeroizing<Vec<u8>>)>;
+
+impl RuleArgs {
+    /// Sets the grants, secrets and placeholder variables of a new workload, whose name and pod UID are set.
+    pub(crate) fn apply_to(&self, home: &Home, workload: &mut Workload) -> anyhow::Result<SecretValues> {
+        let values = self.configure(workload)?;
+        // The services of a Compose project are created one by one, and may refer to later ones.
+        if workload.project.is_none() {
+            let mut workloads = Workload::list(home)?;
+            workloads.push(workload.clone());
+            for grant in &workload.grants {
+                if let Some(cause) = inactive_cause(grant, &workloads) {
+                    output::note(&format!("nova: warning: {} has no effect yet: {cause}", flag(grant)));
+                }
+            }
+        }
+        Ok(values)
+    }
+
+    fn configure(&self, workload: &mut Workload) -> anyhow::Result<SecretValues> {
+        for text in &self.allow {
+            let grant = text.parse().and_then(|grant| check_grant(&grant).map(|()| grant));
+            workload.grants.push(grant.map_err(|error| anyhow!("invalid --allow {text:?}: {error:#}\n{EXAMPLES}"))?);
+        }
+        for name in &self.preset {
+            workload.grants.extend(preset(name)?);
+        }
+        let mut values = SecretValues::new();
+        for flag in &self.secret {
+            let (secret, value) = Secret::read(flag, &workload.pod_uid)?;
+            values.push((secret.credential.clone(), value));
+            add_secret(workload, secret)?;
+        }
+        check(workload).map(|()| values)
+    }
+}
+
+/// `nova export`.
+pub(crate) fn export(home: &Home, args: &ExportArgs) -> anyhow::Result<()> {
+    let yaml = if args.workloads { workloads_file(home)? } else { render(&Workload::list(home)?)? };
+    if args.json { output::print_json(&serde_saphyr::from_str::<Value>(&yaml)?) } else { output::print(&yaml) }
+}
+
+/// Returns the shell-quoted flag for a grant.
+pub(crate) fn flag(grant: &Grant) -> String {
+    let text = grant.to_string();
+    // Single quotes also prevent history expansion.
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-./:_".contains(&byte));
+    if is_plain { format!("--allow {text}") } else { format!("--allow '{}'", text.replace('\'', r"'\''")) }
+}
+
+/// Returns `workload` with one more grant, and the YAML of the rules that this adds or changes.
+pub(crate) fn with_grant(workload: &Workload, grant: &Grant, all: &[Workload]) -> anyhow::Result<(Workload, String)> {
+    check_grant(grant)?;
+    if let Some(cause) = inactive_cause(grant, all) {
+        bail!(cause);
+    }
+    let mut changed = workload.clone();
+    if !changed.grants.contains(grant) {
+        changed.grants.push(grant.clone());
+    }
+    check(&changed)?;
+    let existing = render::rules_of(workload, all);
+    let added = render::rules_of(&changed, all).into_iter().filter(|rule| !existing.contains(rule));
+    let yaml = render::list_rules(added);
+    Ok((changed, yaml))
+}
+
+/// Returns the names and wildcards whose TLS is intercepted for `workload`.
+pub(crate) fn intercepted_hosts(workload: &Workload) -> BTreeSet<String> {
+    plan::effective_grants(workload)
+        .iter()
+        .filter(|grant| grant.intercepts())
+        .map(|grant| grant.to.to_string())
+        .collect()
+}
+
+fn preset(name: &str) -> anyhow::Result<Vec<Grant>> {
+    let Some((_, text)) = PRESETS.iter().find(|(known, _)| *known == name) else {
+        bail!("unknown --preset {name:?}: use one of {}", PRESETS.map(|(name, _)| name).join(", "));
+    };
+    text.lines().filter(|line| !line.starts_with('#')).map(str::parse).collect()
+}
+
+fn add_secret(workload: &mut Workload, secret: Secret) -> anyhow::Result<()> {
+    let variable = &secret.variable;
+    ensure!(
+        workload.guest.env.insert(variable.clone(), secret.placeholder()).is_none(),
+        "invalid --secret {variable}: the variable is already set; remove -e, or list all hosts in one --secret"
+    );
+    for host in &secret.hosts {
+        if let Some(other) = workload.secrets.iter().find(|other| other.hosts.contains(host)) {
+            bail!(
+                "invalid --secret {variable}: {host} already receives {0}, and a host takes one secret per workload; \
+                 if both have the same value, set the app's {variable} to ${0}",
+                other.variable
+            );
+        }
+        if !plan::allows_https(&workload.grants, host) {
+            workload.grants.push(format!("https://{host}").parse()?);
+        }
+    }
+    workload.secrets.push(secret);
+    Ok(())
+}
+
+/// Explains why a grant to a workload yields no rule.
+pub(crate) fn inactive_cause(grant: &Grant, workloads: &[Workload]) -> Option<String> {
+    let Destination::Workload(name) = &grant.to else { return None };
+    let port = grant.port.map_or("PORT".to_owned(), |port| port.to_string());
+    let expose = format!("--expose {port}{}", if grant.is_inspected() { "/http" } else { "" });
+    match workloads.iter().any(|callee| callee.name == *name) {
+        _ if render::exposed_ports(grant, workloads).next().is_some() => None,
+        true => Some(format!("{name} was not started with {expose}")),
+        false => Some(format!("there is no workload {name}; start it with --name {name} {expose}")),
+    }
+}
+
+/// Checks one grant with the rule compiler.
+pub(crate) fn check_grant(grant: &Grant) -> anyhow::Result<()> {
+    let name = if let Destination::Workload(name) = &grant.to { name } else { "app" };
+    let exposed = vec![ExposedPort { port: grant.port.unwrap_or(1), protocol: "http".to_owned() }];
+    check(&Workload { name: name.to_owned(), exposed, grants: vec![grant.clone()], ..Workload::default() })
+}
+
+/// Checks that all grants and secrets of a workload become valid rules.
+fn check(workload: &Workload) -> anyhow::Result<()> {
+    let grants = plan::effective_grants(workload);
+    if let Some((plain, secure)) = grants.iter().find_map(|grant| Some((grant, plan::conflict(grant, &grants)?))) {
+        bail!("{plain} conflicts with {secure}: a port serves either HTTP or HTTPS, so use one scheme");
+    }
+    let no_files = |_: &str| Err(std::io::ErrorKind::NotFound.into());
+    let parsed = nova_policy::rules::parse("", &render(slice::from_ref(workload))?, false, &no_files);
+    match parsed.err().and_then(|report| report.problems.into_iter().next()) {
+        Some(problem) => bail!(problem.message),
+        None => Ok(()),
+    }
+}
+
+/// Returns the node's placements. Of the environment, only credential placeholders remain.
+fn workloads_file(home: &Home) -> anyhow::Result<String> {
+    let path = home.join("node/placements.yaml");
+    let context = || format!("failed to read {}; run a workload first", path.display());
+    let mut file: Value = serde_saphyr::from_str(&std::fs::read_to_string(&path).with_context(context)?)?;
+    let is_placeholder = |text: &str| text.strip_prefix(nova_model::PLACEHOLDER).is_some_and(nova_model::is_plain_name);
+    for endpoint in file["endpoints"].as_array_mut().into_iter().flatten() {
+        if let Some(env) = endpoint.pointer_mut("/guest/env").and_then(Value::as_object_mut) {
+            env.retain(|_, value| value.as_str().is_some_and(is_placeholder));
+        }
+    }
+    Ok(serde_saphyr::to_string(&file)?)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,179 @@
+//! Writes the rules file. The output is meant to be read and committed, so it has one line per key.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+
+use ipnet::IpNet;
+
+use super::plan;
+use crate::grant::{ANY_REQUEST, Destination, Grant, HTTPS_PORT, SNI_OPTIONAL, Scheme, WEBSOCKET, join};
+use crate::output;
+use crate::secret::Secret;
+use crate::workload::{ExposedPort, TENANT, Workload};
+
+const PINGS_PER_SECOND: u32 = 10;
+/// Leaves room for a counter within the 63 characters of a rule ID.
+const MAX_ID_LEN: usize = 56;
+/// Plain scalars that YAML parsers may not read as strings.
+const YAML_KEYWORDS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
+
+/// One rule, before it has a unique ID.
+#[derive(PartialEq)]
+pub(super) struct Rule {
+    name: String,
+    /// The lines after `id` and `tenant`.
+    keys: Vec<String>,
+}
+
+/// Returns the rules file for `workloads`. It covers their grants, secrets and published ports.
+pub(crate) fn render(workloads: &[Workload]) -> anyhow::Result<String> {
+    let secrets = workloads.iter().flat_map(|workload| &workload.secrets);
+    let rules = workloads.iter().flat_map(|workload| rules_of(workload, workloads));
+    Ok(section("credentials", secrets.map(credential).collect()) + &section("rules", list_rules(rules)))
+}
+
+/// Formats rules as the items of a YAML list.
+pub(super) fn list_rules(rules: impl IntoIterator<Item = Rule>) -> String {
+    let mut ids = BTreeSet::new();
+    let format = |rule: Rule| {
+        let base = slug(&rule.name);
+        let numbered = (2u32..).map(|number| format!("{base}-{number}"));
+        let id = [base.clone()].into_iter().chain(numbered).find(|id| ids.insert(id.clone())).unwrap_or_default();
+        item([format!("id: {}", scalar(id)), format!("tenant: {TENANT}")].into_iter().chain(rule.keys))
+    };
+    rules.into_iter().map(format).collect()
+}
+
+/// Returns the rules of `workload`, without its grants to ports that none of `workloads` exposes.
+pub(super) fn rules_of(workload: &Workload, workloads: &[Workload]) -> Vec<Rule> {
+    let grants = plan::effective_grants(workload);
+    let mut rules = Vec::new();
+    for grant in grants.iter().filter(|grant| plan::conflict(grant, &grants).is_none()) {
+        let ports: Vec<_> = match grant.to {
+            Destination::Workload(_) => exposed_ports(grant, workloads).map(Some).collect(),
+            _ => vec![None],
+        };
+        for rule in ports.into_iter().map(|port| egress_rule(workload, grant, port)) {
+            if !rules.iter().any(|other: &Rule| other.keys == rule.keys) {
+                rules.push(rule);
+            }
+        }
+    }
+    for (name, port) in workload.named_published() {
+        let to = format!("to: {{workload: {}, port: {name}}}", scalar(&workload.name));
+        // The listen address determines which clients can connect.
+        let mut ranges = vec![if port.listen.is_ipv4() { "0.0.0.0/0" } else { "::/0" }];
+        ranges.extend((port.listen.is_ipv6() && port.listen.ip().is_unspecified()).then_some("0.0.0.0/0"));
+        rules.extend(ranges.into_iter().map(|range| Rule {
+            name: format!("host {} to {}", port.listen.port(), workload.name),
+            keys: vec![format!("from: {{cidr: {}}}", scalar(range)), to.clone()],
+        }));
+    }
+    rules
+}
+
+/// Returns the ports that a grant to a workload applies to.
+pub(super) fn exposed_ports<'a>(grant: &'a Grant, workloads: &'a [Workload]) -> impl Iterator<Item = &'a ExposedPort> {
+    let callees =
+        workloads.iter().filter(|callee| matches!(&grant.to, Destination::Workload(to) if *to == callee.name));
+    callees.flat_map(|callee| &callee.exposed).filter(|exposed| {
+        grant.port.is_none_or(|port| port == exposed.port) && (exposed.protocol != "tcp" || !grant.is_inspected())
+    })
+}
+
+fn egress_rule(workload: &Workload, grant: &Grant, exposed: Option<&ExposedPort>) -> Rule {
+    let port = exposed.map(|exposed| exposed.port).or(grant.port);
+    let mut to = vec![match &grant.to {
+        Destination::Workload(name) => format!("workload: {}", scalar(name)),
+        Destination::Host(name) => format!("external: {}", scalar(name)),
+        Destination::Range(range) => format!("cidr: {}", scalar(range)),
+    }];
+    to.extend(exposed.map(ExposedPort::name).or(port.map(|port| port.to_string())).map(|port| format!("port: {port}")));
+    let protocol = match grant.scheme {
+        Scheme::Udp => Some("udp"),
+        Scheme::Icmp => Some("icmp"),
+        _ => None,
+    };
+    to.extend(protocol.map(|protocol| format!("protocol: {protocol}")));
+    if !grant.addresses.is_empty() {
+        to.push(format!("addresses: {}", list(IpNet::aggregate(&grant.addresses.iter().copied().collect()))));
+    }
+    let mut keys =
+        vec![format!("from: {{workload: {}}}", scalar(&workload.name)), format!("to: {{{}}}", to.join(", "))];
+    keys.extend(conditions(grant));
+    let is_for_host = |secret: &&Secret| matches!(&grant.to, Destination::Host(name) if secret.hosts.contains(name));
+    let secret = workload.secrets.iter().find(is_for_host).filter(|_| grant.intercepts());
+    keys.extend(secret.map(|secret| format!("credential: {}", scalar(&secret.credential))));
+    let name = [
+        format!("{} to {}", workload.name, grant.to.to_string().replace('*', "any")),
+        protocol.unwrap_or_default().to_owned(),
+        port.filter(|port| *port != HTTPS_PORT).map(|port| port.to_string()).unwrap_or_default(),
+        grant.methods.first().cloned().unwrap_or_default(),
+        grant.path.clone().unwrap_or_default(),
+    ];
+    Rule { name: name.join(" "), keys }
+}
+
+/// Returns the keys that say how the traffic of a grant is inspected.
+fn conditions(grant: &Grant) -> Vec<String> {
+    let is_host = matches!(grant.to, Destination::Host(_));
+    if grant.scheme == Scheme::Icmp {
+        return vec![format!("icmp: {{types: [echo], rate_per_s: {PINGS_PER_SECOND}}}")];
+    }
+    if !grant.is_inspected() {
+        // Database clients often omit SNI. HTTPS clients do not, and without it a CDN may serve another site.
+        let is_optional =
+            grant.options.contains(SNI_OPTIONAL) || (grant.scheme == Scheme::Tcp && grant.port != Some(HTTPS_PORT));
+        return (is_host && is_optional).then(|| "sni: optional".to_owned()).into_iter().collect();
+    }
+    let mut options = grant.options.clone();
+    if grant.methods.is_empty() && grant.path.is_none() {
+        options.extend(ANY_REQUEST);
+    }
+    let is_upgradable = options.remove(WEBSOCKET);
+    let methods = (!grant.methods.is_empty()).then(|| format!("methods: {}", list(&grant.methods)));
+    let paths = format!("paths: {}", list([grant.path.as_deref().unwrap_or("/**")]));
+    let block = methods.into_iter().chain([paths]).chain(options.iter().map(|option| format!("{option}: true")));
+    let mut keys = vec![format!("http: {{{}}}", join(block, ", "))];
+    keys.extend(is_upgradable.then(|| format!("upgrade: [{WEBSOCKET}]")));
+    keys.extend(is_host.then(|| format!("tls: {}", if grant.intercepts() { "intercept" } else { "none" })));
+    keys
+}
+
+fn credential(secret: &Secret) -> String {
+    let lists = [("hosts", &secret.hosts), ("header", &secret.headers), ("parameter", &secret.parameters)];
+    let lists = lists.into_iter().filter(|(_, names)| !names.is_empty());
+    let keys =
+        [format!("name: {}", scalar(&secret.credential)), format!("owner: {TENANT}"), "form: placeholder".into()];
+    item(keys.into_iter().chain(lists.map(|(key, names)| format!("{key}: {}", list(names)))))
+}
+
+fn section(key: &str, items: String) -> String {
+    if items.is_empty() { format!("{key}: []\n") } else { format!("{key}:\n{items}") }
+}
+
+/// Formats a list item. No scalar contains a space, so long lines can wrap at any.
+fn item(keys: impl Iterator<Item = String>) -> String {
+    output::wrap(&format!("  - {}", join(keys, "\n    "))) + "\n"
+}
+
+fn list(items: impl IntoIterator<Item = impl Display>) -> String {
+    format!("[{}]", join(items.into_iter().map(scalar), ", "))
+}
+
+/// Formats a string as a YAML scalar, quoted unless it is a simple word.
+fn scalar(value: impl Display) -> String {
+    let text = value.to_string();
+    let is_plain = text.starts_with(|first: char| first.is_ascii_alphabetic())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'))
+        && !YAML_KEYWORDS.contains(&text.to_ascii_lowercase().as_str());
+    if is_plain { text } else { serde_json::Value::String(text).to_string() }
+}
+
+/// Reduces `text` to at most [`MAX_ID_LEN`] lower-case letters, digits and single hyphens.
+fn slug(text: &str) -> String {
+    let words = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+    let mut slug = join(words, "-").to_ascii_lowercase();
+    slug.truncate(MAX_ID_LEN);
+    slug.trim_end_matches('-').to_owned()
+}

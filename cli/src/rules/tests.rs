@@ -1,0 +1,194 @@
+//! Checks flags by compiling their rules and evaluating calls against them.
+
+use nova_engine::data::{EgressTarget, NodeData};
+use nova_engine::decision::Decision;
+use nova_engine::input::Input;
+use nova_engine::path::CanonicalPath;
+use nova_engine::reference;
+use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
+
+use super::*;
+use crate::workload::PublishedPort;
+
+const WORKLOADS: &str = "endpoints:
+- {workload_id: app, tenant: local, pod_uid: p1, workload_ip: 10.77.0.1,
+   ports: [{name: published-0, port: 1, mode: tcp, protocol: tcp}]}
+- {workload_id: api, tenant: local, pod_uid: p2, workload_ip: 10.77.0.2,
+   ports: [{name: port-8000, port: 8000, mode: mtls, protocol: http},
+           {name: port-5432, port: 5432, mode: mtls, protocol: tcp}]}";
+
+/// Applies flags to the workload `app`. A flag is a grant, `+PRESET` or `VARIABLE@HOSTS`.
+fn configure(flags: &[&str]) -> anyhow::Result<Workload> {
+    let value = tempfile::NamedTempFile::new()?;
+    std::fs::write(&value, "s3cr3t-value\n")?;
+    let mut args = RuleArgs::default();
+    for flag in flags {
+        match flag.strip_prefix('+') {
+            Some(preset) => args.preset.push(preset.to_owned()),
+            None if flag.starts_with("KEY") => args.secret.push(format!("{flag},file={}", value.path().display())),
+            None => args.allow.push((*flag).to_owned()),
+        }
+    }
+    let published = vec![PublishedPort { listen: "[::]:8080".parse()?, target: 80 }];
+    let mut app = Workload { name: "app".into(), pod_uid: "p1".into(), published, ..Workload::default() };
+    let values = args.configure(&mut app)?;
+    assert!(values.iter().all(|(_, value)| **value == b"s3cr3t-value"));
+    Ok(app)
+}
+
+fn compile(app: Workload) -> NodeData {
+    let exposed =
+        [(8000, "http"), (5432, "tcp")].map(|(port, protocol)| ExposedPort { port, protocol: protocol.into() });
+    let api = Workload { name: "api".into(), exposed: exposed.into(), ..Workload::default() };
+    let text = render(&[app, api]).unwrap();
+    assert!(text.lines().all(|line| line.len() <= output::WIDTH), "{text}");
+    let (rules, workloads) = (SourceText { file: "r", text: &text }, SourceText { file: "w", text: WORKLOADS });
+    let compiled = compile_texts(rules, workloads, &CompileOptions::default(), &|_| Ok(Vec::new()));
+    compiled.unwrap_or_else(|report| panic!("{report}\n{text}"))
+}
+
+fn data(flags: &[&str]) -> NodeData {
+    compile(configure(flags).unwrap())
+}
+
+/// Decides `HOST PORT`, `HOST PORT udp` or `HOST PORT METHOD PATH`.
+fn decide(data: &NodeData, call: &str) -> Decision {
+    let words: Vec<&str> = call.split(' ').collect();
+    let (host, port) = (words[0].parse().unwrap(), words[1].parse().unwrap());
+    let input = match words[2..] {
+        [method, path] => {
+            Input::egress_request("app", &host, port, method, &CanonicalPath::parse(path.as_bytes()).unwrap())
+        }
+        [_] => Input::egress_udp("app", &host, port),
+        _ => Input::egress_opaque("app", &host, port),
+    };
+    reference::decide(&reference::candidates(data, &input), &input)
+}
+
+fn target<'a>(data: &'a NodeData, call: &str) -> &'a EgressTarget {
+    &data.targets["app"][&*decide(data, call).rule_id][0]
+}
+
+#[test]
+fn grants_allow_only_what_they_name() {
+    let cases: [(&str, &[&str], &[&str]); 12] = [
+        ("api", &["api 8000", "api.local.nova 5432"], &["api 80"]),
+        ("api:5432", &["api 5432"], &["api 8000"]),
+        ("get http://api:8000/v1/**", &["api 8000 GET /v1/a"], &["api 8000 PUT /v1/a", "api 8000"]),
+        ("GET http://api:5432/", &[], &["api 5432", "api 5432 GET /"]),
+        ("A.test", &["a.test 443", "a.test 80 PUT /a//b%2Fc"], &["a.test 22", "a.test 80", "b.a.test 443"]),
+        ("*.a.test:22", &["b.a.test 22"], &["a.test 22", "b.a.test 22 udp"]),
+        ("GET,PUT https://a.test/x/*", &["a.test 443 PUT /x/1"], &["a.test 443", "a.test 443 GET /x/1/2"]),
+        ("10.1.0.0/16:22", &["10.1.2.3 22"], &["10.2.0.1 22"]),
+        ("GET http://10.1.2.3:81/x", &["10.1.2.3 81 GET /x"], &["10.1.2.3 81"]),
+        ("udp://a.test:123", &["a.test 123 udp"], &["a.test 123"]),
+        (
+            "+npm",
+            &["registry.npmjs.org 443 GET /@types%2Fnode"],
+            &["registry.npmjs.org 443 PUT /left-pad", "registry.npmjs.org 443"],
+        ),
+        (
+            "+github-read",
+            &["github.com 443 GET /a/b.git/info/refs", "github.com 443 POST /a/b.git/git-upload-pack"],
+            &["github.com 443 POST /a/b.git/git-receive-pack", "github.com 22"],
+        ),
+    ];
+    for (flag, allowed, denied) in cases {
+        let data = data(&[flag]);
+        allowed.iter().for_each(|call| assert!(decide(&data, call).allow, "{flag} denies {call}"));
+        denied.iter().for_each(|call| assert!(!decide(&data, call).allow, "{flag} allows {call}"));
+    }
+}
+
+#[test]
+fn rejects_invalid_grants_with_examples() {
+    let hosts = ["", "*", "*.com", "localhost:80", "a.test:0", "a.test/x", "a b.test", "u@a.test", "ftp://a.test"];
+    let addresses = ["10.0.0.1", "169.254.169.254:80", "127.0.0.1:80", "0.0.0.0/0:80", "fd00::1:80", "icmp://a.test"];
+    let requests = ["GET a.test", "TRACE https://a.test", "https://a.test/a*", "https://a.test/?q", "https://api"];
+    let options = ["a.test:1 websocket", "a.test addresses=127.0.0.0/8", "api addresses=10.0.0.0/8", "udp://a.test"];
+    for flag in [&hosts[..], &addresses, &requests, &options].concat() {
+        let error = configure(&[flag]).err().unwrap_or_else(|| panic!("accepted {flag:?}")).to_string();
+        assert!(error.contains("Examples:"), "{error}");
+    }
+}
+
+#[test]
+fn every_combination_compiles() {
+    let flags = [
+        "a.test",
+        "*.x.a.test",
+        "b.x.a.test:443 addresses=10.1.0.0/16",
+        "GET https://*.a.test/v1/**",
+        "http://b.x.a.test:443",
+        "wss://b.x.a.test/socket",
+        "[fd00::/64]:22",
+        "icmp://10.1.0.0/16",
+        "udp://a.test:443",
+        "missing",
+        "api",
+        "KEY@b.x.a.test,a.test",
+    ];
+    let presets = PRESETS.map(|(name, _)| format!("+{name}"));
+    data(&[&presets.each_ref().map(String::as_str)[..], &["KEY@pypi.org,github.com", "deb.debian.org"]].concat());
+    let configured = flags.map(|flag| configure(&[flag]).unwrap());
+    // Records are merged directly, so this includes the conflicts that the flags would be rejected for.
+    for (index, first) in configured.iter().enumerate() {
+        for (second, third) in
+            configured[index..].iter().flat_map(|second| [(second, first), (second, &configured[11])])
+        {
+            let grants = [first, second, third].into_iter().flat_map(|workload| workload.grants.clone()).collect();
+            let app = Workload { grants, ..third.clone() };
+            assert!(serde_json::from_value::<Workload>(serde_json::to_value(&app).unwrap()).unwrap() == app);
+            compile(app);
+        }
+    }
+}
+
+#[test]
+fn secret_reaches_only_its_hosts_over_tls() {
+    let data = data(&["*.a.test", "GET https://c.test/v1/**", "KEY@b.a.test,c.test,d.test"]);
+    for call in ["b.a.test 443 POST /x", "c.test 443 GET /v1/x", "d.test 443 PUT /x"] {
+        assert!(decide(&data, call).credential.starts_with("key-") && target(&data, call).intercepts(), "{call}");
+    }
+    for call in ["other.a.test 443 GET /", "b.a.test 80 GET /"] {
+        assert_eq!((decide(&data, call).allow, &*decide(&data, call).credential), (true, ""), "{call}");
+    }
+    for call in ["b.a.test 443", "c.test 443 GET /v2", "d.test 80 GET /"] {
+        assert!(!decide(&data, call).allow, "{call}");
+    }
+}
+
+#[test]
+fn rejects_unusable_secrets() {
+    let cases: [(&[&str], &str); 5] = [
+        (&["KEY=hunter2@a.test"], "never the value"),
+        (&["KEY@*.a.test"], "without a wildcard"),
+        (&["KEY@a.test", "KEY2@a.test"], "one secret per workload"),
+        (&["KEY@a.test,header=host"], "framing or routing"),
+        (&["KEY@a.test", "http://a.test:443"], "either HTTP or HTTPS"),
+    ];
+    for (flags, expected) in cases {
+        let error = format!("{:#}", configure(flags).err().unwrap());
+        assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
+    }
+    for flag in ["NOVA_TEST_UNSET@a.test", "KEY@a.test,file=/dev/null", "KEY@a.test,file=/dev/zero"] {
+        assert!(Secret::read(flag, "p1").is_err(), "{flag}");
+    }
+}
+
+#[test]
+fn rules_for_one_host_share_its_settings() {
+    let data =
+        data(&["GET https://b.a.test/x", "GET https://*.a.test/y addresses=10.1.0.0/16", "db.test:6379", "w.test"]);
+    let exact = target(&data, "b.a.test 443 GET /x");
+    assert!(matches!(exact, EgressTarget::External { addresses, .. } if addresses.len() == 1));
+    assert!(matches!(target(&data, "db.test 6379"), EgressTarget::External { sni_optional: true, .. }));
+    assert!(matches!(target(&data, "w.test 443"), EgressTarget::External { sni_optional: false, .. }));
+}
+
+#[test]
+fn rule_ids_are_readable_and_unique() {
+    let data = data(&["api:5432", "POST https://a.test/v1/chat", "a-b.test:22", "a.b.test:22", "api:5432"]);
+    let ids: Vec<&str> = data.targets["app"].keys().map(String::as_str).collect();
+    assert_eq!(ids, ["app-to-a-b-test-22", "app-to-a-b-test-22-2", "app-to-a-test-post-v1-chat", "app-to-api-5432"]);
+}

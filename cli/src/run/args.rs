@@ -1,0 +1,247 @@
+//! The flags of `nova run`. They follow Docker wherever Docker has them.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use nova_model::spec::{HealthcheckSpec, MountSpec};
+
+use crate::image::PullPolicy;
+use crate::rules::RuleArgs;
+use crate::workload::{ExposedPort, PublishedPort};
+
+#[derive(clap::Parser)]
+#[command(override_usage = "nova run [OPTIONS] IMAGE [--] [COMMAND]...")]
+pub(crate) struct RunArgs {
+    /// The image (a registry name, oci:DIR or an archive), then the command
+    #[arg(required = true, trailing_var_arg = true, value_name = "IMAGE")]
+    pub(super) image_and_command: Vec<String>,
+    /// Name of the workload, and its host name for other workloads
+    #[arg(long, value_parser = parse_name)]
+    pub(super) name: Option<String>,
+    /// Run in the background and print the name
+    #[arg(short, long)]
+    pub(super) detach: bool,
+    /// Remove the workload when it exits
+    #[arg(long)]
+    pub(super) rm: bool,
+    /// Keep standard input open
+    #[arg(short, long)]
+    pub(super) interactive: bool,
+    /// Allocate a terminal
+    #[arg(short, long)]
+    pub(super) tty: bool,
+    /// When to pull the image
+    #[arg(long, value_enum, default_value_t, value_name = "WHEN")]
+    pub(super) pull: PullPolicy,
+
+    #[command(flatten, next_help_heading = "Network")]
+    pub(super) rules: RuleArgs,
+    /// Publish a port, on 127.0.0.1 unless an address is given
+    #[arg(short, long, value_name = "[[IP:]HOST_PORT:]PORT", value_parser = parse_published)]
+    pub(super) publish: Vec<PublishedPort>,
+    /// Offer a port to workloads that --allow this one
+    #[arg(long, value_name = "PORT[/http|/grpc]", value_parser = parse_exposed)]
+    pub(super) expose: Vec<ExposedPort>,
+
+    /// Set a variable, or pass on nova's own
+    #[arg(short, long, value_name = "NAME[=VALUE]", help_heading = "Container")]
+    pub(super) env: Vec<String>,
+    /// Read variables from a file
+    #[arg(long, value_name = "FILE", help_heading = "Container")]
+    pub(super) env_file: Vec<PathBuf>,
+    /// Working directory
+    #[arg(short, long, value_name = "DIR", help_heading = "Container")]
+    pub(super) workdir: Option<String>,
+    /// User and group, as names or numbers
+    #[arg(short, long, value_name = "USER[:GROUP]", help_heading = "Container")]
+    pub(super) user: Option<String>,
+    /// Replace the image's entrypoint and command
+    #[arg(long, value_name = "PROGRAM", help_heading = "Container")]
+    pub(super) entrypoint: Option<String>,
+    /// Mount a host path or a named volume
+    #[arg(short, long, value_name = "SOURCE:TARGET[:ro]", value_parser = parse_volume, help_heading = "Container")]
+    pub(super) volume: Vec<MountSpec>,
+    /// Mount an empty tmpfs
+    #[arg(long, value_name = "TARGET", value_parser = parse_tmpfs, help_heading = "Container")]
+    pub(super) tmpfs: Vec<MountSpec>,
+    /// Make the root file system read-only
+    #[arg(long, help_heading = "Container")]
+    pub(super) read_only: bool,
+    /// no, on-failure[:RETRIES], always or unless-stopped
+    #[arg(long, value_name = "POLICY", help_heading = "Container")]
+    pub(super) restart: Option<String>,
+    /// Signal that stops the workload
+    #[arg(long, value_name = "SIGNAL", help_heading = "Container")]
+    pub(super) stop_signal: Option<String>,
+    /// Time between the stop signal and SIGKILL [default: 10]
+    #[arg(long, value_name = "SECONDS", help_heading = "Container")]
+    pub(super) stop_timeout: Option<u64>,
+
+    /// Memory of the microVM, such as 512m or 2g [default: 512m]
+    #[arg(short, long, value_name = "SIZE", value_parser = parse_memory, help_heading = "Isolation")]
+    pub(super) memory: Option<u64>,
+    /// Number of CPUs, such as 0.5 or 2 [default: 1]
+    #[arg(long, value_name = "NUMBER", value_parser = parse_cpus, help_heading = "Isolation")]
+    pub(super) cpus: Option<u64>,
+    /// `container` shares the host's kernel, and is weaker
+    #[arg(long, value_name = "KIND", value_parser = ["microvm", "container"], help_heading = "Isolation")]
+    pub(super) isolation: Option<String>,
+    /// Keep its keys and secrets in a supervisor of its own
+    #[arg(long, help_heading = "Isolation")]
+    pub(super) dedicated: bool,
+    /// Record its syscalls for `nova profile approve`
+    #[arg(long, help_heading = "Isolation")]
+    pub(super) record: bool,
+
+    #[command(flatten, next_help_heading = "Health check")]
+    pub(super) health: HealthArgs,
+
+    /// The Compose project that the workload belongs to.
+    #[arg(skip)]
+    pub(crate) project: Option<String>,
+}
+
+#[derive(clap::Args)]
+pub(super) struct HealthArgs {
+    /// Shell command that checks the workload
+    #[arg(long, value_name = "COMMAND")]
+    health_cmd: Option<String>,
+    /// Time between checks [default: 30s]
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    health_interval: Option<Duration>,
+    /// Time after which a check has failed [default: 30s]
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    health_timeout: Option<Duration>,
+    /// Initial time in which failures do not count
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    health_start_period: Option<Duration>,
+    /// Failures until the workload is unhealthy [default: 3]
+    #[arg(long, value_name = "NUMBER")]
+    health_retries: Option<u64>,
+    /// Disable the image's health check
+    #[arg(long, conflicts_with = "health_cmd")]
+    no_healthcheck: bool,
+}
+
+impl HealthArgs {
+    pub(super) fn to_spec(&self) -> Option<HealthcheckSpec> {
+        let millis = |time: Option<Duration>| time.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+        let spec = HealthcheckSpec {
+            test: match &self.health_cmd {
+                Some(command) => vec!["CMD-SHELL".to_owned(), command.clone()],
+                None => self.no_healthcheck.then(|| "NONE".to_owned()).into_iter().collect(),
+            },
+            interval_ms: millis(self.health_interval),
+            timeout_ms: millis(self.health_timeout),
+            start_period_ms: millis(self.health_start_period),
+            retries: self.health_retries,
+        };
+        (spec != HealthcheckSpec::default()).then_some(spec)
+    }
+}
+
+fn parse_name(text: &str) -> Result<String, &'static str> {
+    let is_label = nova_model::is_plain_name(text) && !text.starts_with('-') && !text.ends_with('-');
+    let is_valid = is_label && text != "localhost" && text.starts_with(|c: char| c.is_ascii_lowercase());
+    is_valid.then(|| text.to_owned()).ok_or("the name is a host name: start with a letter, and use a-z, 0-9 and -")
+}
+
+fn parse_port(text: &str) -> Result<u16, String> {
+    text.parse().ok().filter(|port| *port != 0).ok_or_else(|| format!("{text:?} is not a port from 1 to 65535"))
+}
+
+/// Parses `-p`. An absent host port is 0, and is chosen later.
+fn parse_published(text: &str) -> Result<PublishedPort, String> {
+    if text.ends_with("/udp") {
+        return Err("only TCP ports can be published".to_owned());
+    }
+    let mut fields = text.strip_suffix("/tcp").unwrap_or(text).rsplitn(3, ':');
+    let target = parse_port(fields.next().unwrap_or_default())?;
+    let port = fields.next().filter(|port| !matches!(*port, "" | "0")).map_or(Ok(0), parse_port)?;
+    let parse_ip = |ip: &str| ip.trim_matches(['[', ']']).parse().map_err(|_| format!("{ip:?} is not an IP address"));
+    let ip = fields.next().map_or(Ok(IpAddr::V4(Ipv4Addr::LOCALHOST)), parse_ip)?;
+    Ok(PublishedPort { listen: SocketAddr::new(ip, port), target })
+}
+
+pub(super) fn parse_exposed(text: &str) -> Result<ExposedPort, String> {
+    match text.split_once('/').unwrap_or((text, "tcp")) {
+        (port, protocol @ ("tcp" | "http" | "grpc")) => {
+            Ok(ExposedPort { port: parse_port(port)?, protocol: protocol.to_owned() })
+        }
+        _ => Err("the protocol must be tcp, http or grpc".to_owned()),
+    }
+}
+
+/// Parses `-v`. An anonymous volume has an empty name, and a host path is still relative.
+fn parse_volume(text: &str) -> Result<MountSpec, String> {
+    let (source, target, read_only) = match text.split(':').collect::<Vec<_>>()[..] {
+        [target] => ("", target, false),
+        [source, target] | [source, target, "rw"] if !source.is_empty() => (source, target, false),
+        [source, target, "ro"] if !source.is_empty() => (source, target, true),
+        _ => return Err("expected SOURCE:TARGET, optionally followed by :ro or :rw".to_owned()),
+    };
+    let is_path = source.contains('/') || source.starts_with(['.', '~']);
+    let (host_path, volume) = if is_path { (Some(source.to_owned()), None) } else { (None, Some(source.to_owned())) };
+    Ok(MountSpec { host_path, volume, read_only, ..parse_tmpfs(target)? })
+}
+
+fn parse_tmpfs(target: &str) -> Result<MountSpec, String> {
+    if !target.starts_with('/') || target.contains(':') {
+        return Err(format!("the target {target:?} must be an absolute path, without options"));
+    }
+    Ok(MountSpec { target: target.to_owned(), ..MountSpec::default() })
+}
+
+/// Parses a size with Docker's binary units, and returns it in MiB.
+fn parse_memory(text: &str) -> Result<u64, &'static str> {
+    let text = text.to_ascii_lowercase();
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let power = ["", "k", "m", "g", "t"].iter().position(|known| unit.trim_end_matches(['i', 'b']) == *known);
+    let mib = number.parse::<f64>().ok().zip(power).map(|(number, power)| number * 1024f64.powi(power as i32 - 2));
+    mib.filter(|mib| *mib >= 128.0).map(|mib| mib.ceil() as u64).ok_or("expected a size of at least 128m, such as 2g")
+}
+
+/// Parses a number of CPUs, and returns it in thousandths.
+fn parse_cpus(text: &str) -> Result<u64, &'static str> {
+    let cpus = text.parse::<f64>().ok().filter(|cpus| (0.01..=1024.0).contains(cpus));
+    cpus.map(|cpus| (cpus * 1000.0).round() as u64).ok_or("expected a number such as 0.5 or 2")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn publishes_on_loopback_by_default() {
+        for (text, listen, target) in [
+            ("80", "127.0.0.1:0", 80),
+            ("8080:80/tcp", "127.0.0.1:8080", 80),
+            ("0.0.0.0:8080:80", "0.0.0.0:8080", 80),
+            ("[::1]::80", "[::1]:0", 80),
+        ] {
+            assert_eq!(parse_published(text), Ok(PublishedPort { listen: listen.parse().unwrap(), target }));
+        }
+        for text in ["", "0", "53:53/udp", "host:80:80", "80-90:80-90", "70000:80"] {
+            assert!(parse_published(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn distinguishes_paths_from_volumes() {
+        let source = |text| parse_volume(text).map(|mount| (mount.host_path, mount.volume, mount.read_only));
+        assert_eq!(source(".:/src"), Ok((Some(".".into()), None, false)));
+        assert_eq!(source("a/b:/src:ro"), Ok((Some("a/b".into()), None, true)));
+        assert_eq!(source("data:/data:rw"), Ok((None, Some("data".into()), false)));
+        assert_eq!(source("/data"), Ok((None, Some(String::new()), false)));
+        for text in [":/data", "data:relative", "data", ".:/src:z"] {
+            assert!(source(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn parses_docker_sizes() {
+        assert_eq!(["512m", "1.5G", "2GiB", "268435456"].map(parse_memory), [Ok(512), Ok(1536), Ok(2048), Ok(256)]);
+        assert!(["512", "6m", "m", "1x", "-1g"].map(parse_memory).iter().all(Result::is_err));
+    }
+}

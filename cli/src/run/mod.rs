@@ -1,0 +1,270 @@
+//! `nova run`: turns flags into a workload record, publishes it and waits for the workload.
+
+mod args;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use nova_agent::admin::NodeStatus;
+use nova_images::store::Image;
+use nova_model::spec::{GuestSpec, MountSpec, Validator};
+
+pub(crate) use self::args::RunArgs;
+use crate::home::Home;
+use crate::host::{self, MicrovmTools};
+use crate::image::{self, PullPolicy};
+use crate::lifecycle::{self, State};
+use crate::rules::SecretValues;
+use crate::workload::{PublishedPort, Workload};
+use crate::{node, observe, output, profile, terminal, volume};
+
+/// A workload that has been validated, but not saved. Callers may adjust it before [`create`].
+pub(crate) struct Draft {
+    pub(crate) workload: Workload,
+    pub(crate) secrets: SecretValues,
+    pull: PullPolicy,
+}
+
+pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
+    terminal::check_terminal(args.interactive && !args.detach, args.tty)?;
+    let (workload, _claim) = create(home, Draft::new(home, &args)?)?;
+    warn_if_emulated(&node::ensure_running(home)?, &workload);
+    if args.detach {
+        lifecycle::wait_until_started(home, &workload).inspect_err(|_| discard(home, &workload))?;
+        output::print(&format!("{}\n", workload.name))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let check_booting = || lifecycle::check_booting(home, &workload).map(drop);
+    let exit_code = terminal::attach(home, &workload, check_booting).inspect_err(|_| discard(home, &workload))?;
+    let result = finish(home, &workload, exit_code);
+    if workload.auto_remove {
+        lifecycle::remove(home, &[workload])?;
+    }
+    result
+}
+
+/// Waits until the exit is visible to other commands, and summarizes the denials.
+fn finish(home: &Home, workload: &Workload, exit_code: Option<u8>) -> anyhow::Result<ExitCode> {
+    let is_final = workload.guest.restart.is_none() && workload.path(home).exists();
+    let state = is_final.then(|| lifecycle::wait_until_finished(home, workload)).transpose()?;
+    if let Err(error) = observe::print_summary(home, workload) {
+        output::note(&format!("nova: failed to summarize the denials: {error:#}"));
+    }
+    match (exit_code, state) {
+        (Some(exit_code), _) | (_, Some(State::Exited { exit_code, .. })) => Ok(exit_code.into()),
+        (_, Some(State::Failed { error })) => bail!("{} failed: {error}", workload.name),
+        _ => bail!("{} was killed", workload.name),
+    }
+}
+
+/// Removes a workload that never started, so that the corrected command can reuse its name.
+fn discard(home: &Home, workload: &Workload) {
+    let status = nova_agent::console::ContainerStatus::read(&home.container_dir(&workload.pod_uid));
+    if (workload.auto_remove || status.is_ok_and(|status| status.started_at.is_none()))
+        && let Err(error) = lifecycle::remove(home, std::slice::from_ref(workload))
+    {
+        output::note(&format!("nova: failed to remove {}: {error:#}", workload.name));
+    }
+}
+
+pub(crate) fn warn_if_emulated(status: &NodeStatus, workload: &Workload) {
+    if !is_container(workload) && status.accel.as_deref() == Some("tcg") {
+        output::note("nova: warning: no KVM; emulation is slow and is not a security boundary");
+    }
+}
+
+fn is_container(workload: &Workload) -> bool {
+    workload.guest.sandbox.as_deref() == Some("container")
+}
+
+impl Draft {
+    pub(crate) fn new(home: &Home, args: &RunArgs) -> anyhow::Result<Self> {
+        let (image_name, command) = args.image_and_command.split_first().context("no image was given")?;
+        let restart = args.restart.clone().filter(|policy| policy != "no");
+        ensure!(!args.rm || restart.is_none(), "--rm conflicts with --restart: remove one of them");
+        let mut id = [0; 6];
+        getrandom::fill(&mut id).map_err(anyhow::Error::msg)?;
+        let pod_uid = hex::encode(id);
+        let mut workload = Workload {
+            name: args.name.clone().unwrap_or_else(|| default_name(image_name, &pod_uid)),
+            pod_uid,
+            image_name: image_name.clone(),
+            guest: GuestSpec {
+                command: command.strip_prefix(&["--".to_owned()]).unwrap_or(command).to_vec(),
+                entrypoint: args.entrypoint.as_ref().map(|one| one.split_terminator('\0').map(Into::into).collect()),
+                env: environment(args)?,
+                workdir: args.workdir.clone(),
+                user: args.user.clone(),
+                memory_mib: args.memory,
+                millicpus: args.cpus,
+                tty: args.tty,
+                stdin: args.interactive,
+                attach: !args.detach,
+                read_only: args.read_only,
+                restart,
+                stop_signal: args.stop_signal.clone(),
+                stop_timeout_s: args.stop_timeout,
+                healthcheck: args.health.to_spec(),
+                sandbox: args.isolation.clone(),
+                record_syscalls: args.record,
+                ..GuestSpec::default()
+            },
+            exposed: args.expose.clone(),
+            published: args.publish.clone(),
+            is_dedicated: args.dedicated,
+            auto_remove: args.rm,
+            project: args.project.clone(),
+            ..Workload::default()
+        };
+        for (index, mount) in args.volume.iter().chain(&args.tmpfs).enumerate() {
+            let host_path = mount.host_path.as_deref().map(absolute_path).transpose()?;
+            let volume = mount.volume.clone().filter(|name| !name.is_empty());
+            let volume = volume.or_else(|| mount.volume.as_ref().map(|_| volume::anonymous_name(&workload, index)));
+            workload.guest.mounts.push(MountSpec { host_path, volume, ..mount.clone() });
+        }
+        let secrets = args.rules.apply_to(home, &mut workload)?;
+        validate(&workload)?;
+        Ok(Self { workload, secrets, pull: args.pull })
+    }
+}
+
+/// Checks the workload as the node agent will, before the image is pulled.
+fn validate(workload: &Workload) -> anyhow::Result<()> {
+    let mut trial = Workload { host_number: 1, published: Vec::new(), ..workload.clone() };
+    trial.guest.image = Some(format!("sha256:{:064}", 0));
+    Validator::new(node::TRUST_DOMAIN).validate(node::pod(&trial)).map(drop).map_err(|error| anyhow!("{error}"))
+}
+
+/// Pulls the image, starts the node and publishes the workload, which then boots. The file is its
+/// [claim](lifecycle::claim).
+pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) -> anyhow::Result<(Workload, File)> {
+    if !is_container(&workload) {
+        MicrovmTools::find().context("cannot run microVMs (--isolation container is a weaker alternative)")?;
+        if workload.guest.mounts.iter().any(|mount| mount.host_path.is_some()) {
+            host::require("virtiofsd")?;
+        }
+    }
+    let image = image::ensure(home, &workload.image_name, pull)?;
+    workload.guest.image = Some(image.id.to_string());
+    expose_image_ports(&mut workload, &image);
+    let status = node::ensure_running(home)?;
+    ensure!(
+        is_container(&workload) || status.guests.starts_with("microvm"),
+        "the node was started before microVMs were available: run `nova node stop` and try again"
+    );
+    lifecycle::collect_garbage(home)?;
+
+    let lock = home.lock()?;
+    // `nova rmi` takes the same lock.
+    ensure!(image.root.exists(), "{} was removed meanwhile: run this command again", workload.image_name);
+    let mut others = Workload::all(home)?;
+    let name = workload.name.clone();
+    ensure!(others.iter().all(|other| other.name != name), "{name} already exists: run `nova rm {name}`, or rename it");
+    workload.created_at = output::now_ms();
+    let is_free = |number: &u8| others.iter().all(|other| other.host_number != *number);
+    workload.host_number = (2..=254).find(is_free).context("too many workloads: remove some with `nova rm`")?;
+    lifecycle::check_published_ports(&workload)?;
+    choose_host_ports(&mut workload.published)?;
+    create_host_paths(&mut workload.guest.mounts)?;
+    profile::prepare(home, &lock, &mut workload)?;
+    others.retain(|other| !other.is_removed);
+    others.push(workload.clone());
+    node::compile(&others)?;
+
+    let claim = lifecycle::claim(home, &workload)?;
+    // Saved as removed first, so that the secrets are cleaned up if this process is killed.
+    Workload { is_removed: true, ..workload.clone() }.save(home, &lock)?;
+    node::store_secrets(home, &workload, &secrets)?;
+    workload.save(home, &lock)?;
+    let applied = node::apply(home, &lock);
+    drop(lock);
+    applied.inspect_err(|_| discard(home, &workload))?;
+    Ok((workload, claim))
+}
+
+pub(crate) fn expose_image_ports(workload: &mut Workload, image: &Image) {
+    for port in image.config.exposed_ports.iter().filter_map(|port| args::parse_exposed(port).ok()) {
+        if workload.exposed.iter().all(|exposed| exposed.port != port.port) {
+            workload.exposed.push(port);
+        }
+    }
+}
+
+/// Derives a name such as `redis-3fa2c1` from the image's.
+fn default_name(image: &str, pod_uid: &str) -> String {
+    let repository = image.split('@').next().unwrap_or(image).trim_end_matches('/').rsplit(['/']).next().unwrap_or("");
+    let letters = repository.trim_start_matches("oci:").chars().take_while(char::is_ascii_alphanumeric).take(16);
+    let base = letters.collect::<String>().to_ascii_lowercase();
+    let base = if base.starts_with(|c: char| c.is_ascii_lowercase()) { &base } else { "app" };
+    format!("{base}-{}", &pod_uid[..6])
+}
+
+fn environment(args: &RunArgs) -> anyhow::Result<BTreeMap<String, String>> {
+    let read = |path: &PathBuf| fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()));
+    let files = args.env_file.iter().map(read).collect::<anyhow::Result<Vec<_>>>()?;
+    let lines = files.iter().flat_map(|text| text.lines()).map(str::trim_start);
+    let entries = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let variable = |entry: &str| match entry.split_once('=') {
+        Some((name, value)) => Some((name.to_owned(), value.to_owned())),
+        // As under Docker, a variable that nova lacks stays unset.
+        None => Some((entry.to_owned(), std::env::var(entry).ok()?)),
+    };
+    Ok(entries.chain(args.env.iter().map(String::as_str)).filter_map(variable).collect())
+}
+
+/// Makes a host path absolute. Shells do not expand the `~` in `-v ~:/src`, so this does.
+fn absolute_path(path: &str) -> anyhow::Result<String> {
+    let expanded = match path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')) {
+        Some(rest) => std::env::var("HOME").context("failed to expand ~: HOME is not set")? + rest,
+        None => path.to_owned(),
+    };
+    to_utf8(&std::path::absolute(expanded)?)
+}
+
+/// Creates missing host directories, as Docker does, and resolves symlinks.
+fn create_host_paths(mounts: &mut [MountSpec]) -> anyhow::Result<()> {
+    for path in mounts.iter_mut().filter_map(|mount| mount.host_path.as_mut()) {
+        if fs::symlink_metadata(&path).is_err() {
+            fs::create_dir_all(&path).with_context(|| format!("failed to create {path}"))?;
+        }
+        *path = to_utf8(&fs::canonicalize(&path).with_context(|| format!("failed to open {path}"))?)?;
+    }
+    Ok(())
+}
+
+fn to_utf8(path: &Path) -> anyhow::Result<String> {
+    path.to_str().map(str::to_owned).with_context(|| format!("{} is not UTF-8: rename it", path.display()))
+}
+
+fn choose_host_ports(ports: &mut [PublishedPort]) -> anyhow::Result<()> {
+    let mut listeners = Vec::new();
+    for port in ports.iter_mut().filter(|port| port.listen.port() == 0) {
+        let listener = TcpListener::bind(port.listen)?;
+        port.listen = listener.local_addr()?;
+        listeners.push(listener);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn derives_valid_names_from_images() {
+        for (image, base) in [
+            ("redis:7", "redis"),
+            ("localhost:5000/team/My_App@sha256:00", "my"),
+            ("oci:./web/", "web"),
+            ("oci:web:1", "web"),
+            ("./2048.tar", "app"),
+            ("oci:.", "app"),
+        ] {
+            assert_eq!(default_name(image, "0123456789ab"), format!("{base}-012345"));
+        }
+    }
+}

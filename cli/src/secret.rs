@@ -1,0 +1,118 @@
+//! The syntax of `--secret`: `NAME@HOST[,HOST][,file=PATH][,header=NAME][,parameter=NAME]`.
+
+use std::collections::BTreeSet;
+use std::os::unix::ffi::OsStringExt;
+use std::path::Path;
+
+use anyhow::{Context, bail, ensure};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use zeroize::Zeroizing;
+
+use crate::grant::Destination;
+
+/// The headers in which common SDKs send API keys. Others are excluded because a server may store them, as it does
+/// `User-Agent`, and later show the value to the app.
+const HEADERS: [&str; 10] = [
+    "api-key",
+    "apikey",
+    "authorization",
+    "dd-api-key",
+    "ocp-apim-subscription-key",
+    "private-token",
+    "x-api-key",
+    "x-auth-token",
+    "x-goog-api-key",
+    "x-vault-token",
+];
+const PARAMETERS: [&str; 5] = ["access_token", "apiKey", "api_key", "apikey", "key"];
+/// The supervisor's limit, in bytes.
+const MAX_VALUE_LEN: usize = 16 * 1024;
+const EXAMPLE: &str = "export API_KEY and pass --secret API_KEY@api.example.com, or append ,file=PATH";
+
+/// A credential that the supervisor substitutes for a placeholder. The record never holds its value.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Secret {
+    /// Name of the credential in rules and of its file. Unique on the node.
+    pub(crate) credential: String,
+    /// The app's environment variable that holds the placeholder.
+    pub(crate) variable: String,
+    pub(crate) hosts: BTreeSet<String>,
+    pub(crate) headers: BTreeSet<String>,
+    pub(crate) parameters: BTreeSet<String>,
+}
+
+impl Secret {
+    /// Parses a flag and reads the value. Errors do not quote a malformed flag, which may contain the value.
+    pub(crate) fn read(flag: &str, pod_uid: &str) -> anyhow::Result<(Self, Zeroizing<Vec<u8>>)> {
+        let is_variable = |name: &str| {
+            name.starts_with(|first: char| !first.is_ascii_digit())
+                && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        };
+        let Some((variable, list)) = flag.split_once('@').filter(|(name, _)| is_variable(name)) else {
+            bail!("invalid --secret: expected NAME@HOST, never the value itself; {EXAMPLE}");
+        };
+        let read = Self::parse(variable, list, pod_uid).and_then(|(secret, file)| {
+            let value = read_value(variable, file)?;
+            Ok((secret, value))
+        });
+        read.with_context(|| format!("invalid --secret {variable}"))
+    }
+
+    pub(crate) fn placeholder(&self) -> String {
+        format!("{}{}", nova_model::PLACEHOLDER, self.credential)
+    }
+
+    fn parse<'a>(variable: &str, list: &'a str, pod_uid: &str) -> anyhow::Result<(Self, Option<&'a Path>)> {
+        let (mut hosts, mut headers, mut parameters): (BTreeSet<_>, BTreeSet<_>, BTreeSet<_>) = Default::default();
+        let mut file = None;
+        for item in list.split(',') {
+            match item.split_once('=') {
+                Some(("file", path)) => file = Some(Path::new(path)),
+                Some(("header", name)) => headers.extend([name.to_ascii_lowercase()]),
+                Some(("parameter", name)) => parameters.extend([name.to_owned()]),
+                Some(_) => bail!("unknown option; the options are file=PATH, header=NAME and parameter=NAME"),
+                None => match item.parse() {
+                    Ok(Destination::Host(host)) if !host.starts_with('*') => hosts.extend([host]),
+                    _ => bail!(
+                        "a host must be a full DNS name such as api.example.com, without a wildcard, scheme or port; \
+                         for another port, add --allow https://HOST:PORT"
+                    ),
+                },
+            }
+        }
+        ensure!(!hosts.is_empty(), "the host is missing; {EXAMPLE}");
+        if headers.is_empty() && parameters.is_empty() {
+            (headers, parameters) = (HEADERS.map(str::to_owned).into(), PARAMETERS.map(str::to_owned).into());
+        }
+        // The pod UID keeps a workload from receiving the value of a predecessor with the same name.
+        let hash = hex::encode(&Sha256::digest(format!("{pod_uid} {variable}"))[..6]);
+        let name = variable.to_ascii_lowercase().replace('_', "-");
+        let credential = format!("{name:.40}-{hash}").trim_start_matches('-').to_owned();
+        Ok((Self { credential, variable: variable.to_owned(), hosts, headers, parameters }, file))
+    }
+}
+
+fn read_value(variable: &str, file: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> {
+    let mut value = Zeroizing::new(Vec::with_capacity(MAX_VALUE_LEN + 3));
+    match file {
+        // The file may be a pipe, as in `file=/dev/stdin`.
+        Some(path) => std::fs::File::open(path)
+            .and_then(|file| std::io::copy(&mut std::io::Read::take(file, MAX_VALUE_LEN as u64 + 3), &mut *value))
+            .map(drop)
+            .with_context(|| format!("failed to read {}", path.display()))?,
+        None => {
+            let missing = || format!("the variable is not in nova's environment; {EXAMPLE}");
+            *value = std::env::var_os(variable).with_context(missing)?.into_vec();
+        }
+    }
+    for terminator in [b'\n', b'\r'] {
+        value.pop_if(|last| *last == terminator);
+    }
+    ensure!(!value.is_empty(), "the value is empty");
+    ensure!(
+        value.len() <= MAX_VALUE_LEN && value.iter().all(|byte| (b' '..=b'~').contains(byte)),
+        "the value must be one line of at most {MAX_VALUE_LEN} printable ASCII characters, since it is sent in a header"
+    );
+    Ok(value)
+}

@@ -1,0 +1,63 @@
+//! `nova exec`.
+
+use std::process::ExitCode;
+
+use anyhow::{Context, ensure};
+use nova_proto::container::{MAX_PAYLOAD_LEN, Process};
+
+use super::logs::is_active;
+use super::session::Session;
+use crate::home::Home;
+use crate::workload::Workload;
+
+#[derive(clap::Args)]
+pub(crate) struct ExecArgs {
+    /// Connect standard input
+    #[arg(short, long)]
+    interactive: bool,
+    /// Allocate a terminal
+    #[arg(short, long)]
+    tty: bool,
+    /// Set a variable. Without a value, it is copied from your environment
+    #[arg(short, long, value_name = "NAME[=VALUE]")]
+    env: Vec<String>,
+    /// Working directory
+    #[arg(short, long, value_name = "DIR")]
+    workdir: Option<String>,
+    /// User and group, as names or numbers
+    #[arg(short, long, value_name = "USER[:GROUP]")]
+    user: Option<String>,
+    /// The workload
+    name: String,
+    /// The program and its arguments
+    #[arg(required = true, trailing_var_arg = true)]
+    command: Vec<String>,
+}
+
+pub(crate) fn exec(home: &Home, args: &ExecArgs) -> anyhow::Result<ExitCode> {
+    let workload @ Workload { name, pod_uid, .. } = &Workload::find(home, &args.name)?;
+    let is_absolute = args.workdir.as_ref().is_none_or(|dir| dir.starts_with('/'));
+    ensure!(is_absolute, "invalid --workdir: use an absolute path");
+    let variable = |entry: &String| match entry.contains('=') {
+        true => Some(entry.clone()),
+        false => std::env::var(entry).ok().map(|value| format!("{entry}={value}")),
+    };
+    let process = serde_json::to_vec(&Process {
+        args: args.command.clone(),
+        env: args.env.iter().filter_map(variable).collect(),
+        workdir: args.workdir.clone(),
+        user: args.user.clone(),
+        tty: args.tty,
+        stdin: args.interactive,
+    })?;
+    // The message also holds the window size.
+    ensure!(process.len() + 4 <= MAX_PAYLOAD_LEN, "the command and its variables exceed 256 KiB: use standard input");
+
+    let check_booting = || {
+        ensure!(is_active(home, workload)?, "{name} is not running: see `nova ps --all`, or run `nova start {name}`");
+        Ok(())
+    };
+    let dir = &home.container_dir(pod_uid);
+    let code = Session { dir, exec: Some(process), tty: args.tty, stdin: args.interactive }.run(check_booting)?;
+    code.map(ExitCode::from).with_context(|| format!("{name} stopped before the command ended: see `nova ps --all`"))
+}

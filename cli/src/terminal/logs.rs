@@ -1,0 +1,153 @@
+//! `nova logs`.
+
+use std::collections::VecDeque;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::thread::sleep;
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use anyhow::Context;
+use nova_agent::console::{LogChunk, LogReader};
+
+use super::stdio::write_output;
+use crate::home::Home;
+use crate::lifecycle;
+use crate::workload::Workload;
+
+/// Delay between reads of a log that has no new output.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Delay between checks that a followed workload is still running.
+const STATUS_INTERVAL: Duration = Duration::from_millis(500);
+/// Length at which a line is returned without its end, in bytes.
+const MAX_LINE_LEN: usize = 64 * 1024;
+
+#[derive(clap::Args)]
+pub(crate) struct LogsArgs {
+    /// Keep printing until the workload stops
+    #[arg(short, long)]
+    follow: bool,
+    /// Start with the last N lines
+    #[arg(short = 'n', long, value_name = "N", default_value = "all", value_parser = parse_tail)]
+    tail: usize,
+    /// Prefix each line with its time
+    #[arg(short, long)]
+    timestamps: bool,
+    /// Print each line as a JSON object with time, stream and text
+    #[arg(long)]
+    json: bool,
+    /// The workload
+    name: String,
+}
+
+fn parse_tail(text: &str) -> Result<usize, &'static str> {
+    if text == "all" { Ok(usize::MAX) } else { text.parse().map_err(|_| "expected a number or `all`") }
+}
+
+pub(crate) fn logs(home: &Home, args: &LogsArgs) -> anyhow::Result<()> {
+    let workload = Workload::find(home, &args.name)?;
+    match print_log(&home.container_dir(&workload.pod_uid), args, || is_active(home, &workload)) {
+        Err(error) if error.downcast_ref().is_some_and(|error: &io::Error| error.kind() == ErrorKind::BrokenPipe) => {
+            Ok(())
+        }
+        result => result.with_context(|| format!("failed to print the log of {}", args.name)),
+    }
+}
+
+/// Returns whether the workload is running or about to run.
+pub(crate) fn is_active(home: &Home, workload: &Workload) -> anyhow::Result<bool> {
+    Ok(workload.path(home).exists() && !lifecycle::state(home, workload)?.is_finished())
+}
+
+fn print_log(dir: &Path, args: &LogsArgs, is_active: impl Fn() -> anyhow::Result<bool>) -> anyhow::Result<()> {
+    let mut reader = LineReader::new(dir);
+    // Plain output is printed as it arrives, so that prompts and progress bars appear.
+    let is_plain = !args.json && !args.timestamps;
+    let mut tail = VecDeque::new();
+    let mut keep = |lines: Vec<LogChunk>| {
+        tail.extend(lines);
+        let excess = tail.len().saturating_sub(args.tail);
+        drop(tail.drain(..excess));
+        if args.tail == usize::MAX { print_lines(tail.drain(..), args) } else { Ok(()) }
+    };
+    // The bound keeps a workload that writes faster than we print from extending the backlog forever.
+    while reader.total_len <= LogReader::CAPACITY
+        && let Some(lines) = reader.read()?
+    {
+        keep(lines)?;
+    }
+    if is_plain || !args.follow {
+        keep(reader.take_partial())?;
+    }
+    print_lines(tail, args)?;
+    if !args.follow {
+        return Ok(());
+    }
+
+    let (mut is_running, mut checked_at) = (true, Instant::now());
+    loop {
+        match reader.read()? {
+            Some(lines) if is_plain => print_lines(lines.into_iter().chain(reader.take_partial()), args)?,
+            Some(lines) => print_lines(lines, args)?,
+            None if !is_running => break,
+            None if checked_at.elapsed() < STATUS_INTERVAL => sleep(POLL_INTERVAL),
+            None => (is_running, checked_at) = (is_active()?, Instant::now()),
+        }
+    }
+    Ok(print_lines(reader.take_partial(), args)?)
+}
+
+fn print_lines(lines: impl IntoIterator<Item = LogChunk>, args: &LogsArgs) -> io::Result<()> {
+    for LogChunk { time, is_stderr, data } in lines {
+        let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(time));
+        if args.json {
+            let (stream, text) = (if is_stderr { "stderr" } else { "stdout" }, String::from_utf8_lossy(&data));
+            let line = serde_json::json!({ "time": time.to_string(), "stream": stream, "text": text });
+            write_output(false, format!("{line}\n").as_bytes())?;
+        } else if args.timestamps {
+            write_output(is_stderr, &[format!("{time} ").as_bytes(), &data].concat())?;
+        } else {
+            write_output(is_stderr, &data)?;
+        }
+    }
+    Ok(())
+}
+
+/// Reads a container's log as lines, each with the time of its first byte.
+pub(crate) struct LineReader {
+    log: LogReader,
+    /// The unfinished lines of stdout and stderr.
+    partial: [Option<LogChunk>; 2],
+    /// Number of bytes read so far.
+    total_len: u64,
+}
+
+impl LineReader {
+    pub(crate) fn new(dir: &Path) -> Self {
+        Self { log: LogReader::new(dir), partial: [None, None], total_len: 0 }
+    }
+
+    /// Returns the lines that new output completes, or `None` if there is no new output.
+    pub(crate) fn read(&mut self) -> io::Result<Option<Vec<LogChunk>>> {
+        let (chunks, mut lines) = (self.log.read()?, Vec::new());
+        for &LogChunk { time, is_stderr, ref data } in &chunks {
+            self.total_len += data.len() as u64;
+            let partial = &mut self.partial[usize::from(is_stderr)];
+            for piece in data.split_inclusive(|byte| *byte == b'\n') {
+                partial.get_or_insert(LogChunk { time, is_stderr, data: Vec::new() }).data.extend(piece);
+                lines.extend(partial.take_if(|line| piece.ends_with(b"\n") || line.data.len() >= MAX_LINE_LEN));
+            }
+        }
+        Ok((!chunks.is_empty()).then_some(lines))
+    }
+
+    /// Discards the output that the log holds now.
+    pub(crate) fn skip_existing(&mut self) -> io::Result<()> {
+        while self.total_len <= LogReader::CAPACITY && self.read()?.is_some() {}
+        Ok(())
+    }
+
+    /// Returns the unfinished lines.
+    pub(crate) fn take_partial(&mut self) -> Vec<LogChunk> {
+        self.partial.iter_mut().filter_map(Option::take).collect()
+    }
+}

@@ -1,0 +1,11 @@
+//! Standard streams of containers: `nova exec`, `nova logs` and a foreground `nova run`.
+
+mod exec;
+mod logs;
+mod session;
+mod stdio;
+
+pub(crate) use exec::{ExecArgs, exec};
+pub(crate) use logs::{LineReader, LogsArgs, is_active, logs};
+pub(crate) use session::attach;
+pub(crate) use stdio::{check_terminal, write_output};

@@ -1,0 +1,268 @@
+//! Connects this process's streams and signals to a process in a container, through the container's monitor.
+
+use std::convert::Infallible;
+use std::future::{pending, poll_fn};
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::pin::pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use nix::sys::signal::Signal::{self, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH};
+use nova_agent::console::{self, ContainerStatus};
+use nova_daemon::unix::UnixStream;
+use nova_proto::container::{Message, MessageReader};
+use tokio::io::{ReadHalf, WriteHalf, split};
+use tokio::signal::unix::{self, SignalKind};
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+
+use super::stdio::{RawMode, check_terminal, read_input, window_size, write_output};
+use crate::home::Home;
+use crate::output;
+use crate::workload::Workload;
+
+/// Delay between attempts to reach the monitor. It adds to the start time of a foreground container.
+const CONNECT_INTERVAL: Duration = Duration::from_millis(5);
+/// Delay between checks that the workload is still booting.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Time after `SIGKILL` at which the command ends even if its streams are blocked.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Exit code of a process that was killed by `SIGKILL`.
+const EXIT_KILLED: u8 = 137;
+/// Exit code of a process that was killed by `SIGPIPE`.
+const EXIT_BROKEN_PIPE: u8 = 141;
+
+type Reader = MessageReader<ReadHalf<UnixStream>>;
+type Writer = WriteHalf<UnixStream>;
+
+/// Connects this process's streams and signals to the main process of a booting workload, and returns its exit code.
+/// `check_booting` is polled until the container has started, and its error ends the wait.
+/// Returns `None` if the monitor disappears first.
+pub(crate) fn attach(
+    home: &Home,
+    workload: &Workload,
+    check_booting: impl FnMut() -> anyhow::Result<()>,
+) -> anyhow::Result<Option<u8>> {
+    let dir = &home.container_dir(&workload.pod_uid);
+    Session { dir, exec: None, tty: workload.guest.tty, stdin: workload.guest.stdin }.run(check_booting)
+}
+
+/// A session with one process.
+pub(super) struct Session<'a> {
+    /// The container's directory.
+    pub(super) dir: &'a Path,
+    /// The JSON-encoded process to start, or `None` for the main process.
+    pub(super) exec: Option<Vec<u8>>,
+    pub(super) tty: bool,
+    pub(super) stdin: bool,
+}
+
+impl Session<'_> {
+    /// Runs the session as described for [`attach`].
+    pub(super) fn run(&self, check_booting: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<Option<u8>> {
+        check_terminal(self.stdin, self.tty)?;
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let result = runtime.block_on(async {
+            let mut signals = Signals::install().context("failed to install signal handlers")?;
+            let opened = tokio::select! {
+                opened = self.wait_for_start(check_booting) => opened?,
+                signal = signals.next() => bail!("interrupted by {signal} before the command started"),
+            };
+            match opened {
+                Some((first, reader, writer)) => self.relay(first, reader, writer, signals).await,
+                None => Ok(None),
+            }
+        });
+        // A read of stdin may never return.
+        runtime.shutdown_background();
+        result
+    }
+
+    async fn wait_for_start(
+        &self,
+        mut check_booting: impl FnMut() -> anyhow::Result<()>,
+    ) -> anyhow::Result<Option<(Message, Reader, Writer)>> {
+        let mut open = pin!(self.open());
+        loop {
+            if let Ok(opened) = timeout(CHECK_INTERVAL, &mut open).await {
+                return opened;
+            }
+            if let Err(error) = check_booting() {
+                // A short command may have run to its end during the check.
+                return timeout(CHECK_INTERVAL, open).await.unwrap_or(Err(error));
+            }
+        }
+    }
+
+    /// Waits for the monitor, sends the request and returns the first response.
+    async fn open(&self) -> anyhow::Result<Option<(Message, Reader, Writer)>> {
+        let (reader, mut writer) = split(loop {
+            match console::connect(self.dir).await {
+                Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) => {}
+                stream => break stream.with_context(|| format!("failed to reach the console in {:?}", self.dir))?,
+            }
+            sleep(CONNECT_INTERVAL).await;
+        });
+        let request = match &self.exec {
+            Some(process) => Message::Exec(window_size(), process.clone()),
+            None => Message::Start(window_size()),
+        };
+        // If this fails, so does the read.
+        let _ = request.write(&mut writer).await;
+        let mut reader = MessageReader::new(reader);
+        Ok(reader.next().await.ok().map(|first| (first, reader, writer)))
+    }
+
+    async fn relay(
+        &self,
+        first: Message,
+        reader: Reader,
+        writer: Writer,
+        signals: Signals,
+    ) -> anyhow::Result<Option<u8>> {
+        let raw_mode = (self.tty && self.stdin).then(RawMode::enter).transpose()?;
+        let (control, control_rx) = mpsc::unbounded_channel();
+        let mut outcome = Outcome::default();
+        tokio::select! {
+            () = self.copy_output(first, reader, &control, &mut outcome) => {}
+            never = self.copy_input(writer, control_rx) => match never {},
+            never = self.forward_resizes(&control) => match never {},
+            () = self.forward_signals(signals, &control) => outcome.code = Some(EXIT_KILLED),
+        }
+        drop(raw_mode);
+        if let Some(text) = outcome.guest_error {
+            output::note(&format!("nova: {text}"));
+        }
+        match outcome.write_error {
+            Some(error) if error.kind() == ErrorKind::BrokenPipe => Ok(Some(EXIT_BROKEN_PIPE)),
+            Some(error) => Err(error).context("failed to write the command's output, so it was killed"),
+            // The monitor does not wait long for a slow client to take the exit code.
+            None if outcome.code.is_none() && self.exec.is_none() => Ok(ContainerStatus::read(self.dir)?.exit_code),
+            None => Ok(outcome.code),
+        }
+    }
+
+    /// Copies output until the process exits. If that fails, the process is killed, as it would be by `SIGPIPE` if it
+    /// wrote to the pipe itself.
+    async fn copy_output(&self, first: Message, mut reader: Reader, control: &Control, outcome: &mut Outcome) {
+        let mut next = Ok(first);
+        while let Ok(message) = next {
+            let is_stderr = matches!(message, Message::Stderr(_));
+            match message {
+                Message::Stdout(data) | Message::Stderr(data) => {
+                    if let Err(error) = unblock(move || write_output(is_stderr, &data)).await {
+                        outcome.write_error = Some(error);
+                        self.send_signal(SIGKILL, control).await;
+                        let discard = async { while !matches!(reader.next().await, Ok(Message::Exit(_)) | Err(_)) {} };
+                        return timeout(KILL_TIMEOUT, discard).await.unwrap_or_default();
+                    }
+                }
+                Message::Error(text) => outcome.guest_error = Some(text),
+                Message::Exit(code) => return outcome.code = Some(code),
+                _ => {}
+            }
+            next = reader.next().await;
+        }
+    }
+
+    /// Sends stdin and control messages. Write errors are left to the output side, which has yet to read the exit code.
+    async fn copy_input(&self, mut writer: Writer, mut control: mpsc::UnboundedReceiver<Message>) -> Infallible {
+        let mut read = self.stdin.then(|| spawn_blocking(read_input));
+        loop {
+            let message = tokio::select! {
+                biased;
+                Some(message) = control.recv() => message,
+                Some(result) = async { Some(read.as_mut()?.await) } => {
+                    let data = result.ok().and_then(Result::ok).filter(|data| !data.is_empty());
+                    read = data.is_some().then(|| spawn_blocking(read_input));
+                    data.map_or(Message::StdinClosed, Message::Stdin)
+                }
+                else => return pending().await,
+            };
+            if message.write(&mut writer).await.is_err() {
+                return pending().await;
+            }
+        }
+    }
+
+    async fn forward_resizes(&self, control: &Control) -> Infallible {
+        if self.tty
+            && let Ok(mut resizes) = unix::signal(SignalKind::from_raw(SIGWINCH as i32))
+        {
+            // The first message covers changes during the boot.
+            while control.send(Message::Resize(window_size())).is_ok() && resizes.recv().await.is_some() {}
+        }
+        pending().await
+    }
+
+    /// Forwards signals. PID 1 ignores those that it has no handler for, so a second `SIGINT` becomes `SIGKILL`.
+    /// Returns if the session outlasts that.
+    async fn forward_signals(&self, mut signals: Signals, control: &Control) {
+        let mut was_interrupted = false;
+        loop {
+            let signal = signals.next().await;
+            let is_repeat = signal == SIGINT && std::mem::replace(&mut was_interrupted, true);
+            self.send_signal(if is_repeat { SIGKILL } else { signal }, control).await;
+            // In an exec session, a signal can be stuck behind unread input. Ending the session kills the process.
+            let may_be_stuck = self.exec.is_some() && self.stdin && [SIGTERM, SIGHUP, SIGQUIT].contains(&signal);
+            if is_repeat || may_be_stuck {
+                return timeout(KILL_TIMEOUT, signals.next()).await.map(drop).unwrap_or_default();
+            }
+            if signal == SIGINT {
+                // stderr may be blocked.
+                spawn_blocking(|| output::note("nova: sent SIGINT; press Ctrl-C again to kill the command"));
+            }
+        }
+    }
+
+    /// Signals the process, unless it has exited. The main process has a separate path that input cannot block.
+    async fn send_signal(&self, signal: Signal, control: &Control) {
+        let message = Message::Signal(signal as u8);
+        if self.exec.is_some() {
+            let _ = control.send(message);
+        } else if let Ok(mut monitor) = console::connect(self.dir).await {
+            let _ = message.write(&mut monitor).await;
+        }
+    }
+}
+
+/// Sends messages to the process ahead of further input.
+type Control = mpsc::UnboundedSender<Message>;
+
+/// How a session ended.
+#[derive(Default)]
+struct Outcome {
+    code: Option<u8>,
+    guest_error: Option<String>,
+    write_error: Option<io::Error>,
+}
+
+/// The signals that are forwarded.
+struct Signals(Vec<(Signal, unix::Signal)>);
+
+impl Signals {
+    fn install() -> io::Result<Self> {
+        let install = |signal| Ok((signal, unix::signal(SignalKind::from_raw(signal as i32))?));
+        [SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2]
+            .into_iter()
+            .map(install)
+            .collect::<io::Result<_>>()
+            .map(Self)
+    }
+
+    async fn next(&mut self) -> Signal {
+        poll_fn(|cx| {
+            let received =
+                self.0.iter_mut().find_map(|(signal, stream)| stream.poll_recv(cx).is_ready().then_some(*signal));
+            received.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+}
+
+async fn unblock(operation: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
+    spawn_blocking(operation).await?
+}

@@ -1,0 +1,158 @@
+//! Grants, secrets, and the way from a denial to a grant, with curl as the app.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
+
+use nova_testkit::namespaces::ip;
+use nova_testkit::oci::{Layer, busybox};
+use nova_testkit::programs::try_run;
+use nova_testkit::{wait_for_within, wait_until, workspace_binary};
+use serde_json::Value;
+
+use crate::common::{Host, TIMEOUT};
+
+const RUN: &str = "run --isolation container";
+
+fn image(host: &Host) -> String {
+    let roots = host.internet_dir().join("ca.pem");
+    let layer = Layer::new().program("curl").copy(roots, "etc/ssl/certs/ca-certificates.crt");
+    busybox().layer(layer).write(&host.dir().join("curl"))
+}
+
+/// Returns whether a request from the workload `app` succeeds.
+fn curl(host: &Host, args: &str) -> bool {
+    host.try_nova(&format!("exec app -- curl -fsS {args}")).code == Some(0)
+}
+
+/// Makes a request that must fail, and returns the short ID of its denial.
+fn denied(host: &Host, args: &str) -> String {
+    let latest = || host.nova("observe --denied --json --tail 1 app");
+    let before = latest();
+    assert!(!curl(host, args), "{args} succeeded");
+    let line = wait_for_within(TIMEOUT, "the denial is logged", || Some(latest()).filter(|line| *line != before));
+    serde_json::from_str::<Value>(&line).unwrap()["short_id"].as_str().unwrap().to_owned()
+}
+
+fn verdict_now(host: &Host, id: &str) -> Value {
+    host.json(&format!("why --json {id}"))["now"]["verdict"].clone()
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn denial_leads_to_narrowest_grant() {
+    let Some(host) = Host::enter(&denial_leads_to_narrowest_grant) else { return };
+    host.nova(&format!("{RUN} -d --name app {} sleep 9999", image(&host)));
+    let mut follower = host.command("observe --denied --follow").stdout(Stdio::piped()).spawn().unwrap();
+
+    let connection = denied(&host, "https://api.example.com/guide");
+    let followed = BufReader::new(follower.stdout.take().unwrap()).lines().nth(1).unwrap().unwrap();
+    assert!(followed.starts_with(&connection) && followed.ends_with("tcp api.example.com:443"), "{followed}");
+    follower.kill().and_then(|()| follower.wait()).unwrap();
+    assert!(host.error(&format!("allow {connection}")).contains("--yes"));
+    assert_eq!(verdict_now(&host, &connection), "deny");
+    let output = host.nova(&format!("allow {connection} --only 'GET /guide' --yes"));
+    assert!(output.contains("tls: intercept") && output.contains("nova restart app"), "{output}");
+    wait_until("the guest trusts the CA", || curl(&host, "https://api.example.com/guide"));
+    // Repeating the command must not widen the grant to the whole host.
+    assert!(host.nova(&format!("allow {connection} --yes")).contains("Nothing to add"));
+
+    let request = denied(&host, "-d x https://api.example.com/v1/chat");
+    let output = host.nova(&format!("allow {} --yes", &request[..6]));
+    assert!(output.contains("--allow 'POST https://api.example.com/v1/chat'"), "{output}");
+    assert!(curl(&host, "-d x https://api.example.com/v1/chat"));
+    assert_eq!(verdict_now(&host, &request), "allow");
+    let wildcard = denied(&host, "'https://api.example.com/**'");
+    host.error(&format!("allow {wildcard} --yes"));
+    assert!(!curl(&host, "https://api.example.com/v1/chat"));
+
+    for url in ["https://missing.example.com", "http://missing.example.com"] {
+        let unresolvable = denied(&host, url);
+        host.nova(&format!("allow {unresolvable} --yes"));
+        denied(&host, url);
+        assert_eq!(verdict_now(&host, &unresolvable), "unknown");
+    }
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn private_addresses_are_granted_singly() {
+    let Some(host) = Host::enter(&private_addresses_are_granted_singly) else { return };
+    ip("address add 10.200.0.1/24 dev uplink");
+    ip("-n internet address add 10.200.0.2/24 dev eth0");
+    let records = ["corp.test=10.200.0.2", "node.test=10.200.0.1", "cloud.test=169.254.169.254"];
+    let mut dns = host.internet(workspace_binary("nova-lab"));
+    dns.args(["dns", "--listen", "10.200.0.2:53"]).args(records.map(|record| format!("--record={record}")));
+    let mut dns = dns.stdout(Stdio::null()).spawn().unwrap();
+    wait_until("the DNS server listens", || TcpStream::connect("10.200.0.2:53").is_ok());
+    fs::write("/etc/resolv.conf", "nameserver 10.200.0.2\n").unwrap();
+    host.nova(&format!("{RUN} -d --name app --allow node.test --allow cloud.test {} sleep 9999", image(&host)));
+
+    host.nova(&format!("allow {} --yes", denied(&host, "http://corp.test/a")));
+    let private = denied(&host, "http://corp.test/a");
+    assert_eq!(verdict_now(&host, &private), "deny");
+    let output = host.nova(&format!("allow {private} --yes"));
+    assert!(output.contains("addresses=10.200.0.2/32") && output.contains("Warning"), "{output}");
+    assert!(curl(&host, "http://corp.test/b"));
+    for url in ["http://node.test", "http://cloud.test", "http://10.200.0.1"] {
+        let error = host.error(&format!("allow {} --yes", denied(&host, url)));
+        assert!(error.contains("never granted"), "{error}");
+    }
+    dns.kill().and_then(|()| dns.wait()).unwrap();
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn removed_workload_gets_a_flag_instead_of_a_grant() {
+    let Some(host) = Host::enter(&removed_workload_gets_a_flag_instead_of_a_grant) else { return };
+    let image = image(&host);
+    let output = host.try_nova(&format!("{RUN} --rm --name app {image} curl -s https://other.example.com"));
+    let line = output.stderr.lines().find(|line| line.ends_with("tcp other.example.com:443"));
+    let id = line.unwrap_or_else(|| panic!("no summary: {output:?}")).split_whitespace().next().unwrap();
+    host.nova(&format!("{RUN} -d --name app {image} sleep 9999"));
+    let output = host.nova(&format!("allow {id} --yes"));
+    assert!(output.contains("no longer exists") && output.contains("--allow other.example.com:443"), "{output}");
+    assert!(!curl(&host, "https://other.example.com"));
+    host.nova(&format!("{RUN} --rm --allow other.example.com:443 {image} curl -fsS https://other.example.com"));
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn secret_is_injected_and_never_exported() {
+    const VALUE: &str = "s3cr3t-value";
+    let Some(host) = Host::enter(&secret_is_injected_and_never_exported) else { return };
+    let flags = "--secret KEY@api.example.com --allow *.example.com --preset npm -e PLAIN=private-text -p 8080:80";
+    let run = format!("{RUN} -d --name app {flags} {} sleep 9999", image(&host));
+    assert!(host.error(&run).contains("not in nova's environment"));
+    assert_eq!(host.output(host.command(&run).env("KEY", VALUE)).code, Some(0));
+
+    let placeholder = host.nova("exec app -- sh -c 'printf %s $KEY'");
+    assert!(curl(
+        &host,
+        &format!("-H 'x-api-key: {placeholder}' -u {placeholder}: https://api.example.com/v1?key={placeholder}")
+    ));
+    let request = host.requests().pop().unwrap();
+    assert_eq!(
+        (&request["headers"]["x-api-key"], &request["path"]),
+        (&VALUE.into(), &format!("/v1?key={VALUE}").into())
+    );
+    assert_eq!(request["headers"]["authorization"], "Basic czNjcjN0LXZhbHVlOg==");
+    for url in ["https://other.example.com", "http://api.example.com"] {
+        let id = denied(&host, &format!("--oauth2-bearer {placeholder} {url}"));
+        assert_eq!(verdict_now(&host, &id), "deny");
+    }
+    assert_eq!(host.requests().len(), 1);
+    assert!(curl(&host, "https://registry.npmjs.org/@types%2fnode"));
+
+    let mut lint = Command::new(workspace_binary("nova-policy"));
+    lint.arg("lint");
+    for (flag, export) in [("--rules", "export"), ("--workloads", "export --workloads")] {
+        let (text, path) = (host.nova(export), host.dir().join(&flag[2..]));
+        assert!(!text.contains(VALUE) && !text.contains("private-text"), "{text}");
+        fs::write(&path, text).unwrap();
+        lint.arg(flag).arg(path);
+    }
+    try_run(&mut lint).unwrap();
+    assert_eq!(host.json("export --json")["credentials"][0]["hosts"][0], "api.example.com");
+}

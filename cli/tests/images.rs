@@ -1,0 +1,380 @@
+//! `nova pull`, `nova images` and `nova rmi` with local sources, and the image store.
+
+use std::fs;
+use std::io::Write;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use flate2::write::GzEncoder;
+use nova_images::store::ImageStore;
+use nova_testkit::namespaces::{enter_mountns, enter_userns};
+use nova_testkit::oci::{self, Image, Layer};
+use nova_testkit::programs::{installed, try_run, write_script};
+use nova_testkit::wait_until;
+use serde_json::{Value, json};
+use tar::EntryType;
+
+use crate::common::Host;
+
+/// A state directory, and room for sources next to it.
+struct Cache(tempfile::TempDir);
+
+impl Cache {
+    fn new() -> Self {
+        Self(tempfile::tempdir().unwrap())
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn command(&self, args: &str) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_nova"));
+        command.args(args.split(' ')).env("NOVA_HOME", self.path("home")).current_dir(self.0.path());
+        command
+    }
+
+    #[track_caller]
+    fn nova(&self, args: &str) -> String {
+        try_run(&mut self.command(args)).unwrap().trim().to_owned()
+    }
+
+    /// Asserts that the command fails with `expected` in its message.
+    #[track_caller]
+    fn assert_error(&self, args: &str, expected: &str) {
+        let error = try_run(&mut self.command(args)).unwrap_err().split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(error.contains(expected), "{error}");
+    }
+
+    fn store(&self) -> ImageStore {
+        ImageStore::new(&self.path("home/images"))
+    }
+
+    #[track_caller]
+    fn assert_empty(&self) {
+        assert_eq!(self.nova("images --json"), "[]");
+        assert_eq!(self.staged(), 0);
+    }
+
+    fn staged(&self) -> usize {
+        fs::read_dir(self.path("home/images/tmp")).map_or(0, Iterator::count)
+    }
+}
+
+/// Returns an image whose only file holds `text`.
+pub(crate) fn image_with(text: impl AsRef<[u8]>) -> Image {
+    Image::new().layer(Layer::new().file("file", 0o644, text))
+}
+
+fn gzip(bytes: &[u8]) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(bytes).and_then(|()| encoder.finish()).unwrap()
+}
+
+fn sh(dir: &Path, script: &str) -> String {
+    try_run(Command::new("sh").args(["-ec", script]).current_dir(dir)).unwrap()
+}
+
+/// Returns a legacy `docker save` archive whose manifest lists `layers`.
+fn docker_archive(image: &Image, layers: &[&str]) -> Layer {
+    let config = format!("{}.json", &image.id()["sha256:".len()..]);
+    let manifest = json!([{"Config": config, "RepoTags": ["app:1"], "Layers": layers}]);
+    Layer::new().file("0/layer.tar", 0o644, &image.layers[0]).file(&config, 0o644, image.document.to_string()).file(
+        "manifest.json",
+        0o644,
+        manifest.to_string(),
+    )
+}
+
+#[test]
+#[ignore = "nova: needs root, squashfs-tools and umoci"]
+fn flattens_like_umoci() {
+    const NET_BIND_SERVICE: [u8; 20] = [1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    let long = "long/".repeat(40) + "name";
+    let lower = oci::busybox().layer(
+        Layer::new()
+            .dir("usr/lib", 0o755)
+            .symlink("lib", "usr/lib")
+            .file("opaque/old", 0o644, "old")
+            .file("replaced/old", 0o644, "old")
+            .entry(EntryType::Fifo, "fifo", 0o600, "", b"")
+            .xattr("security.capability", &NET_BIND_SERVICE)
+            .file("capable", 0o755, "capable")
+            .owner(999, 3_000_000)
+            .dir("private", 0o2750)
+            .xattr("user.note", b"kept")
+            .file("private/setuid", 0o4750, "setuid")
+            .entry(EntryType::Link, "linked", 0o4750, "private/setuid", b""),
+    );
+    let upper = Layer::new()
+        .file("bin/.wh.vi", 0, "")
+        .file("opaque/.wh..wh..opq", 0, "")
+        .file("opaque/new", 0o644, "new")
+        .file("replaced", 0o600, "now a file")
+        .file("lib/through-link", 0o644, "x")
+        .file("tmp/implied/spaces and \u{e9}", 0o644, "x")
+        .file(&long, 0o644, "x")
+        .symlink("far", &format!("/./{long}//"));
+    let cache = Cache::new();
+    let id = cache.nova(&format!("pull {}", lower.layer(upper).write(&cache.path("layout"))));
+    let ours = cache.store().unpacked(&cache.store().find(&id).unwrap().unwrap()).unwrap();
+    sh(cache.0.path(), "umask 022; umoci unpack --image layout:latest bundle");
+
+    let list = "find . -printf '%p %y %m %U:%G %l\\n' -type f -printf '%p %n %T@\\n' -exec cksum {} + | sort";
+    assert_eq!(sh(&ours, list), sh(&cache.path("bundle/rootfs"), list));
+    for (file, name, value) in
+        [("capable", "security.capability", &NET_BIND_SERVICE[..]), ("linked", "user.note", b"kept")]
+    {
+        let mut buffer = [0; 64];
+        let length = rustix::fs::getxattr(ours.join(file), name, &mut buffer).unwrap();
+        assert_eq!(&buffer[..length], value);
+    }
+}
+
+#[test]
+#[ignore = "nova: needs root and squashfs-tools"]
+fn hostile_layer_stays_in_cache() {
+    let cache = Cache::new();
+    let outside = cache.path("outside");
+    fs::create_dir(&outside).unwrap();
+    fs::write(outside.join("victim"), "intact").unwrap();
+    let target = outside.to_str().unwrap();
+    let links = Layer::new().symlink("link", target).symlink("file", &format!("{target}/victim"));
+    let writes = Layer::new()
+        .file("link/.wh.victim", 0, "")
+        .file("link/through", 0o644, "")
+        .file("file", 0o644, "overwritten")
+        .file(&format!("{target}/absolute"), 0o644, "")
+        .file(&format!("{}{target}/relative", "../".repeat(12)), 0o644, "");
+    let id = cache.nova(&format!("pull {}", Image::new().layer(links).layer(writes).write(&cache.path("layout"))));
+    let root = cache.store().unpacked(&cache.store().find(&id).unwrap().unwrap()).unwrap();
+    assert_eq!(sh(&root.join(&target[1..]), "ls"), "absolute\nrelative\nthrough\n");
+    cache.nova(&format!("rmi {id}"));
+    assert_eq!(sh(&outside, "ls; cat victim"), "victim\nintact");
+}
+
+#[test]
+#[ignore = "nova: needs root and squashfs-tools"]
+fn other_users_can_open_only_the_root_disk() {
+    let cache = Cache::new();
+    let reference = Image::new().layer(Layer::new().file("setuid", 0o4755, "")).write(&cache.path("layout"));
+    sh(
+        cache.0.path(),
+        &format!("chmod 755 .; umask 077; NOVA_HOME=home {} pull {reference}", env!("CARGO_BIN_EXE_nova")),
+    );
+    sh(cache.0.path(), "chmod 711 home");
+    let image = cache.store().find(&reference).unwrap().unwrap();
+    let setuid = cache.store().unpacked(&image).unwrap().join("setuid");
+    assert_eq!(setuid.metadata().unwrap().mode() & 0o7777, 0o4755);
+    let can_read = |path: &Path| try_run(Command::new("cksum").arg(path).uid(65534).gid(65534)).is_ok();
+    assert_eq!([can_read(&image.root), can_read(&setuid)], [true, false]);
+}
+
+#[test]
+#[ignore = "nova: needs user namespaces and squashfs-tools"]
+fn unpacks_with_one_mapped_user() {
+    if !enter_userns(&unpacks_with_one_mapped_user) {
+        return;
+    }
+    let cache = Cache::new();
+    let layer = Layer::new().dir("tmp", 0o1777).owner(999, 999).dir("data", 0o755).symlink("data/link", "app");
+    let image = Image::new().layer(layer.file("data/app", 0o4755, "app"));
+    let id = cache.nova(&format!("pull {}", image.write(&cache.path("layout"))));
+    let root = cache.store().unpacked(&cache.store().find(&id).unwrap().unwrap()).unwrap();
+    assert_eq!(sh(&root, "stat -c '%a %u' tmp data/app; cat data/link"), "1777 0\n755 0\napp");
+}
+
+#[test]
+#[ignore = "nova: needs root, uidmap and squashfs-tools"]
+fn works_without_root() {
+    let Some(host) = Host::enter(&works_without_root).map(Host::rootless) else { return };
+    let id = host.nova(&format!("pull {}", Image::new().layer(Layer::new().file("a/b", 0o644, "")).write(host.dir())));
+    let root = ImageStore::new(&host.nova_home().join("images")).find(id.trim()).unwrap().unwrap().root;
+    let dir = root.parent().unwrap();
+    assert_eq!(sh(dir, "unsquashfs -lln root.sqfs | cut -c -14"), "drwxr-xr-x 0/0\ndrwxr-xr-x 0/0\n-rw-r--r-- 0/0\n");
+
+    sh(dir, "mkdir -p unpacked/data; touch unpacked/data/file; chown -R 100999:100999 unpacked/data");
+    sh(dir, "chown 65534:65534 unpacked");
+    host.nova(&format!("rmi {id}"));
+    assert_eq!(sh(host.nova_home(), "find images -mindepth 2"), "");
+}
+
+#[test]
+fn rejects_layer_that_differs_from_diff_id() {
+    let (cache, mut forged) = (Cache::new(), image_with("trusted"));
+    forged.layers = image_with("malicious").layers;
+    cache.assert_error(&format!("pull {}", forged.write(&cache.path("layout"))), "do not match the diff ID");
+    forged.layers.clear();
+    cache.assert_error(&format!("pull {}", forged.write(&cache.path("layout"))), "list different layers");
+    cache.assert_empty();
+}
+
+#[test]
+fn rejects_corrupt_blobs() {
+    let (cache, image) = (Cache::new(), image_with("contents"));
+    let layout = cache.path("layout");
+    let manifest = image.write_blobs(&layout)["digest"].as_str().unwrap().to_owned();
+    for digest in [manifest, image.id(), oci::digest(&image.layers[0])] {
+        let (reference, path) = (image.write(&layout), oci::blob_path(&layout, &digest));
+        // The result is still valid JSON, or a valid archive.
+        let corrupt = fs::read(&path).unwrap().into_iter().map(|byte| if byte == b'v' { b'w' } else { byte });
+        let corrupt =
+            String::from_utf8(corrupt.collect()).unwrap().replace("contents", "CONTENTS").replace("sbin", "xbin");
+        fs::write(&path, corrupt).unwrap();
+        cache.assert_error(&format!("pull {reference}"), &format!("does not match its digest {digest}"));
+    }
+    cache.assert_empty();
+}
+
+#[test]
+fn reads_nothing_outside_source() {
+    let (cache, image) = (Cache::new(), image_with("contents"));
+    let outside = cache.path("outside.tar");
+    fs::write(&outside, &image.layers[0]).unwrap();
+    for name in [outside.to_str().unwrap(), "../outside.tar", "outside.tar", "link"] {
+        let archive = docker_archive(&image, &[name]).symlink("link", outside.to_str().unwrap());
+        fs::write(cache.path("image.tar"), Vec::from(archive)).unwrap();
+        cache.assert_error("pull image.tar", "the archive has no file");
+    }
+    let layout = cache.path("layout");
+    let mut manifest = image.write_blobs(&layout);
+    let blob = oci::blob_path(&layout, manifest["digest"].as_str().unwrap());
+    sh(&layout, &format!("rm {0}; mkfifo {0}", blob.display()));
+    cache.assert_error(&format!("pull {}", oci::write_index(&layout, &[manifest.clone()])), "not a regular file");
+    manifest["digest"] = "sha256:../../../outside.tar".into();
+    cache.assert_error(&format!("pull {}", oci::write_index(&layout, &[manifest])), "invalid manifest");
+}
+
+#[test]
+fn names_the_wrong_architecture() {
+    let (cache, mut image) = (Cache::new(), image_with(""));
+    image.document["architecture"] = "s390x".into();
+    let expected = format!("the image is for linux/s390x, but this host is linux/{}", oci::ARCH);
+    cache.assert_error(&format!("pull {}", image.write(&cache.path("layout"))), &expected);
+}
+
+#[test]
+#[ignore = "nova: needs squashfs-tools and skopeo"]
+fn imports_archives() {
+    let (cache, image) = (Cache::new(), image_with("contents"));
+    let twice = image.clone().layer(image.layers[0].clone());
+    let legacy = docker_archive(&twice, &["0/layer.tar", "1/layer.tar"]).symlink("1/layer.tar", "../0/layer.tar");
+    fs::write(cache.path("legacy.tgz"), gzip(&Vec::from(legacy))).unwrap();
+    assert_eq!(cache.nova("pull legacy.tgz"), twice.id());
+
+    image.write(&cache.path("layout"));
+    sh(cache.0.path(), "skopeo copy -q oci:layout docker-archive:docker:app:1");
+    sh(cache.0.path(), "skopeo copy -q --dest-compress-format zstd oci:layout oci-archive:oci:v1");
+    for reference in ["docker-archive:docker:app:1", "./docker", "oci-archive:oci:v1"] {
+        let id = cache.nova(&format!("pull {reference}"));
+        let root = cache.store().find(&id).unwrap().unwrap().root;
+        assert_eq!(try_run(Command::new("unsquashfs").arg("-cat").arg(root).arg("file")).unwrap(), "contents");
+        cache.nova(&format!("rmi {reference}"));
+    }
+    cache.assert_error("pull oci-archive:oci:v2", "one of these names: v1");
+}
+
+#[test]
+#[ignore = "nova: needs squashfs-tools"]
+fn reads_all_members_of_gzip_layer() {
+    let (cache, mut image) = (Cache::new(), image_with("contents"));
+    image.layers[0] = image.layers[0].chunks(512).flat_map(gzip).collect();
+    assert_eq!(cache.nova(&format!("pull {}", image.write(&cache.path("layout")))), image.id());
+}
+
+#[test]
+#[ignore = "nova: needs squashfs-tools"]
+fn follows_changes_of_local_sources() {
+    let cache = Cache::new();
+    for image in [image_with("1"), image_with("2")] {
+        fs::write(cache.path("app.tar"), Vec::from(docker_archive(&image, &["0/layer.tar"]))).unwrap();
+        assert_eq!(cache.nova("pull app.tar"), image.id());
+        assert_eq!(cache.nova(&format!("pull {}", image.write(&cache.path("layout")))), image.id());
+    }
+    // An unchanged source needs no layers.
+    fs::remove_file(oci::blob_path(&cache.path("layout"), &oci::digest(&image_with("2").layers[0]))).unwrap();
+    cache.nova("pull oci:layout");
+
+    assert!(cache.nova("images").contains("<none>"));
+    assert_eq!(cache.nova("rmi --dangling"), format!("Deleted {}", &image_with("1").id()[7..19]));
+    assert!(cache.nova("rmi app.tar").starts_with("Untagged docker-archive:/"));
+    let images: Value = serde_json::from_str(&cache.nova("images --json")).unwrap();
+    assert_eq!(images[0]["names"], json!([format!("oci:{}", cache.path("layout").display())]));
+}
+
+#[test]
+#[ignore = "nova: needs squashfs-tools"]
+fn keeps_image_that_a_workload_uses() {
+    let cache = Cache::new();
+    let reference = image_with("").write(&cache.path(&"long".repeat(30)));
+    let (id, record) = (cache.nova(&format!("pull {reference}")), cache.path("home/workloads/1.json"));
+    assert!(cache.nova("images").lines().all(|line| line.len() <= 80));
+    fs::write(&record, json!({"name": "web", "guest": {"image": id}}).to_string()).unwrap();
+    for name in [&reference, &id, &id[7..19]] {
+        cache.assert_error(&format!("rmi {name}"), "workload web uses it");
+    }
+    fs::remove_file(record).unwrap();
+    cache.nova(&format!("rmi {reference}"));
+    cache.assert_error(&format!("rmi {id}"), "no image");
+    cache.assert_empty();
+}
+
+#[test]
+#[ignore = "nova: needs squashfs-tools"]
+fn survives_concurrent_and_killed_pulls() {
+    let cache = Cache::new();
+    let pull = format!("pull {}", image_with("contents").write(&cache.path("layout")));
+    // This converter waits until the test lets it go on.
+    let script =
+        format!("#!/bin/sh\ntouch started.$$; read -r _ < gate; exec {} \"$@\"", installed("mksquashfs").display());
+    write_script(&cache.path("mksquashfs"), &script);
+    sh(cache.0.path(), "mkfifo gate");
+    let start = |count: usize| {
+        let mut command = cache.command(&pull);
+        command.env("PATH", format!("{}:/usr/bin:/bin", cache.0.path().display())).process_group(0);
+        let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        wait_until("it converts", || sh(cache.0.path(), "ls").matches("started").count() == count);
+        child
+    };
+    let mut killed = start(1);
+    sh(cache.0.path(), &format!("kill -KILL -{}", killed.id()));
+    killed.wait().unwrap();
+    assert_eq!((cache.nova("images --json").as_str(), cache.staged()), ("[]", 1));
+
+    let mut slow = start(2);
+    let id = cache.nova(&pull);
+    assert_eq!(cache.staged(), 1, "only the running pull has a staging directory");
+    fs::write(cache.path("gate"), "\n").unwrap();
+    assert!(slow.wait().unwrap().success());
+    assert_eq!((cache.store().ids().unwrap().len(), cache.staged()), (1, 0));
+    assert!(cache.store().find(&id).unwrap().unwrap().root.is_file());
+}
+
+#[test]
+#[ignore = "nova: needs user namespaces and squashfs-tools"]
+fn survives_full_disk() {
+    if !enter_mountns(&survives_full_disk) {
+        return;
+    }
+    let (cache, mut random) = (Cache::new(), vec![0; 1 << 20]);
+    getrandom::fill(&mut random).unwrap();
+    let pull = format!("pull {}", image_with(random).write(&cache.path("layout")));
+    let resize = |size| sh(cache.0.path(), &format!("mount --options-mode ignore -o remount,size={size} home"));
+    sh(cache.0.path(), "mkdir home; mount -t tmpfs -o mode=700 tmpfs home");
+    // The first size is too small for the layer, the second for the converted image beside it.
+    for size in ["512k", "1536k"] {
+        resize(size);
+        cache.assert_error(&pull, "no space left in");
+        cache.assert_empty();
+    }
+    resize("2560k");
+    let image = cache.store().find(&cache.nova(&pull)).unwrap().unwrap();
+    resize("1536k");
+    cache.store().unpacked(&image).unwrap_err();
+    sh(cache.0.path(), "! cat /dev/zero > home/filler");
+    cache.nova("rmi oci:layout");
+    cache.assert_empty();
+    sh(cache.0.path(), "umount home");
+}

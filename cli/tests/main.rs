@@ -1,0 +1,16 @@
+//! End-to-end tests of the `nova` command.
+
+#![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
+
+mod common;
+mod compat;
+mod compose;
+mod doctor;
+mod grants;
+mod images;
+mod layers;
+mod profiles;
+mod registry;
+mod run;
+mod terminal;
+mod udp;

@@ -1,0 +1,59 @@
+//! Syscall profiles: record, approve, and run enforced.
+
+use std::fs;
+
+use nova_testkit::oci::{self, Layer};
+use serde_json::json;
+
+use crate::common::Host;
+
+/// Runs both programs of the image, and prints which of them could be started.
+const BOTH: &str = "sh -c '/opt/one/true && echo one; /opt/two/true && echo two; exit 0'";
+
+#[test]
+#[ignore = "nova: needs root, crun and squashfs-tools"]
+fn enforces_approved_recordings_in_container() {
+    let Some(host) = Host::enter(&enforces_approved_recordings_in_container) else { return };
+    let image = write_image(&host);
+    let run = |args: &str| host.nova(&format!("run --isolation container {args}"));
+    run(&format!("-d --stop-timeout 0 --name early {image} -- sh -c '/opt/one/true; exec sleep 600'"));
+    run(&format!("--rm --record --name job {image} -- sh -c '/opt/one/true; sleep 0; exit 0'"));
+    fs::remove_file(host.nova_home().join("node/syscalls/audit.jsonl")).unwrap();
+    assert!(host.error("profile approve job").contains("--yes"));
+    assert_eq!(run(&format!("--rm {image} -- {BOTH}")), "one\ntwo\n", "a recording alone changes nothing");
+
+    let review = host.nova("profile approve job --yes");
+    assert!(review.contains("/opt/one/true") && review.contains("can run arbitrary commands"), "{review}");
+    assert_eq!(run(&format!("--rm --name other {image} -- {BOTH}")), "one\n");
+    host.nova("restart early");
+    assert_eq!(host.nova(&format!("exec early -- {BOTH}")), "one\n");
+    assert!(host.error(&format!("profile rm {image}")).contains("nova rm early"));
+    host.nova("rm -f early");
+
+    run(&format!("--rm --record {image} -- /opt/two/true"));
+    assert_ne!(host.json("profile ls --json")[0]["pending"], 0);
+    host.nova(&format!("profile approve {image} --yes"));
+    assert_eq!(run(&format!("--rm --name other {image} -- {BOTH}")), "one\ntwo\n");
+    assert_eq!(host.json(&format!("profile show {image} --json"))["nova"]["programs"].as_array().unwrap().len(), 3);
+    host.nova(&format!("profile rm {image}"));
+    assert_eq!(host.json("profile ls --json"), json!([]));
+}
+
+#[test]
+#[ignore = "nova: needs root and QEMU"]
+fn blocks_exec_in_rootless_microvm() {
+    let Some(host) = Host::enter(&blocks_exec_in_rootless_microvm).map(Host::rootless) else { return };
+    let image = write_image(&host);
+    host.nova(&format!("run --rm --record --name job {image} -- sh -c '/opt/one/true; exit 0'"));
+    host.nova("profile approve job --yes");
+    assert_eq!(host.nova(&format!("run --rm {image} -- {BOTH}")), "one\n");
+    let denials = host.nova("observe --denied");
+    assert!(denials.contains("/opt/two/true"), "{denials}");
+}
+
+/// Writes an image with two more copies of BusyBox, which a profile treats as separate programs.
+fn write_image(host: &Host) -> String {
+    let busybox = nova_testkit::programs::installed("busybox");
+    let programs = Layer::new().copy(&busybox, "opt/one/true").copy(&busybox, "opt/two/true");
+    oci::busybox().layer(programs).write(&host.dir().join("image"))
+}
