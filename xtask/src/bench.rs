@@ -1,6 +1,6 @@
 //! `cargo xtask bench`: builds with the `production` profile and runs the lab's benchmarks.
 
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{bail, ensure};
 
@@ -41,11 +41,16 @@ enum Benchmark {
     Syscalls,
     /// Latency next to a hostile workload, against a budget (needs root)
     Isolation,
+    /// Start-up time, memory and capture cost of `nova run` (needs root)
+    Start,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if matches!(args.benchmark, Benchmark::Isolation) {
         return isolation(args);
+    }
+    if matches!(args.benchmark, Benchmark::Start) {
+        return start(args);
     }
     let tools = if matches!(args.benchmark, Benchmark::Syscalls) { ToolSet::Microvm } else { ToolSet::Bench };
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, tools])?;
@@ -68,7 +73,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let mut bench = Command::new(bins.join("nova-lab"));
     bench.arg("bench");
     match args.benchmark {
-        Benchmark::Isolation => unreachable!("handled above"),
+        Benchmark::Isolation | Benchmark::Start => unreachable!("handled above"),
         Benchmark::Ingress => bench.arg("ingress"),
         Benchmark::Egress => bench.arg("egress").arg("--envoy").arg(pinned::ENVOY.program()?),
         Benchmark::Syscalls => bench.arg("syscalls").envs(Stage::default().env()?),
@@ -83,6 +88,29 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
     if !bench.status()?.success() {
         bail!("benchmark failed");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Runs `cli/examples/bench_start.rs`, and replaces the last section of the report with its output.
+fn start(args: &Args) -> anyhow::Result<ExitCode> {
+    const HEADING: &str = "\n## `cargo xtask bench start`\n";
+    ensure!(args.case.is_none(), "`start` has no cases");
+    ensure!(nix::unistd::geteuid().is_root(), "`start` needs root");
+    setup::install(&[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Microvm, ToolSet::Nova])?;
+    let build = ["build", "--release", "--workspace", "--bins", "--example", "bench_start"];
+    report::command("building a release (takes minutes the first time)", paths::cargo().args(build))?;
+    let mut bench = Command::new(paths::target_dir()?.join("release/examples/bench_start"));
+    bench.args(["--seconds", &args.seconds.to_string(), "--rounds", &args.rounds.to_string()]);
+    let output =
+        bench.args(args.json.then_some("--json")).envs(Stage::default().env()?).stderr(Stdio::inherit()).output()?;
+    ensure!(output.status.success(), "benchmark failed");
+    let section = String::from_utf8(output.stdout)?;
+    print!("{section}");
+    if !args.json {
+        let path = paths::root().join("docs/benchmarks.md");
+        let report = std::fs::read_to_string(&path)?;
+        std::fs::write(path, format!("{}{HEADING}\n{section}", report.split(HEADING).next().unwrap_or_default()))?;
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -5,6 +5,8 @@ mod bench;
 mod cache;
 mod demo;
 mod fuzz;
+mod install;
+mod lab;
 mod lint;
 mod paths;
 mod pinned;
@@ -31,8 +33,12 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run the end-to-end demo and print the results as a table
-    Demo(demo::Args),
+    /// Show the nova command running three services in microVMs
+    Demo,
+    /// Run the end-to-end scenarios and print the results as a table
+    Lab(lab::Args),
+    /// Install the nova command with everything that it needs
+    Install(install::Args),
     /// Run the tests and print a one-line summary
     Test(test::Args),
     /// Compare real clients and servers with and without the supervisor
@@ -51,7 +57,9 @@ enum Command {
 
 fn main() -> ExitCode {
     let result = match Cli::parse().command {
-        Command::Demo(args) => demo::run(&args),
+        Command::Demo => demo::run(),
+        Command::Lab(args) => lab::run(&args),
+        Command::Install(args) => install::run(&args),
         Command::Test(args) => test::run(&args),
         Command::Transparency(args) => transparency::run(&args),
         Command::Bench(args) => bench::run(&args),

@@ -80,6 +80,9 @@ pub(crate) const KUBERNETES: Pinned = Pinned {
 /// QEMU's vsock backend, which exposes the host side as Unix sockets.
 pub(crate) const VHOST: Pinned =
     Pinned { name: "vhost-device-vsock", version: "0.3.0", programs: &["vhost-device-vsock"], sources: &[Crate] };
+/// The server for shared directories. Debian 12 has only QEMU's older implementation, which fails on `microvm`.
+pub(crate) const VIRTIOFSD: Pinned =
+    Pinned { name: "virtiofsd", version: "1.13.2", programs: &["virtiofsd"], sources: &[Crate] };
 pub(crate) const ENVOY: Pinned =
     Pinned { name: "envoy", version: "1.40.0", programs: &["envoy"], sources: &[Custom(envoy)] };
 

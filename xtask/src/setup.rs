@@ -29,8 +29,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
 /// Installs the missing tools. One failure does not stop the others; the error lists all failures.
 pub(crate) fn install(needs: &[ToolSet]) -> anyhow::Result<()> {
-    let packages: Vec<&str> = missing(needs).filter(|tool| matches!(tool, Tool::Package(..))).map(Tool::name).collect();
-    let mut failures = apt::install(&packages);
+    let mut failures = apt::install(&missing_packages(needs));
     failures.extend(tools(needs).filter_map(|tool| tool.install().err()));
     ensure!(
         failures.is_empty(),
@@ -45,6 +44,11 @@ pub(crate) fn check(needs: &[ToolSet]) -> anyhow::Result<()> {
     let names: Vec<&str> = missing(needs).map(Tool::name).collect();
     ensure!(names.is_empty(), "missing {}", names.join(", "));
     Ok(())
+}
+
+/// Returns the Debian packages that are not installed.
+pub(crate) fn missing_packages(needs: &[ToolSet]) -> Vec<&'static str> {
+    missing(needs).filter(|tool| matches!(tool, Tool::Package(..))).map(Tool::name).collect()
 }
 
 fn tools(needs: &[ToolSet]) -> impl Iterator<Item = &'static Tool> {

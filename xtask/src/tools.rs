@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Context;
 
 use self::Tool::{Cached, GoClients, Kernel, NodePackages, Package};
-use self::ToolSet::{Bench, Interop, Kubernetes, Lab, Microvm, Namespaces, Spire, Switch};
+use self::ToolSet::{Bench, Images, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch};
 use crate::pinned::{self, Pinned};
 use crate::{apt, paths, report};
 
@@ -18,6 +18,12 @@ pub(crate) enum ToolSet {
     Lab,
     /// QEMU and a guest kernel
     Microvm,
+    /// Programs that `nova` runs, besides QEMU
+    Nova,
+    /// A container registry, image tools, and the servers in test images
+    Registry,
+    /// Builders of the images in the compatibility table
+    Images,
     /// Proxies that the benchmarks compare against
     Bench,
     /// Third-party clients and servers, OPA and Vault
@@ -51,7 +57,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Namespaces], Package("setpriv", "util-linux")),
     (&[Lab], Package("/usr/bin/python3", "python3")),
     (&[Microvm], Package("qemu-system-x86_64", "qemu-system-x86")),
-    (&[Interop, Microvm], Package("busybox", "busybox-static")),
+    (&[Interop, Microvm, Registry], Package("busybox", "busybox-static")),
     (&[Bench], Package("haproxy", "haproxy")),
     (&[Bench, Interop], Package("pip3", "python3-pip")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/requests/api.py", "python3-requests")),
@@ -61,19 +67,36 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Interop], Package("/usr/lib/python3/dist-packages/aiohttp/client.py", "python3-aiohttp")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/grpc/__init__.py", "python3-grpcio")),
     (&[Interop], Package("faketime", "faketime")),
+    (&[Interop], Package("ntpdig", "ntpsec-ntpdig")),
+    (&[Interop], Package("dig", "bind9-dnsutils")),
+    (&[Interop], Package("/usr/lib/python3/dist-packages/statsd/__init__.py", "python3-statsd")),
     (&[Namespaces], Package("sysctl", "procps")),
-    (&[Interop], Package("nginx", "nginx")),
+    (&[Interop, Registry], Package("nginx", "nginx")),
     (&[Interop], Package("apache2", "apache2-bin")),
     // `redis-server` is the same binary as `redis-check-rdb`.
-    (&[Interop], Package("redis-check-rdb", "redis-tools")),
+    (&[Interop, Registry], Package("redis-check-rdb", "redis-tools")),
     (&[Interop], Package("pg_ctlcluster", "postgresql")),
     (&[Interop], Package("node", "nodejs")),
     (&[Interop], Package("npm", "npm")),
-    (&[Interop], Package("git", "git")),
+    (&[Images, Interop], Package("git", "git")),
     // The JDK is needed because the Java clients run from source.
-    (&[Interop], Package("javac", "default-jdk-headless")),
+    (&[Images, Interop], Package("javac", "default-jdk-headless")),
     (&[Switch], Package("ovs-vswitchd", "openvswitch-switch")),
     (&[Switch], Package("ethtool", "ethtool")),
+    (&[Nova], Package("crun", "crun")),
+    (&[Nova], Package("mksquashfs", "squashfs-tools")),
+    (&[Nova], Package("mkfs.ext4", "e2fsprogs")),
+    (&[Nova], Package("newuidmap", "uidmap")),
+    // virtiofsd links these two libraries.
+    (&[Nova], Package("/usr/include/seccomp.h", "libseccomp-dev")),
+    (&[Nova], Package("/usr/include/cap-ng.h", "libcap-ng-dev")),
+    (&[Nova], Cached(&pinned::VIRTIOFSD)),
+    (&[Registry], Package("docker-registry", "docker-registry")),
+    (&[Registry], Package("skopeo", "skopeo")),
+    (&[Registry], Package("/usr/lib/python3/dist-packages/statsd/__init__.py", "python3-statsd")),
+    (&[Registry], Package("/usr/lib/python3/dist-packages/ntplib.py", "python3-ntplib")),
+    (&[Registry], Package("umoci", "umoci")),
+    (&[Images], Package("mmdebstrap", "mmdebstrap")),
     (&[Microvm], Kernel),
     // The guest kernel's modules are compressed.
     (&[Microvm], Package("xz", "xz-utils")),

@@ -274,7 +274,7 @@ fn documents_syscall_keys_and_reasons() {
 #[test]
 fn readme_has_non_goals_and_valid_paths() {
     let readme = read("README.md");
-    for goal in ["UDP and QUIC", "multi-tenant nodes", "transparent capture", "GPUs", "storage traffic"] {
+    for goal in ["inbound UDP", "multi-tenant nodes", "GPUs", "storage traffic"] {
         assert!(readme.contains(goal), "{goal}");
     }
     for document in ["README.md", "ARCHITECTURE.md"] {
@@ -311,6 +311,13 @@ fn check_command(line: &str) -> Option<String> {
     let words = line.split(is_separator).filter(|word| !word.is_empty());
     let words: Vec<&str> = words.take_while(|word| !["&", "&&", "|", "<", ">"].contains(word)).collect();
     let program = *words.first()?;
+    if program == "nova" {
+        // After the image, `--help` would go to the container. Without a state directory, nova stops after parsing.
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-c", &words.join(" ")]).env("PATH", programs()).env("NOVA_HOME", "/dev/null/nova");
+        let (_, stderr) = stdout_stderr(&shell.stdin(Stdio::null()).output().unwrap());
+        return (!stderr.contains("/dev/null/nova")).then_some(stderr);
+    }
     if !PROGRAMS.contains(&program) || words.len() == 1 {
         return None;
     }

@@ -51,8 +51,8 @@ fn forms() -> [CredentialForm; 6] {
         CredentialForm::Query { parameter: "key".to_owned() },
         CredentialForm::Sigv4 { region: "r".to_owned(), service: "s".to_owned() },
         CredentialForm::Placeholder(InjectionPoints {
-            header: Some("authorization".to_owned()),
-            parameter: Some("key".to_owned()),
+            header: ["authorization".to_owned(), "x-api-key".to_owned()].into(),
+            parameter: ["key".to_owned()].into(),
             body,
         }),
     ]

@@ -1,9 +1,11 @@
 //! The properties of the fuzz targets that have a seed corpus in `tests/fuzz/seeds`. They live in a library so that
 //! `cargo test` runs the seeds without libFuzzer.
 
+pub mod capture;
 pub mod h2_frames;
 pub mod hello_tracker;
 pub mod hpack;
+pub mod layers;
 
 use std::ops::Range;
 
@@ -50,6 +52,16 @@ mod tests {
                 check(&mutated);
             }
         }
+    }
+
+    #[test]
+    fn capture_seeds() {
+        run_seeds("capture", crate::capture::check);
+    }
+
+    #[test]
+    fn layers_seeds() {
+        run_seeds("layers", crate::layers::check);
     }
 
     #[test]

@@ -6,7 +6,9 @@ use anyhow::{Context, ensure};
 
 use self::HostRequirement::{InitialNetwork, Linux, Root, UserNamespaces};
 use crate::report;
-use crate::tools::ToolSet::{self, Interop, Kubernetes, Lab, Microvm, Namespaces, Spire, Switch};
+use crate::tools::ToolSet::{
+    self, Images, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch,
+};
 
 /// How much of the suite runs. Each tier includes the previous one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,10 +52,12 @@ pub(super) const GROUPS: &[Group] = &[
     Group { name: "stress",      tier: Tier::Ci,  host: &[Root, UserNamespaces], tools: &[Namespaces] },
     Group { name: "system",      tier: Tier::Ci,  host: &[UserNamespaces], tools: &[Namespaces, Lab, Spire, Switch] },
     Group { name: "microvm",     tier: Tier::Ci,  host: &[Root], tools: &[Namespaces, Lab, Microvm] },
+    Group { name: "nova",        tier: Tier::Ci,  host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Microvm, Nova, Registry] },
     Group { name: "kubernetes",  tier: Tier::Ci,  host: &[Root], tools: &[Namespaces, Lab, Kubernetes] },
     Group { name: "long",        tier: Tier::All, host: &[UserNamespaces], tools: &[Namespaces, Lab, Interop] },
+    Group { name: "images",      tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm, Nova, Registry, Images] },
     Group { name: "node-vm",     tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm] },
-    Group { name: "mutations",   tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Interop] },
+    Group { name: "mutations",   tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Interop, Nova] },
 ];
 
 impl Group {

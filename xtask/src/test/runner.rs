@@ -15,7 +15,7 @@ use crate::{paths, report};
 
 /// Most tests spend their time waiting. `.config/nextest.toml` gives CPU-bound ones several slots.
 const SLOTS_PER_CORE: usize = 4;
-const SERIAL_GROUPS: [&str; 6] = ["stress", "system", "microvm", "kubernetes", "long", "node-vm"];
+const SERIAL_GROUPS: [&str; 8] = ["stress", "system", "microvm", "nova", "kubernetes", "long", "images", "node-vm"];
 
 /// Settings common to both runners.
 pub(super) struct Runner<'a> {

@@ -9,6 +9,8 @@ use anyhow::Context;
 use super::Suite;
 
 const SECTIONS: [Suite; 3] = [Suite::Ingress, Suite::Egress, Suite::Syscalls];
+/// Begins the last section, which xtask writes.
+const START_HEADING: &str = "\n## `cargo xtask bench start`\n";
 
 /// Replaces the section for `suite` in `file`.
 pub(super) fn write_section(file: &Path, suite: Suite, section: &str) -> anyhow::Result<()> {
@@ -31,7 +33,7 @@ fn replace_section(old: &str, suite: Suite, section: &str) -> String {
             text.push_str(&format!("\n{}\n\n{}\n", heading(candidate), body.trim()));
         }
     }
-    text
+    text + old.find(START_HEADING).map_or("", |start| &old[start..])
 }
 
 fn heading(suite: Suite) -> &'static str {

@@ -383,6 +383,6 @@ fn start_spire(
     log_dir: &Path,
 ) -> anyhow::Result<Identities> {
     let programs =
-        artifacts.spire.as_deref().context("no SPIRE; run `cargo xtask test --ci` or `cargo xtask demo --spire`")?;
+        artifacts.spire.as_deref().context("no SPIRE; run `cargo xtask test --ci` or `cargo xtask lab --spire`")?;
     Spire::start(programs, net.node, run_dir, log_dir, run_as(kind)).map(Identities::Spire)
 }
