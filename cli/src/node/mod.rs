@@ -36,8 +36,7 @@ use nova_agent::admin::NodeStatus;
 
 pub(crate) use self::client::{Instance, instances, poll, query, remove_tree, request, signal, status};
 pub(crate) use self::config::{
-    KEY_ID, NODE_ID, TRUST_DOMAIN, address, agent_command, dns_servers, has_vmm_users, placements, pod,
-    syscall_supervisor_command,
+    KEY_ID, TRUST_DOMAIN, address, agent_command, dns_servers, pod, syscall_supervisor_command,
 };
 pub(crate) use self::publish::{apply, compile, remove_secrets, store_secrets};
 use crate::home::{self, Home, StateLock};

@@ -1,7 +1,7 @@
 //! Assigns synthetic addresses to host names. Sans-io.
 //!
 //! Apps cache addresses far beyond their TTL, so a name keeps its address until the whole range is in use. Only then is
-//! the least recently used address reassigned, and only after [`MIN_IDLE_TIME`].
+//! the least recently used address reassigned, and only after `MIN_IDLE_TIME`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::Ipv4Addr;
