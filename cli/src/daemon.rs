@@ -1,5 +1,6 @@
 //! `nova node`: the background process that keeps the local node running, and the commands that control it.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
@@ -16,14 +17,18 @@ use nix::sys::signal::Signal;
 use nix::sys::socket::{getsockopt, sockopt};
 use nova_agent::admin::{AdminRequest, display};
 
+use crate::disk::{self, Space};
 use crate::home::Home;
+use crate::lifecycle::State;
 use crate::workload::Workload;
-use crate::{lifecycle, node, output};
+use crate::{host, lifecycle, node, output, volume};
 
 /// Interval between checks of the daemons.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between renewals. Short, so that the node recovers quickly after a suspend or a change of network.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(3);
+/// Interval between checks of the free space.
+const SPACE_INTERVAL: Duration = Duration::from_millis(50);
 /// An audit log is rotated at this size, in bytes.
 const MAX_LOG_SIZE: u64 = 64 << 20;
 const MAX_ROTATED_LOGS: usize = 8;
@@ -81,7 +86,8 @@ fn stop(home: &Home) -> anyhow::Result<()> {
         node::request(home, &AdminRequest::Stop)?;
         node::wait_for_exit(&[agent])?;
     }
-    terminate(syscall_supervisor_pid(home))
+    terminate(syscall_supervisor_pid(home))?;
+    node::remove_tree(&home.join("node/node.pid"))
 }
 
 fn syscall_supervisor_pid(home: &Home) -> Option<u32> {
@@ -133,6 +139,8 @@ fn serve(home: &Home) -> anyhow::Result<()> {
     // On its own thread, because it may wait for the daemons that this one restarts.
     let maintained = home.clone();
     thread::spawn(move || maintain_forever(&maintained));
+    let guarded = home.clone();
+    thread::spawn(move || guard_space_forever(&guarded));
     let mut agent = Service::new("the node agent", node::agent_command);
     let mut syscalls = Service::new("the syscall supervisor", node::syscall_supervisor_command);
     let mut pids = Vec::new();
@@ -176,6 +184,47 @@ fn maintain_forever(home: &Home) {
             }
         }
     }
+}
+
+/// While free space is below the floor and shrinking, kills the workload whose storage grows the most.
+fn guard_space_forever(home: &Home) {
+    // The sizes by pod UID, and the free space when they were measured.
+    let mut last: Option<(BTreeMap<String, u64>, u64)> = None;
+    loop {
+        let space = Space::of(home);
+        // The least growth that counts. It keeps a full but idle disk from being measured over and over.
+        let step = space.reserve() / 16;
+        if !space.is_low() {
+            last = None;
+        } else if let Some((_, free)) = last.as_mut().filter(|(_, free)| space.free + step > *free) {
+            *free = space.free.max(*free);
+        } else {
+            let workloads = Workload::list(home).unwrap_or_default();
+            let sizes: BTreeMap<_, _> =
+                workloads.iter().map(|it| (it.pod_uid.clone(), storage_size(home, it))).collect();
+            let growth = |it: &Workload| sizes[&it.pod_uid].checked_sub(*last.as_ref()?.0.get(&it.pod_uid)?);
+            let is_running =
+                |it: &&Workload| node::status(home).is_ok_and(|node| !State::of(home, &node, it).is_finished());
+            let growing = workloads.iter().filter(|it| growth(it) >= Some(step / 2)).filter(is_running);
+            if let Some(workload) = growing.max_by_key(|it| growth(it)) {
+                lifecycle::kill_for_space(home, workload);
+                output::note(&format!("nova: killed {}, which was filling the disk", workload.name));
+            }
+            last = Some((sizes, space.free));
+        }
+        let released = disk::adjust_reserve(home);
+        last.iter_mut().for_each(|(_, free)| *free += released);
+        thread::sleep(SPACE_INTERVAL);
+    }
+}
+
+/// Returns the bytes that a workload's writable layer, log and volumes occupy.
+fn storage_size(home: &Home, workload: &Workload) -> u64 {
+    // Files of a container can belong to the user's subordinate IDs.
+    let Ok(mut du) = host::as_root("du") else { return 0 };
+    du.args(["-sxB1", "--"]).arg(home.container_dir(&workload.pod_uid)).args(volume::paths(home, workload));
+    let report = du.output().map(|output| output.stdout).unwrap_or_default();
+    String::from_utf8_lossy(&report).lines().filter_map(|line| line.split('\t').next()?.parse::<u64>().ok()).sum()
 }
 
 /// Rotates a large log to `LOG.1`, then `LOG.2.gz` and so on. The newest stays uncompressed, so that a restarted

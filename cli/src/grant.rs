@@ -18,6 +18,8 @@ pub(crate) const SNI_OPTIONAL: &str = "sni_optional";
 /// The options under which an `http` block accepts any request that stock clients send.
 pub(crate) const ANY_REQUEST: [&str; 4] = ["empty_segments", "encoded_percent", "encoded_slash", WEBSOCKET];
 const ADDRESSES: &str = "addresses=";
+/// The names of the host under Docker and Podman.
+const HOST_ALIASES: [&str; 2] = ["host.docker.internal", "host.containers.internal"];
 const WORKLOAD_SUFFIX: &str = ".local.nova";
 pub(crate) const HTTP_PORT: u16 = 80;
 pub(crate) const HTTPS_PORT: u16 = 443;
@@ -121,7 +123,11 @@ impl Grant {
 impl Destination {
     /// Classifies a literal host. A name with a single label is a workload.
     pub(crate) fn from_host(host: &Host) -> anyhow::Result<Self> {
-        ensure!(!host.is_special_name(), "{host} names this machine or a metadata service, which cannot be granted");
+        ensure!(
+            !host.is_special_name() && !HOST_ALIASES.contains(&host.as_str()),
+            "{host} cannot be granted, since workloads cannot reach this machine or a metadata service; run a local \
+             server as a workload, and allow it by name"
+        );
         let name = host.as_str().strip_suffix(WORKLOAD_SUFFIX).unwrap_or(host.as_str());
         Ok(match host.address() {
             Some(address) => Self::Range(address.into()),

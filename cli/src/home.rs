@@ -5,6 +5,7 @@
 //! | `images/`, `volumes/`, `containers/` | The node agent's state directory |
 //! | `workloads/` | One [record](crate::workload) per workload |
 //! | `profiles/` | Approved syscall profiles, by image |
+//! | `shares.json`, `compose-files.json` | Paths that were [shared](crate::shares); digests of Compose files |
 //! | `node/` | Keys, secrets, configuration, the bundle and the daemons' logs |
 //! | `run/`, `guests/` | The node agent's run directory and guest root |
 
@@ -16,6 +17,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use nix::unistd::geteuid;
 use nova_images::store::ImageStore;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 /// Overrides the location.
 pub(crate) const VARIABLE: &str = "NOVA_HOME";
@@ -76,6 +79,19 @@ impl Home {
     /// Returns the directory of a pod's writable layer, log, status and console socket.
     pub(crate) fn container_dir(&self, pod_uid: &str) -> PathBuf {
         self.join("containers").join(pod_uid)
+    }
+
+    /// Reads a JSON file, or returns the default if there is none.
+    pub(crate) fn read_json<T: DeserializeOwned + Default>(&self, name: &str) -> anyhow::Result<T> {
+        let context = || format!("failed to read {}; repair or delete the file", self.join(name).display());
+        match fs::read(self.join(name)) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(T::default()),
+            text => serde_json::from_slice(&text.with_context(context)?).with_context(context),
+        }
+    }
+
+    pub(crate) fn write_json(&self, _lock: &StateLock, name: &str, value: &impl Serialize) -> anyhow::Result<()> {
+        write_private(&self.join(name), &serde_json::to_vec_pretty(value)?).map(drop)
     }
 
     /// Waits for exclusive access to the workload records and the files derived from them.

@@ -8,6 +8,7 @@
 //! ```
 
 use std::ffi::OsStr;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs};
@@ -17,7 +18,8 @@ use nix::unistd::geteuid;
 
 /// Overrides the guest kernel. Its modules must be in `../lib/modules/VERSION`.
 pub(crate) const KERNEL_VARIABLE: &str = "NOVA_KERNEL";
-/// Searched after `PATH`, which lacks them for ordinary users on Debian.
+/// Lists more directories of programs, as `PATH` would.
+const PATH_VARIABLE: &str = "NOVA_PATH";
 const SYSTEM_DIRS: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 pub(crate) const QEMU: &str = "qemu-system-x86_64";
 
@@ -48,12 +50,34 @@ pub(crate) fn install_dir() -> anyhow::Result<PathBuf> {
     Ok(exe.parent().unwrap_or(Path::new("/")).to_owned())
 }
 
-/// Returns the directories in which programs are searched. Relative entries of `PATH` are left out, because the
-/// working directory may be shared with a guest.
+/// Returns the directories in which programs are searched. The caller's `PATH` is ignored, because it often has
+/// entries that a guest can write through a share, such as `.venv/bin`.
 pub(crate) fn search_path() -> Vec<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let dirs = install_dir().into_iter().chain(env::split_paths(&path)).chain(SYSTEM_DIRS.map(PathBuf::from));
-    dirs.filter(|dir| dir.is_absolute()).collect()
+    own_dirs().into_iter().chain(SYSTEM_DIRS.map(PathBuf::from)).collect()
+}
+
+fn own_dirs() -> Vec<PathBuf> {
+    let path = env::var_os(PATH_VARIABLE).unwrap_or_default();
+    install_dir().into_iter().chain(env::split_paths(&path)).filter(|dir| dir.is_absolute()).collect()
+}
+
+/// Re-executes this program unless `PATH` is the [`search_path`], which then also binds libraries and child processes.
+pub(crate) fn restrict_path() -> anyhow::Result<()> {
+    let path = env::join_paths(search_path()).context("nova's directory has a `:` in its path: move it")?;
+    if env::var_os("PATH").as_ref() == Some(&path) {
+        return Ok(());
+    }
+    let error = Command::new(env::current_exe()?).arg0("nova").args(env::args_os().skip(1)).env("PATH", path).exec();
+    Err(error).context("failed to re-execute nova")
+}
+
+/// Returns the programs and the guest kernel that no guest may change, including the link `PREFIX/bin/nova`.
+pub(crate) fn protected_paths() -> anyhow::Result<Vec<PathBuf>> {
+    let (exe, mut paths) = (env::current_exe()?, own_dirs());
+    let link = exe.ancestors().nth(3).map(|prefix| prefix.join("bin/nova"));
+    paths.extend(link.filter(|link| link.canonicalize().is_ok_and(|target| target == exe)));
+    paths.extend(kernel().into_iter().flat_map(|kernel| [kernel.image.with_file_name(""), kernel.modules]));
+    Ok(paths)
 }
 
 pub(crate) fn find(program: &str) -> Option<PathBuf> {

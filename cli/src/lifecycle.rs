@@ -1,4 +1,4 @@
-//! The state of workloads, and the commands that change it: `ps`, `stop`, `start`, `restart` and `rm`.
+//! The state of workloads, and the commands that change it: `stop`, `start`, `restart` and `rm`.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -14,25 +14,15 @@ use nova_agent::console::ContainerStatus;
 use nova_agent::pods::Phase;
 use serde::Serialize;
 
+use crate::disk::Space;
 use crate::home::{Home, StateLock};
-use crate::workload::{ExposedPort, PublishedPort, Workload};
+use crate::workload::{PublishedPort, Workload};
 use crate::{node, output, profile, volume};
 
 /// Time allowed for a boot or a removal. Both can take minutes under emulation on a loaded host.
 const TIMEOUT: Duration = Duration::from_secs(600);
-
-#[derive(clap::Args)]
-pub(crate) struct PsArgs {
-    /// Include workloads that have exited
-    #[arg(short, long)]
-    all: bool,
-    /// Print only names
-    #[arg(short, long, conflicts_with = "json")]
-    quiet: bool,
-    /// Print a JSON array
-    #[arg(long)]
-    json: bool,
-}
+/// An empty file in the directory of a container that was killed for filling the disk.
+const DISK_FULL_MARKER: &str = "disk-full";
 
 #[derive(clap::Args)]
 pub(crate) struct Names {
@@ -77,15 +67,20 @@ pub(crate) enum State {
 
 impl State {
     /// Combines the agent's view of the pod with the monitor's view of its container.
-    pub(crate) fn of(home: &Home, status: &NodeStatus, workload: &Workload) -> anyhow::Result<Self> {
-        let Some(PodSummary { status: pod, .. }) = pod(status, workload) else { return Ok(Self::Starting) };
-        let container = ContainerStatus::read(&home.container_dir(&workload.pod_uid))?;
-        Ok(match (pod.phase, container.exit_code) {
-            // The agent has not acted on the placement yet.
-            (Phase::Stopped, None) if pod.generation == 0 && container.started_at.is_none() => Self::Starting,
+    pub(crate) fn of(home: &Home, status: &NodeStatus, workload: &Workload) -> Self {
+        let Some(PodSummary { status: pod, .. }) = pod(status, workload) else {
+            return workload.damage.clone().map_or(Self::Starting, |error| Self::Failed { error });
+        };
+        // The file may be from another boot than `status`, so it only adds details.
+        let container = container_status(home, workload);
+        match (pod.phase, pod.exit_code) {
+            (Phase::WaitingForIp | Phase::Starting, _) => Self::Starting,
             (Phase::Failed, _) => {
                 let cause = pod.reason.split("; then run `nova-agent").next().unwrap_or_default();
                 Self::Failed { error: cause.to_owned() }
+            }
+            (Phase::Stopped, _) if disk_full_marker(home, workload).exists() => {
+                Self::Failed { error: "killed because it was filling the disk".to_owned() }
             }
             (Phase::Stopped | Phase::Exited, Some(exit_code)) => Self::Exited { exit_code, error: container.error },
             (Phase::Stopped | Phase::Exited, None) => Self::Stopped,
@@ -94,28 +89,22 @@ impl State {
                 Some(started_at) => Self::Running { started_at, is_healthy: container.is_healthy },
                 None => Self::Starting,
             },
-        })
+        }
     }
 
     /// Returns whether the workload has no guest and will not get one by itself.
     pub(crate) fn is_finished(&self) -> bool {
         matches!(self, Self::Exited { .. } | Self::Stopped | Self::Failed { .. })
     }
+}
 
-    fn describe(&self) -> String {
-        match self {
-            Self::Starting => "starting".to_owned(),
-            Self::Running { started_at, is_healthy } => {
-                let health = is_healthy.map_or("", |is_healthy| if is_healthy { " (healthy)" } else { " (unhealthy)" });
-                format!("up {}{health}", output::age(*started_at))
-            }
-            Self::Restarting { exit_code: Some(exit_code) } => format!("restarting ({exit_code})"),
-            Self::Restarting { exit_code: None } => "restarting".to_owned(),
-            Self::Exited { exit_code, .. } => format!("exited ({exit_code})"),
-            Self::Stopped => "stopped".to_owned(),
-            Self::Failed { .. } => "failed".to_owned(),
-        }
-    }
+pub(crate) fn container_status(home: &Home, workload: &Workload) -> ContainerStatus {
+    ContainerStatus::read_or_explain(&home.container_dir(&workload.pod_uid))
+}
+
+/// Returns the number of restarts by the workload's restart policy since it was last started by hand.
+pub(crate) fn restart_count(status: &NodeStatus, workload: &Workload) -> u32 {
+    pod(status, workload).map_or(0, |pod| pod.status.restart_count)
 }
 
 fn pod<'a>(status: &'a NodeStatus, workload: &Workload) -> Option<&'a PodSummary> {
@@ -124,75 +113,11 @@ fn pod<'a>(status: &'a NodeStatus, workload: &Workload) -> Option<&'a PodSummary
 
 /// Returns the current state, restarting the node if necessary.
 pub(crate) fn state(home: &Home, workload: &Workload) -> anyhow::Result<State> {
-    State::of(home, &node::ensure_running(home)?, workload)
-}
-
-/// An entry of `nova ps --json`.
-#[derive(Serialize)]
-struct Listing<'a> {
-    name: &'a str,
-    id: &'a str,
-    image: &'a str,
-    image_id: Option<&'a str>,
-    isolation: &'a str,
-    dedicated: bool,
-    project: Option<&'a str>,
-    created_at: u64,
-    exposed: &'a [ExposedPort],
-    published: &'a [PublishedPort],
-    #[serde(flatten)]
-    state: State,
-    /// Why its supervisor does not serve it.
-    problem: Option<String>,
-}
-
-pub(crate) fn ps(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
-    collect_garbage(home)?;
-    let (workloads, mut listings) = (Workload::list(home)?, Vec::new());
-    let status = (!workloads.is_empty()).then(|| node::ensure_running(home)).transpose()?;
-    for (workload, status) in workloads.iter().zip(status.iter().cycle()) {
-        listings.push(Listing {
-            name: &workload.name,
-            id: &workload.pod_uid,
-            image: &workload.image_name,
-            image_id: workload.guest.image.as_deref(),
-            isolation: workload.guest.sandbox.as_deref().unwrap_or("microvm"),
-            dedicated: workload.is_dedicated,
-            project: workload.project.as_deref(),
-            created_at: workload.created_at,
-            exposed: &workload.exposed,
-            published: &workload.published,
-            state: State::of(home, status, workload)?,
-            problem: supervisor_problem(status, workload),
-        });
-    }
-    // A failure stays visible until the user removes it.
-    listings.retain(|listing| args.all || !matches!(listing.state, State::Exited { .. } | State::Stopped));
-    if args.json {
-        return output::print_json(&listings);
-    }
-    if args.quiet {
-        return output::print(&listings.iter().map(|listing| format!("{}\n", listing.name)).collect::<String>());
-    }
-    let rows = listings.iter().map(|listing| {
-        let published = listing.published.iter().map(|port| format!("{}->{}", port.listen, port.target));
-        let ports: Vec<String> = published.chain(listing.exposed.iter().map(|port| port.port.to_string())).collect();
-        [listing.name.to_owned(), listing.image.to_owned(), listing.state.describe(), ports.join(", ")]
-    });
-    output::print(&output::table(["NAME", "IMAGE", "STATUS", "PORTS"], rows))?;
-    for Listing { name, state, problem, .. } in &listings {
-        match (state, problem) {
-            (State::Failed { error } | State::Exited { error: Some(error), .. }, _) | (_, Some(error)) => {
-                output::print(&(output::wrap(&format!("{name}: {error}")) + "\n"))?;
-            }
-            _ => {}
-        }
-    }
-    Ok(())
+    Ok(State::of(home, &node::ensure_running(home)?, workload))
 }
 
 /// Returns the supervisor's reason for rejecting the workload's endpoint, or for failing to open one of its ports.
-fn supervisor_problem(status: &NodeStatus, workload: &Workload) -> Option<String> {
+pub(crate) fn supervisor_problem(status: &NodeStatus, workload: &Workload) -> Option<String> {
     let is_permanent = |phase: &str, reason: &str| phase == "REJECTED" || reason == "bind_failed";
     let ack = pod(status, workload)?.acks.iter().find(|ack| ack.live && is_permanent(&ack.phase, &ack.reason))?;
     Some(format!("{} ({})", ack.message, ack.reason))
@@ -205,7 +130,7 @@ pub(crate) fn check_booting(home: &Home, workload: &Workload) -> anyhow::Result<
         ensure!(workload.path(home).exists(), "{} was removed", workload.name);
         ensure!(status.errors.is_empty(), "the node agent rejected {}: {}", workload.name, status.errors.join("; "));
     }
-    match (State::of(home, &status, workload)?, supervisor_problem(&status, workload)) {
+    match (State::of(home, &status, workload), supervisor_problem(&status, workload)) {
         (State::Failed { error }, _) | (_, Some(error)) => bail!("failed to start {}: {error}", workload.name),
         (State::Stopped, _) => bail!("{} was stopped", workload.name),
         (state, None) => Ok(state),
@@ -216,7 +141,7 @@ pub(crate) fn check_booting(home: &Home, workload: &Workload) -> anyhow::Result<
 pub(crate) fn wait_until_started(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     let started = node::poll(TIMEOUT, || {
         check_booting(home, workload)?;
-        match ContainerStatus::read(&home.container_dir(&workload.pod_uid))? {
+        match container_status(home, workload) {
             ContainerStatus { started_at: Some(_), .. } => Ok(Some(())),
             ContainerStatus { error: Some(error), .. } => bail!("failed to start {}: {error}", workload.name),
             _ => Ok(None),
@@ -248,32 +173,62 @@ pub(crate) fn check_published_ports(workload: &Workload) -> anyhow::Result<()> {
 }
 
 pub(crate) fn stop(home: &Home, names: &[String]) -> anyhow::Result<()> {
-    let workloads = find_all(home, names)?;
-    stop_all(home, &workloads)?;
-    collect_garbage(home)?;
-    print_names(&workloads)
+    let stopped = for_each_name(home, names, |workload| stop_one(home, workload));
+    stopped.and(collect_garbage(home))
 }
 
 /// Sends each workload its stop signal, and waits until all have exited.
 pub(crate) fn stop_all(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> {
-    in_parallel(workloads, |workload| {
-        if !wait_for_pod(home, workload)?.is_finished() {
-            node::request(home, &AdminRequest::Drain { pod_uid: workload.pod_uid.clone() })?;
-        }
-        Ok(())
-    })
+    in_parallel(workloads, |workload| stop_one(home, workload)).into_iter().collect()
+}
+
+fn stop_one(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    if !wait_for_pod(home, workload)?.is_finished() {
+        let drained = node::request(home, &AdminRequest::Drain { pod_uid: workload.pod_uid.clone() });
+        drained.with_context(|| format!("failed to stop {}", workload.name))?;
+    }
+    Ok(())
+}
+
+/// Kills a workload, and records why for [`State::of`].
+pub(crate) fn kill_for_space(home: &Home, workload: &Workload) {
+    let _ = File::create(disk_full_marker(home, workload));
+    kill(home, workload);
+}
+
+/// Stops a workload without a grace period, if the agent is running. This needs no free space.
+fn kill(home: &Home, workload: &Workload) {
+    thread::scope(|scope| {
+        let drain = scope.spawn(|| node::request(home, &AdminRequest::Drain { pod_uid: workload.pod_uid.clone() }));
+        let _ = node::poll(TIMEOUT, || {
+            kill_guest(&node::status(home)?, workload);
+            Ok(drain.is_finished().then_some(()))
+        });
+    });
+}
+
+/// Kills the workload's monitor, upon which the agent kills its guest.
+fn kill_guest(status: &NodeStatus, workload: &Workload) {
+    let pids = pod(status, workload).into_iter().flat_map(|pod| &pod.status.pids);
+    pids.filter(|(name, _)| name == "monitor").for_each(|(_, pid)| node::signal(*pid, Signal::SIGKILL));
+}
+
+fn disk_full_marker(home: &Home, workload: &Workload) -> PathBuf {
+    home.container_dir(&workload.pod_uid).join(DISK_FULL_MARKER)
 }
 
 pub(crate) fn start(home: &Home, names: &[String]) -> anyhow::Result<()> {
-    let workloads = find_all(home, names)?;
-    in_parallel(&workloads, |workload| start_one(home, workload))?;
-    print_names(&workloads)
+    for_each_name(home, names, |workload| start_one(home, workload))
 }
 
 /// Boots a workload that has finished, and waits until its app has started.
 pub(crate) fn start_one(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     if wait_for_pod(home, workload)?.is_finished() {
+        if let Some(damage) = &workload.damage {
+            bail!("failed to start {}: {damage}", workload.name);
+        }
         check_published_ports(workload)?;
+        node::remove_tree(&disk_full_marker(home, workload))?;
         let generation = || anyhow::Ok(pod(&node::status(home)?, workload).map(|pod| pod.status.generation));
         let previous = generation()?;
         let restarted = if profile::enforce(home, &workload.name)? {
@@ -289,10 +244,10 @@ pub(crate) fn start_one(home: &Home, workload: &Workload) -> anyhow::Result<()> 
 }
 
 pub(crate) fn restart(home: &Home, names: &[String]) -> anyhow::Result<()> {
-    let workloads = find_all(home, names)?;
-    let _claims = workloads.iter().map(|workload| claim(home, workload)).collect::<anyhow::Result<Vec<_>>>()?;
-    stop_all(home, &workloads)?;
-    start(home, names)
+    for_each_name(home, names, |workload| {
+        let _claim = claim(home, workload)?;
+        stop_one(home, workload).and_then(|()| start_one(home, workload))
+    })
 }
 
 /// Waits until the agent has read the workload's placement, which an interrupted command may not have published.
@@ -300,8 +255,8 @@ fn wait_for_pod(home: &Home, workload: &Workload) -> anyhow::Result<State> {
     let state = node::poll(TIMEOUT, || {
         let status = node::ensure_running(home)?;
         match pod(&status, workload) {
-            Some(_) => State::of(home, &status, workload).map(Some),
-            None if !status.errors.is_empty() => Ok(Some(State::Stopped)),
+            Some(_) => Ok(Some(State::of(home, &status, workload))),
+            None if !status.errors.is_empty() || workload.damage.is_some() => Ok(Some(State::Stopped)),
             None => {
                 Ok((!Workload::list(home)?.iter().any(|w| w.pod_uid == workload.pod_uid)).then_some(State::Stopped))
             }
@@ -311,46 +266,68 @@ fn wait_for_pod(home: &Home, workload: &Workload) -> anyhow::Result<State> {
 }
 
 pub(crate) fn rm(home: &Home, args: &RmArgs) -> anyhow::Result<()> {
-    let workloads = find_all(home, &args.names.names)?;
-    for workload in &workloads {
-        let name = &workload.name;
-        ensure!(args.force || state(home, workload)?.is_finished(), "{name} is running: stop it, or use --force");
+    let mut names = args.names.names.clone();
+    if args.force {
+        // As under Docker, it is not an error if a workload does not exist.
+        let workloads = Workload::list(home)?;
+        names.retain(|name| workloads.iter().any(|workload| workload.name == *name || workload.pod_uid == *name));
     }
-    remove(home, &workloads)?;
-    print_names(&workloads)
+    for_each_name(home, &names, |workload| {
+        let name = &workload.name;
+        let is_finished = || match state(home, workload) {
+            // The node may be unable to start.
+            Err(_) if Space::of(home).is_low() && container_status(home, workload).exit_code.is_some() => Ok(true),
+            state => state.map(|state| state.is_finished()),
+        };
+        ensure!(args.force || is_finished()?, "{name} is running: stop it, or use --force");
+        remove(home, std::slice::from_ref(workload))
+    })
 }
 
-/// Kills the workloads, and deletes their rules, secrets, logs and writable layers. Named volumes are kept.
+/// Kills the workloads, and deletes their rules, secrets, logs and writable layers. Named volumes are kept. If the disk
+/// stays full, their rules and secrets are left to [`collect_garbage`].
 pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> {
-    node::ensure_running(home)?;
     let lock = home.lock()?;
-    for current in Workload::all(home)? {
-        if workloads.iter().any(|workload| workload.pod_uid == current.pod_uid) {
-            Workload { is_removed: true, ..current }.save(home, &lock)?;
+    workloads.iter().try_for_each(|workload| workload.set_removed(home, &lock, true))?;
+    drop(lock);
+    if Space::of(home).is_low() {
+        // Publishing needs space.
+        for workload in workloads {
+            kill(home, workload);
+            delete_storage(home, workload)?;
         }
     }
-    node::apply(home, &lock)?;
-    drop(lock);
-    let is_gone = node::poll(TIMEOUT, || {
-        let status = node::ensure_running(home)?;
-        let pods: Vec<&PodSummary> = workloads.iter().filter_map(|workload| pod(&status, workload)).collect();
-        // The agent kills a guest whose monitor has exited.
-        let monitors = pods.iter().flat_map(|pod| &pod.status.pids).filter(|(name, _)| name == "monitor");
-        monitors.for_each(|(_, pid)| node::signal(*pid, Signal::SIGKILL));
-        Ok(pods.is_empty().then_some(()))
-    })?;
-    is_gone.context("timed out waiting for the node agent to remove the workload: see `nova node status`")?;
+    match withdraw(home, workloads) {
+        Err(_) if Space::of(home).is_low() => return Ok(()),
+        withdrawn => withdrawn?,
+    }
     let lock = home.lock()?;
     // Another command may have finished the removal and reused the name.
-    workloads.iter().filter(|workload| workload.path(home).exists()).try_for_each(|w| delete_files(home, &lock, w))
+    workloads.iter().filter(|it| it.removed_path(home).exists()).try_for_each(|it| delete_files(home, &lock, it))
+}
+
+/// Publishes the removal of the workloads, and waits until their guests are gone.
+fn withdraw(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> {
+    node::ensure_running(home)?;
+    node::apply(home, &home.lock()?)?;
+    let is_gone = node::poll(TIMEOUT, || {
+        let status = node::ensure_running(home)?;
+        workloads.iter().for_each(|workload| kill_guest(&status, workload));
+        Ok(workloads.iter().all(|workload| pod(&status, workload).is_none()).then_some(()))
+    })?;
+    is_gone.context("timed out waiting for the node agent to remove the workload: see `nova node status`")
+}
+
+fn delete_storage(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    volume::remove_anonymous(home, workload)?;
+    node::remove_tree(&home.container_dir(&workload.pod_uid))
 }
 
 fn delete_files(home: &Home, lock: &StateLock, workload: &Workload) -> anyhow::Result<()> {
     node::remove_secrets(home, workload)?;
     profile::release(home, lock, workload)?;
-    volume::remove_anonymous(home, workload)?;
-    let paths = [home.container_dir(&workload.pod_uid), claim_path(home, workload), workload.path(home)];
-    paths.iter().try_for_each(|path| node::remove_tree(path))
+    delete_storage(home, workload)?;
+    [claim_path(home, workload), workload.removed_path(home)].iter().try_for_each(|path| node::remove_tree(path))
 }
 
 /// Finishes interrupted removals, and removes `--rm` workloads that have exited and that no command is waiting for.
@@ -358,9 +335,13 @@ pub(crate) fn collect_garbage(home: &Home) -> anyhow::Result<()> {
     let mut garbage = Vec::new();
     for workload in Workload::all(home)? {
         let is_claimed = || File::open(claim_path(home, &workload)).is_ok_and(|file| file.try_lock().is_err());
-        if workload.is_removed || (workload.auto_remove && !is_claimed() && state(home, &workload)?.is_finished()) {
-            garbage.push(workload);
-        }
+        let is_garbage = if workload.is_removed {
+            // A new record is also marked as removed, but only while its creator holds the lock.
+            home.lock().map(|_lock| workload.removed_path(home).exists())?
+        } else {
+            workload.auto_remove && !is_claimed() && state(home, &workload)?.is_finished()
+        };
+        garbage.extend(is_garbage.then_some(workload));
     }
     if garbage.is_empty() { Ok(()) } else { remove(home, &garbage) }
 }
@@ -376,19 +357,31 @@ fn claim_path(home: &Home, workload: &Workload) -> PathBuf {
     workload.path(home).with_extension("lock")
 }
 
-fn find_all(home: &Home, names: &[String]) -> anyhow::Result<Vec<Workload>> {
-    names.iter().map(|name| Workload::find(home, name)).collect()
+/// Runs `task` for all named workloads, prints those for which it succeeds, and reports every failure.
+fn for_each_name(
+    home: &Home,
+    names: &[String],
+    task: impl Fn(&Workload) -> anyhow::Result<()> + Sync,
+) -> anyhow::Result<()> {
+    let workloads: Vec<_> = names.iter().map(|name| Workload::find(home, name)).collect();
+    let run = |found: &anyhow::Result<Workload>| match found {
+        Ok(workload) => task(workload).map(|()| format!("{}\n", workload.name)).map_err(|error| format!("{error:#}")),
+        Err(error) => Err(format!("{error:#}")),
+    };
+    let mut errors = Vec::new();
+    for result in in_parallel(&workloads, run) {
+        match result {
+            Ok(line) => output::print(&line)?,
+            Err(error) => errors.push(error),
+        }
+    }
+    ensure!(errors.is_empty(), errors.join("\nnova: "));
+    Ok(())
 }
 
-fn in_parallel(workloads: &[Workload], task: impl Fn(&Workload) -> anyhow::Result<()> + Sync) -> anyhow::Result<()> {
+fn in_parallel<T: Sync, R: Send>(items: &[T], task: impl Fn(&T) -> R + Sync) -> Vec<R> {
     thread::scope(|scope| {
-        let threads: Vec<_> = workloads.iter().map(|workload| scope.spawn(|| task(workload))).collect();
-        threads
-            .into_iter()
-            .try_for_each(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        let threads: Vec<_> = items.iter().map(|item| scope.spawn(|| task(item))).collect();
+        threads.into_iter().map(|it| it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
     })
-}
-
-fn print_names(workloads: &[Workload]) -> anyhow::Result<()> {
-    output::print(&workloads.iter().map(|workload| format!("{}\n", workload.name)).collect::<String>())
 }

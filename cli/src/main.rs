@@ -9,6 +9,7 @@
 
 mod compose;
 mod daemon;
+mod disk;
 mod doctor;
 mod grant;
 mod home;
@@ -19,14 +20,16 @@ mod node;
 mod observe;
 mod output;
 mod profile;
+mod ps;
 mod rules;
 mod run;
 mod secret;
+mod shares;
 mod terminal;
+mod usage;
 mod volume;
 mod workload;
 
-use std::io::{Write, stderr};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
@@ -52,7 +55,7 @@ enum Command {
     /// Run an image
     Run(Box<run::RunArgs>),
     /// List workloads
-    Ps(lifecycle::PsArgs),
+    Ps(ps::PsArgs),
     /// Print the output of a workload
     Logs(terminal::LogsArgs),
     /// Run a command in a workload
@@ -81,6 +84,7 @@ enum Command {
     /// Remove the services of a Compose file
     Down(compose::DownArgs),
     /// Download or import an image
+    #[command(visible_alias = "load")]
     Pull(image::PullArgs),
     /// List images
     Images(image::ImagesArgs),
@@ -99,22 +103,29 @@ enum Command {
 fn main() -> ExitCode {
     // Secrets and keys pass through buffers that are not otherwise zeroed.
     nova_alloc::enable_wipe_on_free();
-    let command = Cli::parse().command;
+    let command = Cli::try_parse().unwrap_or_else(|error| usage::exit(error)).command;
     let failure = if matches!(command, Command::Run(_) | Command::Exec(_)) { EXIT_NOT_RUN } else { 1 };
-    dispatch(command).unwrap_or_else(|error| {
-        // stderr may be a closed pipe.
-        let _ = writeln!(stderr(), "{}", output::wrap(&format!("nova: {error:#}")));
+    let result = Home::open().and_then(|home| {
+        let is_daemon = matches!(command, Command::Node(daemon::NodeCommand::Run));
+        let result = dispatch(&home, command);
+        if !is_daemon {
+            disk::warn_if_low(&home);
+        }
+        result
+    });
+    result.unwrap_or_else(|error| {
+        output::note(&format!("nova: {error:#}"));
         ExitCode::from(failure)
     })
 }
 
-fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
-    let home = &Home::open()?;
+fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
+    host::restrict_path()?;
     match command {
         Command::Run(args) => return run::run(home, *args),
         Command::Exec(args) => return terminal::exec(home, &args),
         Command::Doctor(args) => return doctor::run(home, &args),
-        Command::Ps(args) => lifecycle::ps(home, &args),
+        Command::Ps(args) => ps::run(home, &args),
         Command::Logs(args) => terminal::logs(home, &args),
         Command::Stop(args) => lifecycle::stop(home, &args.names),
         Command::Start(args) => lifecycle::start(home, &args.names),

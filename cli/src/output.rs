@@ -1,8 +1,9 @@
 //! Formatting that is shared by all commands. Output fits 80 columns.
 
-use std::io::{Write, stderr};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::io::{IsTerminal, Write, stderr, stdin};
 
+use anyhow::ensure;
+pub(crate) use nova_agent::history::now_ms;
 use serde::Serialize;
 
 pub(crate) const WIDTH: usize = 80;
@@ -14,6 +15,20 @@ pub(crate) fn print(text: &str) -> anyhow::Result<()> {
 
 pub(crate) fn print_json(value: &impl Serialize) -> anyhow::Result<()> {
     print(&(serde_json::to_string_pretty(value)? + "\n"))
+}
+
+/// Writes a wrapped message to stdout.
+pub(crate) fn say(text: &str) -> anyhow::Result<()> {
+    print(&(wrap(text) + "\n"))
+}
+
+/// Fails unless the user answers yes.
+pub(crate) fn confirm(question: &str) -> anyhow::Result<()> {
+    ensure!(stdin().is_terminal(), "nothing was changed, since there is no terminal to ask on: pass --yes to confirm");
+    write!(stderr(), "{question} [y/N] ")?;
+    let answer = stdin().lines().next().transpose()?.unwrap_or_default();
+    ensure!(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"), "nothing was changed");
+    Ok(())
 }
 
 /// Writes a wrapped message to stderr, which may be closed.
@@ -28,6 +43,11 @@ pub(crate) fn escape(text: &str) -> String {
     text.chars().map(escape_char).collect()
 }
 
+/// Returns whether `c` is a control character or is otherwise invisible, such as a bidirectional override.
+fn is_unprintable(c: char) -> bool {
+    c.is_control() || (!c.is_ascii() && c.escape_debug().len() > 1)
+}
+
 /// Shortens `text` to `width` characters.
 pub(crate) fn truncate(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
@@ -36,13 +56,13 @@ pub(crate) fn truncate(text: &str, width: usize) -> String {
     text.chars().take(width.saturating_sub(3)).chain("...".chars()).collect()
 }
 
-/// Wraps each line at spaces, indenting its continuations. Words are never split, and control characters are escaped.
+/// Wraps each line at spaces, indenting its continuations. Words stay whole, and are escaped if unprintable.
 pub(crate) fn wrap(text: &str) -> String {
     let wrap_line = |line: &str| {
         let indent = line.len() - line.trim_start_matches(' ').len();
         let (mut wrapped, mut column) = (" ".repeat(indent), indent);
         for (index, word) in line[indent..].split(' ').enumerate() {
-            let word = if word.contains(char::is_control) { escape(word) } else { word.to_owned() };
+            let word = if word.contains(is_unprintable) { escape(word) } else { word.to_owned() };
             let length = word.chars().count();
             if index > 0 && column + 1 + length > WIDTH {
                 column = indent + 2;
@@ -79,12 +99,6 @@ pub(crate) fn table<const N: usize>(header: [&str; N], rows: impl IntoIterator<I
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned() + "\n"
     };
     rows.iter().map(line).collect()
-}
-
-/// Returns the current time in Unix milliseconds.
-pub(crate) fn now_ms() -> u64 {
-    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Formats the time since `unix_ms` in its largest unit, such as `5m`.

@@ -10,6 +10,7 @@ use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
 use crate::grant::Destination;
+use crate::shares::SharedPaths;
 
 /// The headers in which common SDKs send API keys. Others are excluded because a server may store them, as it does
 /// `User-Agent`, and later show the value to the app.
@@ -44,7 +45,7 @@ pub(crate) struct Secret {
 
 impl Secret {
     /// Parses a flag and reads the value. Errors do not quote a malformed flag, which may contain the value.
-    pub(crate) fn read(flag: &str, pod_uid: &str) -> anyhow::Result<(Self, Zeroizing<Vec<u8>>)> {
+    pub(crate) fn read(flag: &str, pod_uid: &str, shared: &SharedPaths) -> anyhow::Result<(Self, Zeroizing<Vec<u8>>)> {
         let is_variable = |name: &str| {
             name.starts_with(|first: char| !first.is_ascii_digit())
                 && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
@@ -53,7 +54,7 @@ impl Secret {
             bail!("invalid --secret: expected NAME@HOST, never the value itself; {EXAMPLE}");
         };
         let read = Self::parse(variable, list, pod_uid).and_then(|(secret, file)| {
-            let value = read_value(variable, file)?;
+            let value = read_value(variable, file, shared)?;
             Ok((secret, value))
         });
         read.with_context(|| format!("invalid --secret {variable}"))
@@ -93,16 +94,18 @@ impl Secret {
     }
 }
 
-fn read_value(variable: &str, file: Option<&Path>) -> anyhow::Result<Zeroizing<Vec<u8>>> {
+fn read_value(variable: &str, file: Option<&Path>, shared: &SharedPaths) -> anyhow::Result<Zeroizing<Vec<u8>>> {
     let mut value = Zeroizing::new(Vec::with_capacity(MAX_VALUE_LEN + 3));
     match file {
         // The file may be a pipe, as in `file=/dev/stdin`.
-        Some(path) => std::fs::File::open(path)
+        Some(path) => shared
+            .open(path)
             .and_then(|file| std::io::copy(&mut std::io::Read::take(file, MAX_VALUE_LEN as u64 + 3), &mut *value))
             .map(drop)
             .with_context(|| format!("failed to read {}", path.display()))?,
         None => {
-            let missing = || format!("the variable is not in nova's environment; {EXAMPLE}");
+            let missing =
+                || format!("the variable is not in nova's environment; export {variable}, or append ,file=PATH");
             *value = std::env::var_os(variable).with_context(missing)?.into_vec();
         }
     }

@@ -68,6 +68,12 @@ pub(crate) fn remove(home: &Home, name: &str) -> anyhow::Result<bool> {
     node::remove_tree(&volume.path).map(|()| true)
 }
 
+/// Returns the disks and directories of a workload's volumes.
+pub(crate) fn paths(home: &Home, workload: &Workload) -> Vec<PathBuf> {
+    let volumes = list(home).unwrap_or_default().into_iter();
+    volumes.filter(|volume| volume.used_by.contains(&workload.name)).map(|volume| volume.path).collect()
+}
+
 /// Returns the name of the volume for `-v TARGET`, which is deleted with its workload.
 pub(crate) fn anonymous_name(workload: &Workload, index: usize) -> String {
     format!("anonymous-{}-{index}", workload.pod_uid)
@@ -79,7 +85,7 @@ pub(crate) fn remove_anonymous(home: &Home, workload: &Workload) -> anyhow::Resu
 }
 
 fn list(home: &Home) -> anyhow::Result<Vec<Volume>> {
-    let (workloads, mut volumes) = (Workload::all(home)?, Vec::new());
+    let (workloads, mut volumes) = (Workload::with_storage(home)?, Vec::new());
     for entry in fs::read_dir(home.join("volumes")).into_iter().flatten() {
         let entry = entry?;
         let (file_name, metadata) = (entry.file_name().to_string_lossy().into_owned(), entry.metadata()?);

@@ -1,11 +1,12 @@
 //! Workload records: what the user asked for, one JSON file per workload.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
-use nova_model::spec::GuestSpec;
+use anyhow::{Context, bail, ensure};
+use nova_model::spec::{GuestSpec, PodSpec};
 use serde::{Deserialize, Serialize};
 
 use crate::grant::Grant;
@@ -14,6 +15,8 @@ use crate::secret::Secret;
 
 /// The tenant of all local workloads.
 pub(crate) const TENANT: &str = "local";
+/// The extension of a record that is being removed. Renaming a file needs no free space.
+const REMOVED: &str = "removed";
 
 /// A workload with one pod.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -48,7 +51,14 @@ pub(crate) struct Workload {
     /// Hash of the Compose service that it was created from.
     pub(crate) service_hash: Option<String>,
     /// Set while it is being removed, so that an interrupted removal is finished later.
+    #[serde(skip)]
     pub(crate) is_removed: bool,
+    /// Why its record cannot be used. It then has no grants.
+    #[serde(skip)]
+    pub(crate) damage: Option<String>,
+    /// The last placement of a damaged record. It stays in force, since the agent deletes an unplaced pod's files.
+    #[serde(skip)]
+    pub(crate) last_placement: Option<PodSpec>,
 }
 
 /// A port for other workloads.
@@ -84,19 +94,52 @@ impl Workload {
         let mut workloads = Vec::new();
         for entry in fs::read_dir(home.join("workloads"))? {
             let path = entry?.path();
-            if path.extension().is_none_or(|extension| extension != "json") {
-                continue;
-            }
-            let text = match fs::read(&path) {
+            let Some(extension) = path.extension().filter(|it| *it == "json" || *it == REMOVED) else { continue };
+            let pod_uid = path.file_stem().unwrap_or_default().to_string_lossy();
+            let workload = match fs::read(&path) {
                 // Another command has just removed it.
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
-                text => text?,
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                text => Self::parse(&text.with_context(|| format!("failed to read {}", path.display()))?, &pod_uid),
             };
-            let context = || format!("failed to parse {}; repair or delete the file", path.display());
-            workloads.push(serde_json::from_slice::<Self>(&text).with_context(context)?);
+            let workload = workload.unwrap_or_else(|error| Self::recover(home, &pod_uid, &path, &error));
+            workloads.push(Self { is_removed: extension == REMOVED, ..workload });
         }
         workloads.sort_by_key(|workload| workload.created_at);
         Ok(workloads)
+    }
+
+    fn parse(text: &[u8], pod_uid: &str) -> anyhow::Result<Self> {
+        let workload: Self = serde_json::from_slice(text)?;
+        ensure!(workload.pod_uid == pod_uid && !workload.name.is_empty(), "no name, or the wrong ID");
+        Ok(workload)
+    }
+
+    /// Rebuilds enough of a damaged record to list, stop and remove the workload.
+    fn recover(home: &Home, pod_uid: &str, path: &Path, error: &anyhow::Error) -> Self {
+        let placements = fs::read_to_string(home.join("node/placements.yaml")).unwrap_or_default();
+        let endpoints = nova_model::parse("placements", &placements).into_iter().flat_map(|table| table.endpoints);
+        let last_placement = endpoints.map(|endpoint| endpoint.spec).find(|pod| pod.pod_uid == pod_uid);
+        let pod = last_placement.clone().unwrap_or(PodSpec { workload_id: pod_uid.to_owned(), ..PodSpec::default() });
+        let (path, name) = (path.display(), pod.workload_id);
+        Self {
+            damage: Some(format!("{path} is damaged ({error}): repair it, or run `nova rm -f {name}`")),
+            name,
+            pod_uid: pod_uid.to_owned(),
+            host_number: pod.workload_ip.rsplit('.').next().and_then(|byte| byte.parse().ok()).unwrap_or(0),
+            guest: pod.guest.unwrap_or_default(),
+            is_supervised: pod.image.is_some(),
+            is_dedicated: pod.isolation.is_some(),
+            last_placement,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the records that need their image and volumes. A removal on a full disk releases these early.
+    pub(crate) fn with_storage(home: &Home) -> anyhow::Result<Vec<Self>> {
+        Ok(Self::all(home)?
+            .into_iter()
+            .filter(|it| !it.is_removed || home.container_dir(&it.pod_uid).exists())
+            .collect())
     }
 
     /// Returns the records that are not being removed, oldest first.
@@ -114,7 +157,25 @@ impl Workload {
 
     /// Writes the record. It takes effect with the next [`crate::node::apply`].
     pub(crate) fn save(&self, home: &Home, _lock: &StateLock) -> anyhow::Result<()> {
-        write_private(&self.path(home), &serde_json::to_vec_pretty(self)?).map(drop)
+        if let Some(damage) = &self.damage {
+            bail!("{damage}");
+        }
+        let path = if self.is_removed { self.removed_path(home) } else { self.path(home) };
+        write_private(&path, &serde_json::to_vec_pretty(self)?).map(drop)
+    }
+
+    /// Durably marks the saved record as removed, or clears the mark.
+    pub(crate) fn set_removed(&self, home: &Home, _lock: &StateLock, is_removed: bool) -> anyhow::Result<()> {
+        let (live, removed) = (self.path(home), self.removed_path(home));
+        let (from, to) = if is_removed { (live, removed) } else { (removed, live) };
+        match fs::rename(&from, to).and_then(|()| fs::File::open(home.join("workloads"))?.sync_all()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            renamed => renamed.with_context(|| format!("failed to rename {}", from.display())),
+        }
+    }
+
+    pub(crate) fn removed_path(&self, home: &Home) -> PathBuf {
+        self.path(home).with_extension(REMOVED)
     }
 
     pub(crate) fn path(&self, home: &Home) -> PathBuf {

@@ -95,6 +95,7 @@ impl Host {
     }
 
     /// Re-executes this program in new namespaces, and exits with its status. Returns only in the child.
+    #[allow(dead_code, reason = "used by the examples")]
     pub(crate) fn enter_program() -> Self {
         if std::env::var_os(CHILD_ENV).is_none() {
             let mut command = Command::new("sh");
@@ -184,7 +185,8 @@ impl Host {
         let mut command = Command::new(program);
         command.current_dir(self.dir()).stdin(Stdio::null()).env_clear();
         command
-            .env("PATH", "/mnt/bin:/mnt/tools:/usr/bin:/bin")
+            .env("PATH", "/mnt/bin:/usr/bin:/bin")
+            .env("NOVA_PATH", "/mnt/tools")
             .env("HOME", "/mnt/user")
             .env("NOVA_HOME", self.nova_home());
         command.env("NOVA_KERNEL", Path::new("/mnt/kernel/boot").join(kernel().file_name().unwrap()));

@@ -80,4 +80,9 @@ fn holds_back_dependents_of_failed_service() {
         let message = host.error("up -d -f shop/compose.yaml");
         assert!(message.contains(error) && host.workload(dependent).is_null(), "{message}");
     }
+    // It fails once, and is healthy after its restart.
+    let flaky = COMPOSE.replace("sleep 0.3; cp", "test -e /once || { touch /once; exit 1; }; cp");
+    write_project(&host, &flaky.replace("expose: [80]", "restart: always").replace(", allow: [db]", ""));
+    let message = host.error("up --wait -f shop/compose.yaml");
+    assert!(message.contains("db has exited and restarted") || message.contains("db exited with code 1"), "{message}");
 }

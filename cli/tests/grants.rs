@@ -63,6 +63,9 @@ fn denial_leads_to_narrowest_grant() {
     assert!(output.contains("--allow 'POST https://api.example.com/v1/chat'"), "{output}");
     assert!(curl(&host, "-d x https://api.example.com/v1/chat"));
     assert_eq!(verdict_now(&host, &request), "allow");
+    let overridden = denied(&host, "https://api.example.com/guide?_method=PUT");
+    assert_eq!(host.json(&format!("why --json {overridden}"))["call"], "GET as PUT api.example.com/guide");
+    assert!(host.error(&format!("allow {overridden} --yes")).contains("--only 'GET,PUT /PATH'"));
     let wildcard = denied(&host, "'https://api.example.com/**'");
     host.error(&format!("allow {wildcard} --yes"));
     assert!(!curl(&host, "https://api.example.com/v1/chat"));
@@ -73,6 +76,28 @@ fn denial_leads_to_narrowest_grant() {
         denied(&host, url);
         assert_eq!(verdict_now(&host, &unresolvable), "unknown");
     }
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn why_reports_unavailable_callee() {
+    let Some(host) = Host::enter(&why_reports_unavailable_callee) else { return };
+    let image = image(&host);
+    host.nova(&format!("{RUN} -d --name db --stop-timeout 0 --expose 80 -p 8080:81 {image} sleep 9999"));
+    host.nova(&format!("{RUN} -d --name app {image} sleep 9999"));
+    let id = denied(&host, "http://db");
+    host.nova(&format!("allow {id} --yes"));
+    assert_eq!(verdict_now(&host, &id), "allow");
+    assert!(!curl(&host, "http://db"));
+    wait_until("the refusal is logged", || verdict_now(&host, &id) == "unknown");
+
+    let _client = TcpStream::connect("127.0.0.1:8080").unwrap();
+    wait_until("the published port is named", || {
+        let last = host.json("observe --denied --json --tail 1 db");
+        host.nova(&format!("why {}", last["short_id"])).contains("port 81 (published on 127.0.0.1:8080)")
+    });
+    host.nova("stop db");
+    assert!(host.nova(&format!("why {id}")).contains("db is not running"));
 }
 
 #[test]

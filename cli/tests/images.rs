@@ -1,7 +1,7 @@
 //! `nova pull`, `nova images` and `nova rmi` with local sources, and the image store.
 
 use std::fs;
-use std::io::Write;
+use std::io::{Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -80,7 +80,9 @@ fn sh(dir: &Path, script: &str) -> String {
 /// Returns a legacy `docker save` archive whose manifest lists `layers`.
 fn docker_archive(image: &Image, layers: &[&str]) -> Layer {
     let config = format!("{}.json", &image.id()["sha256:".len()..]);
-    let manifest = json!([{"Config": config, "RepoTags": ["app:1"], "Layers": layers}]);
+    // Only the first is a tag.
+    let tags = ["docker.io/library/app:1", "oci:/srv/web", &format!("app@{}", image.id()), &oci::digest(b"other")];
+    let manifest = json!([{"Config": config, "RepoTags": tags, "Layers": layers}]);
     Layer::new().file("0/layer.tar", 0o644, &image.layers[0]).file(&config, 0o644, image.document.to_string()).file(
         "manifest.json",
         0o644,
@@ -157,7 +159,7 @@ fn hostile_layer_stays_in_cache() {
 
 #[test]
 #[ignore = "nova: needs root and squashfs-tools"]
-fn other_users_can_open_only_the_root_disk() {
+fn other_users_cannot_read_images() {
     let cache = Cache::new();
     let reference = Image::new().layer(Layer::new().file("setuid", 0o4755, "")).write(&cache.path("layout"));
     sh(
@@ -169,7 +171,7 @@ fn other_users_can_open_only_the_root_disk() {
     let setuid = cache.store().unpacked(&image).unwrap().join("setuid");
     assert_eq!(setuid.metadata().unwrap().mode() & 0o7777, 0o4755);
     let can_read = |path: &Path| try_run(Command::new("cksum").arg(path).uid(65534).gid(65534)).is_ok();
-    assert_eq!([can_read(&image.root), can_read(&setuid)], [true, false]);
+    assert_eq!([can_read(&image.root), can_read(&setuid)], [false, false]);
 }
 
 #[test]
@@ -250,9 +252,65 @@ fn reads_nothing_outside_source() {
 #[test]
 fn names_the_wrong_architecture() {
     let (cache, mut image) = (Cache::new(), image_with(""));
-    image.document["architecture"] = "s390x".into();
-    let expected = format!("the image is for linux/s390x, but this host is linux/{}", oci::ARCH);
+    image.document["architecture"] = "s390x\n\u{202e}".into();
+    let expected = format!(r"the image is for linux/s390x\n\u{{202e}}, but this host is linux/{}", oci::ARCH);
     cache.assert_error(&format!("pull {}", image.write(&cache.path("layout"))), &expected);
+}
+
+#[test]
+fn reports_truncated_archive() {
+    let (cache, archive) = (Cache::new(), Vec::from(docker_archive(&image_with("contents"), &["0/layer.tar"])));
+    for part in [&archive[..0], &archive[..600], &archive[..2560], &gzip(&archive)[..100]] {
+        fs::write(cache.path("app.tar"), part).unwrap();
+        cache.assert_error("pull app.tar", "it is truncated");
+    }
+}
+
+#[test]
+fn bounds_registry_response() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let pull = format!("pull {}/app", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for mut client in listener.incoming().flatten() {
+            let (mut request, block) = ([0; 4096], vec![0; 1 << 20]);
+            let _ = client.read(&mut request).and_then(|_| client.write_all(b"HTTP/1.0 200 OK\r\n\r\n"));
+            let is_manifest = String::from_utf8_lossy(&request).contains("/manifests/");
+            let _ = (0..if is_manifest { 1024 } else { 0 }).try_for_each(|_| client.write_all(&block));
+        }
+    });
+    Cache::new().assert_error(&pull, "response is too large");
+}
+
+#[test]
+fn explains_docker_usage_in_terms_of_flags() {
+    let cache = Cache::new();
+    for (args, expected) in [
+        ("run --network=host app", "nova: --network is not supported: use --allow"),
+        ("compose up", "use `nova up`"),
+        ("volume create data", "`nova run -v NAME:TARGET` creates it"),
+        ("run --sysctl a=b app", "'--sysctl' found Usage:"),
+        ("run --platform linux/s390x app", "this host runs only"),
+        ("run -w rel app", "nova: --workdir: expected an absolute path; use /app"),
+        ("run -m 1G --isolation container app", "nova: --memory cannot be enforced with --isolation container; remove"),
+        ("run --restart x --tmpfs / app", "--volume or --tmpfs: a mount's target cannot be / or contain ..; use a"),
+    ] {
+        cache.assert_error(args, expected);
+    }
+}
+
+#[test]
+#[ignore = "nova: needs squashfs-tools"]
+fn only_pull_applies_tags_of_archive() {
+    let (cache, image) = (Cache::new(), image_with("contents"));
+    fs::write(cache.path("app"), Vec::from(docker_archive(&image, &["0/layer.tar"]))).unwrap();
+    let names = || cache.store().names().unwrap().into_keys().collect::<Vec<_>>();
+    let archive = format!("docker-archive:{}", cache.path("app").display());
+    // This imports it as `nova run` does, without starting the node.
+    cache.assert_error("profile show ./app", "no approved profile");
+    assert_eq!(names(), [archive.as_str()]);
+    assert_eq!(cache.command("load -i app").output().unwrap().stderr, b"Tagged app:1\n");
+    assert_eq!(names(), ["app:1", &archive]);
+    assert_eq!(cache.store().find("app:1").unwrap().unwrap().id.as_str(), image.id());
 }
 
 #[test]
@@ -271,7 +329,7 @@ fn imports_archives() {
         let id = cache.nova(&format!("pull {reference}"));
         let root = cache.store().find(&id).unwrap().unwrap().root;
         assert_eq!(try_run(Command::new("unsquashfs").arg("-cat").arg(root).arg("file")).unwrap(), "contents");
-        cache.nova(&format!("rmi {reference}"));
+        cache.nova(&format!("rmi {id}"));
     }
     cache.assert_error("pull oci-archive:oci:v2", "one of these names: v1");
 }
@@ -299,7 +357,7 @@ fn follows_changes_of_local_sources() {
 
     assert!(cache.nova("images").contains("<none>"));
     assert_eq!(cache.nova("rmi --dangling"), format!("Deleted {}", &image_with("1").id()[7..19]));
-    assert!(cache.nova("rmi app.tar").starts_with("Untagged docker-archive:/"));
+    assert!(cache.nova("rmi app.tar app:1").starts_with("Untagged docker-archive:/"));
     let images: Value = serde_json::from_str(&cache.nova("images --json")).unwrap();
     assert_eq!(images[0]["names"], json!([format!("oci:{}", cache.path("layout").display())]));
 }
@@ -311,7 +369,7 @@ fn keeps_image_that_a_workload_uses() {
     let reference = image_with("").write(&cache.path(&"long".repeat(30)));
     let (id, record) = (cache.nova(&format!("pull {reference}")), cache.path("home/workloads/1.json"));
     assert!(cache.nova("images").lines().all(|line| line.len() <= 80));
-    fs::write(&record, json!({"name": "web", "guest": {"image": id}}).to_string()).unwrap();
+    fs::write(&record, json!({"name": "web", "pod_uid": "1", "guest": {"image": id}}).to_string()).unwrap();
     for name in [&reference, &id, &id[7..19]] {
         cache.assert_error(&format!("rmi {name}"), "workload web uses it");
     }
@@ -326,14 +384,14 @@ fn keeps_image_that_a_workload_uses() {
 fn survives_concurrent_and_killed_pulls() {
     let cache = Cache::new();
     let pull = format!("pull {}", image_with("contents").write(&cache.path("layout")));
-    // This converter waits until the test lets it go on.
+    // This converter blocks until the test writes to `gate`.
     let script =
         format!("#!/bin/sh\ntouch started.$$; read -r _ < gate; exec {} \"$@\"", installed("mksquashfs").display());
     write_script(&cache.path("mksquashfs"), &script);
     sh(cache.0.path(), "mkfifo gate");
     let start = |count: usize| {
         let mut command = cache.command(&pull);
-        command.env("PATH", format!("{}:/usr/bin:/bin", cache.0.path().display())).process_group(0);
+        command.env("NOVA_PATH", cache.0.path()).process_group(0);
         let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         wait_until("it converts", || sh(cache.0.path(), "ls").matches("started").count() == count);
         child
@@ -363,8 +421,8 @@ fn survives_full_disk() {
     let pull = format!("pull {}", image_with(random).write(&cache.path("layout")));
     let resize = |size| sh(cache.0.path(), &format!("mount --options-mode ignore -o remount,size={size} home"));
     sh(cache.0.path(), "mkdir home; mount -t tmpfs -o mode=700 tmpfs home");
-    // The first size is too small for the layer, the second for the converted image beside it.
-    for size in ["512k", "1536k"] {
+    // The first size is too small for the layer, and the second would leave too little free.
+    for size in ["512k", "1100k"] {
         resize(size);
         cache.assert_error(&pull, "no space left in");
         cache.assert_empty();

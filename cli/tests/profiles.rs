@@ -40,13 +40,39 @@ fn enforces_approved_recordings_in_container() {
 }
 
 #[test]
+#[ignore = "nova: needs root, crun and squashfs-tools"]
+fn confinement_is_never_lost_silently() {
+    let Some(host) = Host::enter(&confinement_is_never_lost_silently) else { return };
+    let run = format!("run --isolation container --stop-timeout 0 --name job {}", write_image(&host));
+    host.nova(&(run.replace("--name", "-d --record --restart always --name") + " sleep 600"));
+    assert_eq!(host.workload("job")["syscalls"], "recorded");
+    host.nova("exec job -- sh -c 'echo >/file; /opt/one/true; exit 0'");
+    assert!(host.try_nova("profile approve job --yes").stderr.contains("job is not enforced"));
+    assert!(host.nova("profile ls").contains("job is not enforced"));
+    host.nova("restart job");
+    assert_eq!(host.nova(&format!("exec job -- {BOTH}")), "one\n");
+    let listing = &host.json("profile ls --json")[0];
+    assert_eq!(listing["unenforced"], json!([]));
+    assert!(host.error("exec job -- sh -c 'echo >/opt/one/true'").contains("Read-only file system"));
+    host.nova("rm -f job");
+
+    fs::remove_dir_all(host.dir().join("image")).unwrap();
+    oci::busybox().write(&host.dir().join("image"));
+    assert!(host.error(&format!("{run} true")).contains("has changed"));
+    host.nova(&format!("profile rm {}", listing["image"]));
+    host.nova(&format!("{run} true"));
+}
+
+#[test]
 #[ignore = "nova: needs root and QEMU"]
 fn blocks_exec_in_rootless_microvm() {
     let Some(host) = Host::enter(&blocks_exec_in_rootless_microvm).map(Host::rootless) else { return };
     let image = write_image(&host);
     host.nova(&format!("run --rm --record --name job {image} -- sh -c '/opt/one/true; exit 0'"));
     host.nova("profile approve job --yes");
-    assert_eq!(host.nova(&format!("run --rm {image} -- {BOTH}")), "one\n");
+    // The app cannot overwrite an approved program.
+    let both = BOTH.replace("-c '", "-c 'echo >/opt/one/true; ");
+    assert_eq!(host.nova(&format!("run --rm {image} -- {both}")), "one\n");
     let denials = host.nova("observe --denied");
     assert!(denials.contains("/opt/two/true"), "{denials}");
 }

@@ -73,6 +73,7 @@ fn applies_image_configuration_and_flags() {
     assert_eq!(host.nova(&format!("{RUN} --rm --entrypoint echo {image}")), "\n");
     assert_eq!(host.nova(&format!("{RUN} --rm --entrypoint '' {image} echo cleared")), "cleared\n");
     assert_eq!(host.try_nova(&format!("{RUN} --rm --entrypoint missing {image}")).code, Some(127));
+    assert_eq!(host.try_nova(&format!("{RUN} -d --entrypoint missing {image}")).code, Some(127));
     assert_eq!(host.nova("ps --all --quiet"), "first\n");
 }
 
@@ -138,7 +139,9 @@ fn stops_starts_and_restarts() {
     wait_for_log(&host, "web", "ready", 1);
     host.nova("exec web touch /kept");
     assert!(host.error("rm web").contains("--force"));
-    host.nova("stop web");
+    assert!(host.nova("ps").contains("  8080->80\n"));
+    let output = host.try_nova("stop unknown web other");
+    assert_eq!((output.code, output.stdout.as_str(), output.stderr.lines().count()), (Some(1), "web\n", 2));
     assert_eq!(host.workload("web")["exit_code"], 7);
     assert_eq!(get(8080), None);
     host.nova("start web");
@@ -149,18 +152,20 @@ fn stops_starts_and_restarts() {
     host.nova(&format!("{RUN} -d --name always --restart always {image} {SERVER}"));
     host.nova(&format!("{RUN} -d --rm {image} true"));
     assert_eq!(wait_for_state(&host, "flaky", "exited")["exit_code"], 1);
+    assert_eq!(host.workload("flaky")["restart_count"], 2);
     wait_for_log(&host, "always", "ready", 1);
 
     host.nova("node stop");
+    assert_eq!(host.workload("always")["state"], "exited");
     let processes = try_run(Command::new("ps").args(["-e", "-o", "stat=,comm="])).unwrap();
     let is_leftover = |line: &str| line.contains("nova") && !line.contains("nova-lab") && !line.starts_with('Z');
     assert!(!processes.lines().any(is_leftover), "{processes}");
-    wait_for_log(&host, "always", "ready", 1);
-    wait_for_state(&host, "always", "running");
+    host.nova("node start");
+    wait_for_log(&host, "always", "ready", 2);
     assert_eq!(host.workload("web")["state"], "exited");
     assert_eq!(host.nova("logs flaky"), "attempt\n".repeat(3));
 
-    host.nova("rm --force web flaky always");
+    host.nova("rm --force web flaky unknown always");
     assert_eq!(host.json("ps --all --json"), json!([]));
     for dir in ["containers", "workloads", "guests"] {
         let left = fs::read_dir(host.nova_home().join(dir)).unwrap().flatten().map(|entry| entry.file_name());
@@ -248,7 +253,7 @@ fn volume_survives_killed_vmm() {
     host.nova(&format!("run -d --name db -m 256m --cpus 2 -v data:/data {image} sh -c '{script}'"));
     wait_for_log(&host, "db", "ready 2", 1);
     assert_eq!(host.nova("exec db ls /sys/class/net"), "lo\ntun0\n");
-    assert!(host.error(&format!("run --rm -v data:/data {image} true")).contains("data"));
+    assert!(host.error(&format!("run --rm -v data:/data {image} true")).contains("in use by db"));
     assert!(host.error("volume rm data").contains("nova rm db"));
 
     let status = host.json("node status --json");

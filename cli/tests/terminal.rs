@@ -127,7 +127,9 @@ fn drives_a_terminal() {
         resize(&master, 31, 101);
         let terminal = ioctl_tiocgptpeer(&master, flags).unwrap();
         let is_raw = || !tcgetattr(&terminal).unwrap().local_modes.contains(LocalModes::ICANON);
-        let mut command = host.command(&format!("{prefix} sh -c 'stty size; exec sh'"));
+        // crun 1.8 sets the size of an exec's terminal only after it has started the process.
+        let script = "until stty size | grep 101; do sleep 0.1; done; exec sh";
+        let mut command = host.command(&format!("{prefix} sh -c '{script}'"));
         command.stdin(terminal.try_clone().unwrap());
         let mut shell = Background::with_output(command, terminal.try_clone().unwrap(), master.try_clone().unwrap());
         shell.expect("31 101\r\n");

@@ -26,8 +26,6 @@ use crate::flatten::Tree;
 const CONFIG: &str = "config.json";
 const ROOT: &str = "root.sqfs";
 const NAMES: &str = "names.json";
-/// Lets VMMs, which run as other users, open a root whose ID they were given.
-const TRAVERSABLE: u32 = 0o711;
 const PRIVATE: u32 = 0o700;
 
 /// A directory of flattened images, addressed by digest.
@@ -41,7 +39,7 @@ pub struct ImageStore {
 pub struct Image {
     /// Digest of the image's configuration, which Docker calls the image ID.
     pub id: ImageDigest,
-    /// The flattened root file system, as SquashFS. World-readable.
+    /// The flattened root file system, as SquashFS.
     pub root: PathBuf,
     /// The defaults for containers.
     pub config: ImageConfig,
@@ -153,7 +151,7 @@ impl ImageStore {
         for entry in fs::read_dir(self.dir.join("tmp"))? {
             let path = entry?.path();
             if File::open(&path).is_ok_and(|entry| entry.try_lock().is_ok()) {
-                // The next builder tries again.
+                // The next builder retries.
                 let _ = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path));
             }
         }
@@ -171,10 +169,10 @@ impl ImageStore {
     ) -> io::Result<()> {
         ImageConfig::parse(config)?;
         let dir = staging.path().join("image");
-        create_dir(&dir, TRAVERSABLE)?;
+        create_dir(&dir, PRIVATE)?;
         fs::write(dir.join(CONFIG), config)?;
         write_squashfs(tree, &dir.join(ROOT))?;
-        for (name, mode) in [(CONFIG, 0o600), (ROOT, 0o644), (".", TRAVERSABLE)] {
+        for (name, mode) in [(CONFIG, 0o600), (ROOT, 0o600), (".", PRIVATE)] {
             let file = File::open(dir.join(name))?;
             file.set_permissions(Permissions::from_mode(mode))?;
             file.sync_all()?;
@@ -223,7 +221,7 @@ impl ImageStore {
 
     /// Creates the store if necessary, and waits for exclusive access.
     fn lock(&self) -> io::Result<File> {
-        create_dir(&self.dir, TRAVERSABLE)?;
+        create_dir(&self.dir, PRIVATE)?;
         create_dir(&self.dir.join("tmp"), PRIVATE)?;
         create_dir(&self.dir.join("trash"), PRIVATE)?;
         lock_dir(&self.dir)

@@ -2,7 +2,8 @@
 //!
 //! The host opens one connection to [`crate::link::CONSOLE_PORT`] per session, with a
 //! [`Console`](crate::hello::HelloKind::Console) hello that carries the console token. After the status byte, both
-//! sides exchange [`Message`]s. Half-close is not used. The first message selects the session:
+//! sides exchange [`Message`]s. Half-close is not used. The first message, after an optional [`Message::Clock`],
+//! selects the session:
 //!
 //! | First message | Session |
 //! |---|---|
@@ -169,6 +170,8 @@ pub enum Message {
     Resize(WindowSize),
     /// To the guest: send the signal with this number to the session's process.
     Signal(u8),
+    /// To the guest: the host's time, in milliseconds since the Unix epoch.
+    Clock(u64),
     /// To the host: the process is running.
     Started,
     /// To the host: standard output, or the output of the terminal.
@@ -202,6 +205,7 @@ impl Message {
             Self::StdinClosed => (4, &[]),
             Self::Resize(size) => (5, &size.encode()),
             Self::Signal(signal) => (6, &[*signal]),
+            Self::Clock(time) => (7, &time.to_be_bytes()),
             Self::Started => (16, &[]),
             Self::Stdout(data) => (17, data),
             Self::Stderr(data) => (18, data),
@@ -225,6 +229,7 @@ impl Message {
             (4, []) => Self::StdinClosed,
             (5, &[a, b, c, d]) => Self::Resize(WindowSize::decode([a, b, c, d])),
             (6, &[signal]) => Self::Signal(signal),
+            (7, time) => Self::Clock(u64::from_be_bytes(time.try_into().map_err(|_| InvalidMessageError)?)),
             (16, []) => Self::Started,
             (17, data) => Self::Stdout(data.to_vec()),
             (18, data) => Self::Stderr(data.to_vec()),
@@ -294,6 +299,7 @@ mod tests {
     fn round_trips_every_message() {
         let size = WindowSize { rows: 24, columns: 300 };
         for message in [
+            Message::Clock(1 << 40),
             Message::Start(size),
             Message::Exec(size, b"{}".into()),
             Message::Stdin(vec![0, 255]),

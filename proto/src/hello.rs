@@ -251,7 +251,7 @@ mod tests {
             (0, b'X', HelloError::Magic),
             (4, 2, HelloError::Version),
             (5, 0, HelloError::Kind),
-            (5, 19, HelloError::Kind),
+            (5, 20, HelloError::Kind),
             (6, 2, HelloError::Flags),
             (7, 1, HelloError::Target),
         ] {

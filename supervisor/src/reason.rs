@@ -302,6 +302,10 @@ impl PublicReason {
                 "unsupported request form or method; the proxy accepts `GET http://host/path` and `CONNECT \
                  host:port`, but not TRACE or UDP"
             }
+            Self::Denied => {
+                "no rule grants this call; for nova run, grant it with nova allow and the decision id; otherwise ask \
+                 the policy owner for a rule and include the decision id"
+            }
             other => other.message(),
         }
     }

@@ -24,6 +24,9 @@ struct ProjectArgs {
     /// Name of the project [default: the file's directory]
     #[arg(short, long, value_name = "NAME")]
     project_name: Option<String>,
+    /// Accept changes to files that a workload can write
+    #[arg(short, long)]
+    yes: bool,
 }
 
 #[derive(clap::Args)]
@@ -52,15 +55,16 @@ pub(crate) struct DownArgs {
 
 impl ProjectArgs {
     /// Opens the project and passes it to `read`. Errors name the file.
-    fn read<T>(&self, read: impl FnOnce(Project) -> anyhow::Result<T>) -> anyhow::Result<T> {
+    fn read<T>(&self, home: &Home, read: impl FnOnce(Project) -> anyhow::Result<T>) -> anyhow::Result<T> {
         let file = self.file.clone().map_or_else(find_file, Ok)?;
-        let project = Project::open(&file, self.project_name.as_deref());
+        let project = Project::open(home, &file, self.project_name.as_deref());
         project.and_then(read).with_context(|| format!("cannot use {}", file.display()))
     }
 }
 
 pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
-    let (mut plan, project) = args.project.read(|project| Ok((project.plan(home, &args.services)?, project)))?;
+    let (mut plan, project) = args.project.read(home, |project| Ok((project.plan(home, &args.services)?, project)))?;
+    project.document.sources.accept(home, args.project.yes, &describe_access(&project, &plan))?;
     check_node(home, &project, &plan)?;
     let mut with_healthcheck = Vec::new();
     for planned in &mut plan {
@@ -77,9 +81,7 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
     for warning in warnings(&project, &plan, Workload::list(home)?, args.services.is_empty()) {
         output::note(&format!("nova: warning: {warning}"));
     }
-    if let Some(planned) =
-        plan.iter().find(|planned| planned.draft.workload.guest.sandbox.as_deref() != Some("container"))
-    {
+    if let Some(planned) = plan.iter().find(|planned| !run::is_container(&planned.draft.workload)) {
         run::warn_if_emulated(&node::ensure_running(home)?, &planned.draft.workload);
     }
     if !args.detach && !args.wait {
@@ -94,9 +96,13 @@ pub(crate) fn down(home: &Home, args: &DownArgs) -> anyhow::Result<()> {
     // The file may be gone, or may have problems that do not matter here.
     let (name, volumes) = match &args.project.project_name {
         Some(name) if !args.volumes => (name.clone(), Default::default()),
-        _ => args.project.read(|project| {
+        _ => args.project.read(home, |project| {
             let volumes = if args.volumes { project.volumes() } else { Default::default() };
-            project.document.check().map(|()| (project.name, volumes))
+            project.document.check()?;
+            let names: Vec<_> = volumes.values().map(|volume| format!(", volume {}", volume.name)).collect();
+            let effects = output::escape(&format!("this removes project {}{}", project.name, names.concat()));
+            project.document.sources.accept(home, args.project.yes, &effects)?;
+            Ok((project.name, volumes))
         })?,
     };
     // Dependencies were created first, unless they have been recreated.
@@ -111,6 +117,28 @@ pub(crate) fn down(home: &Home, args: &DownArgs) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Lists what the services get from the host, without the values of variables.
+fn describe_access(project: &Project, plan: &[PlannedService]) -> String {
+    let mut lines = Vec::new();
+    for workload in plan.iter().map(|planned| &planned.draft.workload) {
+        let isolation = workload.guest.sandbox.as_deref().unwrap_or("microvm");
+        lines.push(format!("{} runs {} in a {isolation}", workload.name, workload.image_name));
+        for mount in &workload.guest.mounts {
+            let (source, mode) =
+                (mount.host_path.iter().chain(&mount.volume), if mount.read_only { "ro" } else { "rw" });
+            lines.extend(source.map(|source| format!("  mounts {source} ({mode})")));
+        }
+        lines.extend(workload.published.iter().map(|port| format!("  listens on {}", port.listen)));
+        lines.extend(workload.grants.iter().map(|grant| format!("  may call {grant}")));
+        lines
+            .extend(workload.secrets.iter().map(|secret| format!("  sends {} to {:?}", secret.variable, secret.hosts)));
+    }
+    let used = project.document.variables.used.borrow();
+    let from_host: Vec<_> = used.iter().map(String::as_str).filter(|name| std::env::var_os(name).is_some()).collect();
+    lines.extend((!from_host.is_empty()).then(|| format!("host variables: {}", from_host.join(", "))));
+    lines.iter().map(|line| output::escape(line) + "\n").collect()
 }
 
 /// Checks that the services' names are available and that external volumes exist.
@@ -154,6 +182,7 @@ pub(super) fn warnings(
 ) -> Vec<String> {
     let missing = project.document.variables.missing.borrow();
     let mut warnings: Vec<_> = missing.iter().map(|name| format!("{name} is not set, so it is empty")).collect();
+    warnings.extend(project.document.warnings.take());
     all.retain(|workload| plan.iter().all(|planned| planned.service.name != workload.name));
     let is_orphan = |workload: &&Workload| is_complete && workload.project.as_ref() == Some(&project.name);
     let orphans = all.iter().filter(is_orphan).map(|orphan| &orphan.name);

@@ -1,16 +1,18 @@
 //! A parsed Compose file, whose values know their paths so that all problems can be reported at once.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use anyhow::bail;
 use serde_json::Value;
 
+use super::sources::Sources;
 use super::variables::Variables;
 
 /// Remedies for unsupported keys. Others get a general one.
-const REMEDIES: [(&[&str], &str); 14] = [
-    (&["build"], "build the image with Docker or Buildah, and name it in `image`"),
+const REMEDIES: [(&[&str], &str); 12] = [
+    (&["build"], "build the image with Docker, run `docker save` and `nova load`, and name it in `image`"),
     (&["networks", "links", "external_links"], "remove it; services reach each other by name under `x-nova.allow`"),
     (&["network_mode", "extra_hosts"], "remove it, and list the destinations in `x-nova.allow`"),
     (&["dns", "dns_search", "dns_opt"], "remove it; the node resolves the names in `x-nova.allow`"),
@@ -20,28 +22,38 @@ const REMEDIES: [(&[&str], &str); 14] = [
     (&["extends", "include"], "use YAML anchors, or flatten the file with `docker compose config`"),
     (&["profiles"], "remove it, and name the services to start: `nova up SERVICE...`"),
     (&["hostname"], "use `container_name`"),
-    (&["logging"], "remove it; `nova logs` reads a rotating log"),
     (&["cap_add", "cap_drop", "privileged", "devices", "security_opt"], "remove it; privileges are fixed"),
-    (&["init"], "remove it, or add an init such as tini to `entrypoint`"),
     (&["x-nova"], "put it directly under a service"),
+];
+/// Unsupported keys that only get a warning, with what happens instead.
+const HARMLESS_KEYS: [(&str, &str); 6] = [
+    ("consistency", "mounts are always consistent"),
+    ("init", "the command runs as PID 1, unless `entrypoint` names an init such as tini"),
+    ("labels", "nova keeps no labels"),
+    ("logging", "output goes to a rotating log, which `nova logs` reads"),
+    ("shm_size", "/dev/shm may use half of the memory"),
+    ("start_interval", "checks always run at `interval`"),
 ];
 
 /// A Compose file with its variables.
 pub(super) struct Document {
     root: Value,
     pub(super) variables: Variables,
+    pub(super) sources: Sources,
     problems: RefCell<Vec<String>>,
+    pub(super) warnings: RefCell<BTreeSet<String>>,
 }
 
 impl Document {
-    pub(super) fn parse(text: &str, variables: Variables) -> anyhow::Result<Self> {
+    pub(super) fn parse(text: &str, variables: Variables, sources: Sources) -> anyhow::Result<Self> {
         // As in Compose, `no` and `0755` are strings. A snippet could show a password.
         let options = serde_saphyr::options! {
             strict_booleans: true,
             leading_zero_numbers_as_strings: true,
             with_snippet: false,
         };
-        Ok(Self { root: serde_saphyr::from_str_with_options(text, options)?, variables, problems: RefCell::default() })
+        let root = serde_saphyr::from_str_with_options(text, options)?;
+        Ok(Self { root, variables, sources, problems: RefCell::default(), warnings: RefCell::default() })
     }
 
     pub(super) fn root(&self) -> Node<'_> {
@@ -72,6 +84,10 @@ impl<'a> Node<'a> {
         self.document.problems.borrow_mut().push(format!("{path}: {problem:#}"));
     }
 
+    pub(super) fn warn(&self, warning: impl Display) {
+        self.document.warnings.borrow_mut().insert(format!("{}: {warning}", self.path));
+    }
+
     /// Reports the error of `result`.
     pub(super) fn check<T>(&self, result: Result<T, impl Display>) -> Option<T> {
         result.map_err(|error| self.report(error)).ok()
@@ -79,8 +95,11 @@ impl<'a> Node<'a> {
 
     /// Reports that this value's key is not supported.
     pub(super) fn reject(&self, key: &str) {
+        if let Some((_, instead)) = HARMLESS_KEYS.iter().find(|(harmless, _)| *harmless == key) {
+            return self.warn(format!("no effect; {instead}"));
+        }
         let remedy = REMEDIES.iter().find(|(keys, _)| keys.contains(&key)).map(|(_, remedy)| *remedy);
-        self.report(format!("not supported; {}", remedy.unwrap_or("remove it, or correct its spelling")));
+        self.report(format!("not supported; {}", remedy.unwrap_or("docs/guides/compose.md lists the supported keys")));
     }
 
     /// Returns the value of `key`, which is null if it is absent.

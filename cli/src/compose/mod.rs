@@ -5,6 +5,7 @@ mod document;
 mod project;
 mod runner;
 mod service;
+mod sources;
 #[cfg(test)]
 mod tests;
 mod variables;

@@ -1,6 +1,5 @@
 //! Finds and validates a Compose file, and orders its services.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -9,12 +8,13 @@ use clap::Parser;
 
 use super::document::Document;
 use super::service::{Service, Volume, Volumes};
+use super::sources::Sources;
 use super::variables::Variables;
 use crate::home::Home;
 use crate::run::{Draft, RunArgs};
 use crate::workload::ExposedPort;
 
-/// The default file names, in order of preference.
+/// The default file names.
 const FILE_NAMES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
 
 /// A Compose project.
@@ -36,6 +36,11 @@ pub(super) fn find_file() -> anyhow::Result<PathBuf> {
     let dir = std::env::current_dir()?;
     let file = dir.ancestors().flat_map(|dir| FILE_NAMES.map(|name| dir.join(name))).find(|file| file.is_file());
     let file = file.context("no compose.yaml in this directory or its parents: name the file with --file")?;
+    // A service could otherwise replace the file by creating one of a preferred name.
+    let siblings = FILE_NAMES.map(|name| file.with_file_name(name));
+    if let Some(other) = siblings.iter().find(|other| **other != file && other.is_file()) {
+        bail!("both {} and {} exist: remove one, or choose with --file", file.display(), other.display());
+    }
     let overrides = ["override.yaml", "override.yml"].map(|extension| file.with_extension(extension));
     if let Some(other) = overrides.iter().find(|other| other.exists()) {
         bail!("cannot merge {}: flatten it with `docker compose config`, or pass --file to omit it", other.display());
@@ -45,16 +50,16 @@ pub(super) fn find_file() -> anyhow::Result<PathBuf> {
 
 impl Project {
     /// Reads `file`, and enters its directory, which all paths in it are relative to.
-    pub(super) fn open(file: &Path, name: Option<&str>) -> anyhow::Result<Self> {
-        let text = fs::read_to_string(file)?;
-        let file = std::path::absolute(file)?;
-        let dir = file.parent().unwrap_or(&file).canonicalize()?;
+    pub(super) fn open(home: &Home, file: &Path, name: Option<&str>) -> anyhow::Result<Self> {
+        let (sources, file) = (Sources::new(home)?, std::path::absolute(file)?);
+        let dir = sources.shared.resolve(file.parent().unwrap_or(&file))?;
+        let text = sources.read(&dir.join(file.file_name().unwrap_or_default()))?;
         std::env::set_current_dir(&dir)?;
         let mut variables = Variables::default();
         let environment =
             std::env::vars_os().map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
         variables.add_defaults(environment.flatten());
-        let defaults = match fs::read_to_string(".env") {
+        let defaults = match sources.read(Path::new(".env")) {
             // Python's virtual environments are often directories of this name.
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) => {
                 Ok(Default::default())
@@ -62,7 +67,8 @@ impl Project {
             text => text.map_err(Into::into).and_then(|text| variables.parse_env_file(&text)),
         };
         variables.add_defaults(defaults.context("failed to read .env")?);
-        Self::new(Document::parse(&text, variables)?, name, &dir.file_name().unwrap_or_default().to_string_lossy())
+        let document = Document::parse(&text, variables, sources)?;
+        Self::new(document, name, &dir.file_name().unwrap_or_default().to_string_lossy())
     }
 
     pub(super) fn new(mut document: Document, name: Option<&str>, dir_name: &str) -> anyhow::Result<Self> {
@@ -152,7 +158,7 @@ impl Project {
                 workload.exposed.push(ExposedPort { port, protocol: "tcp".to_owned() });
             }
         }
-        Ok(draft)
+        draft.check_secrets().map(|()| draft)
     }
 }
 

@@ -15,7 +15,7 @@ use crate::home::Home;
 use crate::lifecycle::{self, State};
 use crate::terminal::{LineReader, is_active, write_output};
 use crate::workload::Workload;
-use crate::{observe, output, run};
+use crate::{node, observe, output, run};
 
 /// Delay between checks of the services' states and logs.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -41,6 +41,8 @@ struct RunningService {
     depth: usize,
     log: LineReader,
     has_ended: bool,
+    /// Restarts that happened before this command.
+    earlier_restarts: u32,
 }
 
 impl<'a> Runner<'a> {
@@ -75,15 +77,18 @@ impl<'a> Runner<'a> {
         keys.iter().try_for_each(|key| self.wait_for(key, Condition::Started))
     }
 
-    /// Waits until the services in `with_healthcheck` are healthy, and fails if any other has exited with an error.
+    /// Waits until the services in `with_healthcheck` are healthy, and fails if any other has exited with an error
+    /// or has restarted.
     pub(super) fn wait_until_ready(&mut self, with_healthcheck: &[String]) -> anyhow::Result<()> {
         with_healthcheck.iter().try_for_each(|key| self.wait_for(key, Condition::Healthy))?;
-        for workload @ Workload { name, .. } in self.services.iter().map(|service| &service.workload) {
+        for RunningService { workload: workload @ Workload { name, .. }, earlier_restarts, .. } in &self.services {
             if let State::Exited { exit_code: code @ 1.., .. } | State::Restarting { exit_code: Some(code @ 1..) } =
                 lifecycle::check_booting(self.home, workload)?
             {
                 bail!("{name} exited with code {code}; see `nova logs {name}`");
             }
+            let restarts = lifecycle::restart_count(&node::status(self.home)?, workload);
+            ensure!(restarts <= *earlier_restarts, "{name} has exited and restarted; see `nova logs {name}`");
         }
         Ok(())
     }
@@ -116,6 +121,7 @@ impl<'a> Runner<'a> {
     fn launch(&mut self, PlannedService { service, draft, depth }: PlannedService) -> anyhow::Result<()> {
         let (home, name) = (self.home, &service.name);
         let is_ours = |other: &Workload| other.name == *name && other.project == draft.workload.project;
+        let mut earlier_restarts = 0;
         let (workload, log) = match Workload::list(home)?.into_iter().find(is_ours) {
             Some(workload) if workload.service_hash == draft.workload.service_hash => {
                 let mut log = LineReader::new(&home.container_dir(&workload.pod_uid));
@@ -124,6 +130,7 @@ impl<'a> Runner<'a> {
                 }
                 output::note(&format!("{name}: {}", if is_active(home, &workload)? { "running" } else { "starting" }));
                 lifecycle::start_one(home, &workload)?;
+                earlier_restarts = lifecycle::restart_count(&node::status(home)?, &workload);
                 (workload, log)
             }
             existing => {
@@ -137,7 +144,14 @@ impl<'a> Runner<'a> {
                 (workload, log)
             }
         };
-        self.services.push(RunningService { key: service.key, workload, depth, log, has_ended: false });
+        self.services.push(RunningService {
+            key: service.key,
+            workload,
+            depth,
+            log,
+            has_ended: false,
+            earlier_restarts,
+        });
         ensure!(!IS_INTERRUPTED.load(Ordering::Relaxed), "interrupted");
         Ok(())
     }

@@ -8,7 +8,7 @@ use anyhow::Context;
 use clap::Parser;
 
 use super::document::Node;
-use crate::run::RunArgs;
+use crate::run::{INERT_MOUNT_OPTIONS, RunArgs};
 
 /// A service of a Compose file.
 #[derive(Default)]
@@ -49,9 +49,13 @@ impl Service {
     /// Parses a service. Problems are reported to the document, and their values are left out.
     pub(super) fn parse(key: &str, node: &Node<'_>, volumes: &Volumes) -> Self {
         let mut service = Self { key: key.to_owned(), ..Self::default() };
-        service.name = node.get("container_name").text().unwrap_or_else(|| key.to_owned());
+        let container_name = node.get("container_name");
+        service.name = container_name.text().unwrap_or_else(|| key.to_owned());
         let name = check_flag(format!("--name={}", service.name));
-        service.flags.extend(node.check(name.map_err(|error| format!("{error}; rename it, or set `container_name`"))));
+        service.flags.extend(match container_name.value.is_null() {
+            true => node.check(name.map_err(|error| format!("{error}; rename it, or set `container_name`"))),
+            false => container_name.check(name),
+        });
         service.image = node.get("image").required_text().unwrap_or_default();
         // `environment` takes precedence.
         node.get("env_file").items().iter().for_each(|file| service.env_file(file));
@@ -81,7 +85,7 @@ impl Service {
             "entrypoint" => self.flag(node, key, Some(words(node).into_iter().map(|word| word + "\0").collect())),
             "environment" => self.environment(node),
             "working_dir" => self.flag(node, "workdir", node.text()),
-            "user" | "restart" | "cpus" => self.flag(node, key, node.text()),
+            "user" | "restart" | "cpus" | "platform" => self.flag(node, key, node.text()),
             "mem_limit" => self.flag(node, "memory", node.text()),
             "stop_signal" => self.flag(node, "stop-signal", node.text()),
             "stop_grace_period" => {
@@ -144,7 +148,7 @@ impl Service {
             None => (node.text(), true),
         };
         let Some(path) = path else { return };
-        let parsed = match std::fs::read_to_string(&path) {
+        let parsed = match node.document.sources.read(path.as_ref()) {
             Err(error) if error.kind() == ErrorKind::NotFound && !is_required => return,
             text => text.map_err(Into::into).and_then(|text| node.document.variables.parse_env_file(&text)),
         };
@@ -171,6 +175,9 @@ impl Service {
             }
         } else {
             let text = node.text()?;
+            for option in text.split([':', ',']).skip(2).filter(|option| INERT_MOUNT_OPTIONS.contains(option)) {
+                node.warn(format!("`{option}` has no effect; mounts are always consistent and never relabeled"));
+            }
             match text.split_once(':') {
                 Some((key, rest)) if !is_path(key) => ("volume", format!("{}:{rest}", named(key)?)),
                 _ => ("volume", text),

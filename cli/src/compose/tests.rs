@@ -18,7 +18,7 @@ fn variables() -> Variables {
 }
 
 fn project(yaml: &str) -> Project {
-    Project::new(Document::parse(yaml, variables()).unwrap(), None, "My.Shop").unwrap()
+    Project::new(Document::parse(yaml, variables(), Default::default()).unwrap(), None, "My.Shop").unwrap()
 }
 
 fn plan(project: &Project, selected: &[&str]) -> Result<Vec<PlannedService>, String> {
@@ -129,7 +129,8 @@ services:
     build: .
     ports: ["53:53/udp", { target: 80, mode: host }]
     volumes: [undeclared:/data, { type: bind, source: /, target: /a, bind: { propagation: shared } }]
-    healthcheck: { test: [curl], start_interval: 1s }
+    healthcheck: { test: [curl] }
+    container_name: my_web
     depends_on: { ghost: { condition: service_started, restart: true } }
     x-nova: { alow: [db], isolation: none }
   my_db: { image: redis, environment: ["A=${UNSET:?}"], x-nova: { presets: [unknown] } }
@@ -137,12 +138,25 @@ services:
     let error = plan(&project(yaml), &[]).err().unwrap();
     let mut paths: Vec<_> = error.lines().skip(1).map(|line| line.trim().split(": ").next().unwrap()).collect();
     paths.sort_unstable();
-    let web = "build depends_on depends_on.ghost.restart healthcheck.start_interval healthcheck.test image ports[0] \
+    let web = "build container_name depends_on depends_on.ghost.restart healthcheck.test image ports[0] \
                ports[1].mode volumes[0] volumes[1].bind x-nova.alow x-nova.isolation";
     let web: Vec<_> = web.split(' ').map(|path| format!("services.web.{path}")).collect();
     let db = "services.my_db services.my_db services.my_db.environment[0]";
     assert_eq!(paths.join(" "), format!("networks {db} {} volumes.nfs.driver_opts x-nova", web.join(" ")), "{error}");
     assert!(error.contains("build: not supported; build the image") && error.contains("one of microvm, container"));
+}
+
+#[test]
+fn warns_about_harmless_keys() {
+    let project = project(
+        "services: { a: { image: i, labels: [x], logging: {}, init: true, shm_size: 1g, platform: linux/amd64,
+           volumes: ['/a:/a:ro,z', { type: tmpfs, target: /b, consistency: cached }],
+           healthcheck: { start_interval: 1s } } }",
+    );
+    let warnings = warnings(&project, &plan(&project, &[]).unwrap(), Vec::new(), true);
+    let keys: Vec<_> = warnings.iter().map(|line| &line["services.a.".len()..line.find(':').unwrap()]).collect();
+    let expected = "healthcheck.start_interval init labels logging shm_size volumes[0] volumes[1].consistency";
+    assert_eq!(keys.join(" "), expected);
 }
 
 #[test]

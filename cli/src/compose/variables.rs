@@ -13,6 +13,8 @@ pub(super) struct Variables {
     values: BTreeMap<String, String>,
     /// Variables that were used without being set.
     pub(super) missing: RefCell<BTreeSet<String>>,
+    /// Variables that were looked up.
+    pub(super) used: RefCell<BTreeSet<String>>,
 }
 
 impl Variables {
@@ -24,6 +26,7 @@ impl Variables {
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&String> {
+        self.used.borrow_mut().insert(name.to_owned());
         self.values.get(name)
     }
 

@@ -16,6 +16,7 @@ use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
 use super::progress::Progress;
+use crate::disk::FloorWriter;
 
 /// The limit of containerd and of the reference registry for manifests, doubled for long build histories.
 const MAX_DOCUMENT_BYTES: u64 = 8 << 20;
@@ -133,6 +134,12 @@ fn is_native(os: &Os, architecture: &Arch) -> bool {
     *os == Os::Linux && *architecture == Arch::default()
 }
 
+/// Parses `--platform`, which can only confirm the host's.
+pub(crate) fn parse_platform(text: &str) -> Result<String, String> {
+    let host = format!("linux/{}", Arch::default());
+    if text == host { Ok(host) } else { Err(format!("this host runs only {host}")) }
+}
+
 fn wrong_platform(platforms: &str) -> anyhow::Error {
     let host = format!("linux/{}", Arch::default());
     anyhow::anyhow!("the image is for {platforms}, but this host is {host}; build it with `--platform {host}`")
@@ -171,7 +178,7 @@ pub(super) fn import(store: &ImageStore, source: &dyn Source, manifest: &Manifes
 fn fetch_layer(reader: impl Read, blob: &Blob, diff_id: &ImageDigest, staging: &Staging) -> anyhow::Result<File> {
     let file = tempfile::tempfile_in(staging.path())?;
     let mut compressed = Hashed::new(reader.take(blob.size));
-    let mut output = BufWriter::with_capacity(BUFFER_BYTES, &file);
+    let mut output = BufWriter::with_capacity(BUFFER_BYTES, FloorWriter(&file));
     let unpacked = decompress(&mut compressed).and_then(|tar| {
         let mut tar = Hashed::new(tar);
         io::copy(&mut tar, &mut output).and_then(|_| output.flush()).map(|()| tar.digest())

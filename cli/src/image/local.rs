@@ -3,18 +3,19 @@
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Seek, Write};
-use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use nix::fcntl::OFlag;
 use nova_images::flatten::clean;
 use nova_images::store::{ImageStore, normalize};
 use nova_proto::ids::ImageDigest;
+use oci_client::Reference;
 use oci_spec::image::{ANNOTATION_REF_NAME, Descriptor};
 use serde::Deserialize;
 
 use super::import::{Blob, Document, Manifest, Source, decompress, import, read_document, sha256};
+use crate::shares::SharedPaths;
 
 const TRANSPORTS: [&str; 3] = ["oci", "oci-archive", "docker-archive"];
 const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];
@@ -22,6 +23,7 @@ const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];
 const ANNOTATION_IMAGE_NAME: &str = "io.containerd.image.name";
 /// Bounds the memory for an archive's index. An image has a few members per layer.
 const MAX_ARCHIVE_HEADERS: usize = 100_000;
+const DAMAGED: &str = "it is truncated or not a tar archive; save or copy it again";
 
 /// A directory or archive, and an image in it.
 pub(super) struct LocalImage {
@@ -33,18 +35,18 @@ pub(super) struct LocalImage {
 impl LocalImage {
     /// Returns `None` if `reference` is not local. That never depends on the files that exist: a workload could
     /// otherwise replace `redis:7` by creating a file of that name in a shared working directory.
-    pub(super) fn parse(reference: &str) -> Option<Self> {
+    pub(super) fn parse(reference: &str, shared: &SharedPaths) -> io::Result<Option<Self>> {
         let explicit =
             TRANSPORTS.iter().find_map(|name| Some((*name, reference.strip_prefix(name)?.strip_prefix(':')?)));
         let is_path = reference.starts_with(['/', '.']) || ARCHIVE_SUFFIXES.iter().any(|it| reference.ends_with(it));
-        let rest = explicit.map(|(_, rest)| rest).or(is_path.then_some(reference))?;
+        let Some(rest) = explicit.map(|(_, rest)| rest).or(is_path.then_some(reference)) else { return Ok(None) };
         let (path, tag) = match rest.split_once(':') {
             Some((path, tag)) if !Path::new(rest).exists() => (path, Some(tag.to_owned())),
             _ => (rest, None),
         };
-        let path = fs::canonicalize(path).or_else(|_| std::path::absolute(path)).unwrap_or_else(|_| path.into());
+        let path = shared.resolve(Path::new(path))?;
         let implied = if path.is_dir() { "oci" } else { "docker-archive" };
-        Some(Self { transport: explicit.map_or(implied, |(name, _)| name), path, tag })
+        Ok(Some(Self { transport: explicit.map_or(implied, |(name, _)| name), path, tag }))
     }
 
     /// Returns the name in the store.
@@ -59,24 +61,28 @@ impl LocalImage {
         Some(format!("{}:{}:{}:{}.{}", file.dev(), file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
     }
 
-    /// Imports the image if necessary, and returns its ID.
-    pub(super) fn import(&self, store: &ImageStore) -> anyhow::Result<ImageDigest> {
-        let finish = |source: &dyn Source, manifest: Manifest| {
-            import(store, source, &manifest, &self.name()).map(|()| manifest.id)
+    /// Imports the image if necessary, and returns its ID and the tags that `docker save` has recorded for it.
+    pub(super) fn import(
+        &self,
+        store: &ImageStore,
+        shared: &SharedPaths,
+    ) -> anyhow::Result<(ImageDigest, Vec<String>)> {
+        let finish = |source: &dyn Source, manifest: Manifest, tags| {
+            import(store, source, &manifest, &self.name()).map(|()| (manifest.id, tags))
         };
         if self.path.is_dir() {
-            let layout = Layout(&self.path);
+            let layout = Layout(&self.path, shared);
             let index = layout.file("index.json").context("not an OCI layout")?;
-            return finish(&layout, self.select_from_index(index, &layout)?);
+            return finish(&layout, self.select_from_index(index, &layout)?, Vec::new());
         }
-        let archive = Archive::open(&self.path, store)?;
+        let archive = Archive::open(open_regular(&self.path, shared)?, store)?;
         // Since version 25, Docker writes both. Its index may list platforms that the archive lacks.
-        let manifest = match (archive.member("manifest.json"), archive.member("index.json")) {
+        let (manifest, tags) = match (archive.member("manifest.json"), archive.member("index.json")) {
             (Ok(manifest), _) => self.select_from_docker(manifest, &archive)?,
-            (_, Ok(index)) => self.select_from_index(index, &archive)?,
+            (_, Ok(index)) => (self.select_from_index(index, &archive)?, Vec::new()),
             _ => bail!("the archive has no manifest; create it with `docker save`, not `docker export`"),
         };
-        finish(&archive, manifest)
+        finish(&archive, manifest, tags)
     }
 
     fn select_from_index(&self, index: impl Read, source: &dyn Source) -> anyhow::Result<Manifest> {
@@ -89,7 +95,7 @@ impl LocalImage {
         index.resolve(source)
     }
 
-    fn select_from_docker(&self, manifest: impl Read, archive: &Archive) -> anyhow::Result<Manifest> {
+    fn select_from_docker(&self, manifest: impl Read, archive: &Archive) -> anyhow::Result<(Manifest, Vec<String>)> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Entry {
@@ -107,7 +113,10 @@ impl LocalImage {
         let named = ImageDigest::new(format!("sha256:{}", stem.display()));
         ensure!(named.is_err() || named.as_ref() == Ok(&id), "the configuration does not match its digest");
         let layers = entry.layers.into_iter().flatten().map(|path| blob(path, None)).collect::<Result<_, _>>()?;
-        Ok(Manifest { config: blob(entry.config, Some(id.clone()))?, id, layers })
+        // A name with a digest, or an ID, must always refer to those contents.
+        let mut tags: Vec<String> = entry.repo_tags.iter().flatten().map(|tag| normalize(tag)).collect();
+        tags.retain(|tag| !tag.starts_with("sha256:") && tag.parse().is_ok_and(|it: Reference| it.digest().is_none()));
+        Ok((Manifest { config: blob(entry.config, Some(id.clone()))?, id, layers }, tags))
     }
 
     /// Keeps the entries with the requested tag. Without one, all must have the same tags, or else `latest` is used.
@@ -125,11 +134,11 @@ impl LocalImage {
 }
 
 /// An OCI image layout.
-struct Layout<'a>(&'a Path);
+struct Layout<'a>(&'a Path, &'a SharedPaths);
 
 impl Layout<'_> {
     fn file(&self, name: &str) -> anyhow::Result<File> {
-        open_regular(&self.0.join(name))
+        open_regular(&self.0.join(name), self.1)
     }
 }
 
@@ -147,26 +156,29 @@ struct Archive {
 }
 
 impl Archive {
-    fn open(path: &Path, store: &ImageStore) -> anyhow::Result<Self> {
-        let mut file = open_regular(path)?;
+    fn open(mut file: File, store: &ImageStore) -> anyhow::Result<Self> {
         let mut magic = [0; 5];
         if file.read_exact_at(&mut magic, 257).is_err() || magic != *b"ustar" {
             let plain = tempfile::tempfile_in(store.stage()?.path())?;
             let mut output = BufWriter::with_capacity(1 << 16, &plain);
-            io::copy(&mut decompress(&file)?, &mut output).and_then(|_| output.flush())?;
+            io::copy(&mut decompress(&file)?, &mut output).and_then(|_| output.flush()).context(DAMAGED)?;
             drop(output);
             file = plain;
         }
-        let members = Self::index(&file).ok().context("not a valid tar archive")?;
+        let members = Self::index(&file).ok().filter(|members| !members.is_empty()).context(DAMAGED)?;
         Ok(Self { file, members })
     }
 
     fn index(mut file: &File) -> io::Result<HashMap<PathBuf, (u64, u64)>> {
         file.rewind()?;
-        let (mut members, mut links) = (HashMap::new(), Vec::new());
+        let (mut members, mut links, length) = (HashMap::new(), Vec::new(), file.metadata()?.len());
         // The names in these archives fit the basic header. Raw mode skips extended headers, whatever their size.
         for entry in tar::Archive::new(file).entries_with_seek()?.raw(true).take(MAX_ARCHIVE_HEADERS) {
             let entry = entry?;
+            // A header or the end marker follows each member, but `tar` accepts the end of the file instead.
+            if entry.raw_file_position().saturating_add(entry.size()).div_ceil(512) >= length / 512 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
             let (path, kind) = (clean(&entry.path()?), entry.header().entry_type());
             match entry.link_name()? {
                 // Docker stores a repeated layer as a link.
@@ -213,8 +225,8 @@ impl Read for Member<'_> {
 }
 
 /// Refuses devices and FIFOs, which could block or never end.
-fn open_regular(path: &Path) -> anyhow::Result<File> {
+fn open_regular(path: &Path, shared: &SharedPaths) -> anyhow::Result<File> {
     let context = || format!("failed to open {}", path.display());
     ensure!(fs::metadata(path).with_context(context)?.is_file(), "{} is not a regular file", path.display());
-    File::options().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(path).with_context(context)
+    shared.open(path).with_context(context)
 }

@@ -14,20 +14,31 @@ use nova_images::store::{Image, ImageStore, NamedImage, normalize};
 use nova_proto::ids::ImageDigest;
 use serde::Serialize;
 
+pub(crate) use self::import::parse_platform;
 use self::local::LocalImage;
 use crate::home::Home;
 use crate::output;
+use crate::shares::SharedPaths;
 use crate::workload::Workload;
 
 /// Hex digits of an ID in listings, and the shortest prefix that selects an image.
 const SHORT_ID_LEN: usize = 12;
 /// What remains of a line after the other columns.
 const MAX_NAME_WIDTH: usize = 46;
+/// Bounds the text from an image or a registry in an error message.
+const MAX_ERROR_LEN: usize = 600;
 
 #[derive(clap::Args)]
 pub(crate) struct PullArgs {
     /// [REGISTRY/]NAME[:TAG][@DIGEST], oci:DIR[:TAG], or a `docker save` archive
-    image: String,
+    #[arg(required_unless_present = "input")]
+    image: Option<String>,
+    /// A `docker save` archive, whatever its file name
+    #[arg(short, long, value_name = "FILE", conflicts_with = "image")]
+    input: Option<String>,
+    /// Only this host's platform is accepted
+    #[arg(long = "platform", value_name = "PLATFORM", value_parser = parse_platform)]
+    _platform: Option<String>,
 }
 
 #[derive(clap::Args)]
@@ -66,9 +77,19 @@ struct Listing {
     pulled_at: u64,
 }
 
-/// Prints the ID of the image.
+/// Prints the ID of the image. No other command applies an archive's tags, with which it can replace any image.
 pub(crate) fn pull(home: &Home, args: &PullArgs) -> anyhow::Result<()> {
-    output::print(&format!("{}\n", ensure(home, &args.image, PullPolicy::Always)?.id))
+    let input = args.input.as_ref().map(|file| format!("docker-archive:{file}"));
+    let (store, reference) = (home.images(), input.or(args.image.clone()).unwrap_or_default());
+    let fetched = fetch(&store, &SharedPaths::load(home)?, &reference, PullPolicy::Always);
+    let (image, tags) = fetched.map_err(|it| explain(home, &reference, &it))?;
+    for tag in tags {
+        let (named, mut previous) = (NamedImage { id: image.id.clone(), stamp: None }, None);
+        store.edit_names(|names| previous = names.insert(tag.clone(), named).filter(|it| it.id != image.id))?;
+        let replaced = previous.map(|previous| format!(", which was {}", short_id(&previous.id)));
+        output::note(&format!("Tagged {}{}", output::escape(&tag), replaced.unwrap_or_default()));
+    }
+    output::print(&format!("{}\n", image.id))
 }
 
 pub(crate) fn list(home: &Home, args: &ImagesArgs) -> anyhow::Result<()> {
@@ -89,7 +110,7 @@ pub(crate) fn list(home: &Home, args: &ImagesArgs) -> anyhow::Result<()> {
 /// Removes names, and each image that loses its last name or is selected by ID.
 pub(crate) fn remove(home: &Home, args: &RmiArgs) -> anyhow::Result<()> {
     let (store, _lock) = (home.images(), home.lock()?);
-    let workloads = Workload::all(home)?;
+    let workloads = Workload::with_storage(home)?;
     let user = |id: &ImageDigest| workloads.iter().find(|it| it.guest.image.as_deref() == Some(id.as_str()));
     let delete = |id: &ImageDigest| {
         let removed = store.remove(id, |dir| crate::node::remove_tree(dir).map_err(io::Error::other));
@@ -97,7 +118,8 @@ pub(crate) fn remove(home: &Home, args: &RmiArgs) -> anyhow::Result<()> {
         output::print(&format!("Deleted {}\n", short_id(id)))
     };
     for reference in &args.images {
-        let name = LocalImage::parse(reference).map_or_else(|| normalize(reference), |local| local.name());
+        let name = LocalImage::parse(reference, &SharedPaths::default())?;
+        let name = name.map_or_else(|| normalize(reference), |local| local.name());
         let mut names = store.names()?;
         let id = match names.remove(&name) {
             Some(removed) if names.values().any(|other| other.id == removed.id) => {
@@ -122,45 +144,51 @@ pub(crate) fn remove(home: &Home, args: &RmiArgs) -> anyhow::Result<()> {
 /// Returns the image from the store, pulling or importing it if necessary. Local sources are always checked for
 /// changes.
 pub(crate) fn ensure(home: &Home, reference: &str, policy: PullPolicy) -> anyhow::Result<Image> {
-    fetch(&home.images(), reference, policy).map_err(|error| {
-        let is_full =
-            |cause: &io::Error| matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-        if error.chain().filter_map(|cause| cause.downcast_ref()).any(is_full) {
-            let dir = home.dir().display();
-            return anyhow::anyhow!("failed to pull {reference}: no space left in {dir}; free some with `nova rmi`");
-        }
-        error.context(format!("failed to pull {reference}"))
-    })
+    let fetched = fetch(&home.images(), &SharedPaths::load(home)?, reference, policy);
+    fetched.map(|(image, _)| image).map_err(|error| explain(home, reference, &error))
 }
 
-fn fetch(store: &ImageStore, reference: &str, policy: PullPolicy) -> anyhow::Result<Image> {
+/// Describes a failed pull. All of the cause is escaped, because any part may quote the image or the registry.
+fn explain(home: &Home, reference: &str, error: &anyhow::Error) -> anyhow::Error {
+    let is_full = |cause: &io::Error| matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+    let cause = match error.chain().filter_map(|cause| cause.downcast_ref()).any(is_full) {
+        true => format!("no space left in {}; free some with `nova rmi`", home.dir().display()),
+        false => output::truncate(&output::escape(&format!("{error:#}")), MAX_ERROR_LEN),
+    };
+    anyhow::anyhow!("failed to pull {reference}: {cause}")
+}
+
+/// Returns the image, and its tags if it had to read an archive.
+fn fetch(
+    store: &ImageStore,
+    shared: &SharedPaths,
+    reference: &str,
+    policy: PullPolicy,
+) -> anyhow::Result<(Image, Vec<String>)> {
     if let Some(image) = find_by_id(store, reference)? {
-        return Ok(image);
+        return Ok((image, Vec::new()));
     }
-    let local = LocalImage::parse(reference);
+    let local = LocalImage::parse(reference, shared)?;
     let name = local.as_ref().map_or_else(|| normalize(reference), LocalImage::name);
     let stamp = local.as_ref().and_then(LocalImage::stamp);
     let known = store.names()?.remove(&name);
-    let is_current = |known: &&NamedImage| match local {
-        Some(_) => stamp.is_some() && known.stamp == stamp,
-        None => policy != PullPolicy::Always,
-    };
-    if let Some(known) = known.as_ref().filter(is_current)
+    let is_current = |known: &&NamedImage| local.is_none() || (stamp.is_some() && known.stamp == stamp);
+    if let Some(known) = known.as_ref().filter(is_current).filter(|_| policy != PullPolicy::Always)
         && let Some(image) = store.find(known.id.as_str())?
     {
-        return Ok(image);
+        return Ok((image, Vec::new()));
     }
-    let id = match local {
-        Some(local) => local.import(store)?,
+    let (id, tags) = match local {
+        Some(local) => local.import(store, shared)?,
         None if reference.starts_with("sha256:") => bail!("no image has this ID: see `nova images`"),
         None if policy == PullPolicy::Never => bail!("it is not in the cache, and the pull policy is `never`"),
-        None => registry::pull(store, &name)?,
+        None => (registry::pull(store, &name)?, Vec::new()),
     };
     let named = NamedImage { id, stamp };
     if known.as_ref() != Some(&named) {
         store.edit_names(|names| _ = names.insert(name, named.clone()))?;
     }
-    store.find(named.id.as_str())?.context("it was removed meanwhile; try again")
+    Ok((store.find(named.id.as_str())?.context("it was removed meanwhile; try again")?, tags))
 }
 
 /// Returns the image whose ID starts with `reference`.

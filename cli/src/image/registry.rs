@@ -1,12 +1,16 @@
 //! Pulls from a registry, with Docker's credentials.
 
+use std::future::poll_fn;
 use std::io::{self, Cursor, Read};
 use std::net::Ipv4Addr;
+use std::pin::pin;
+use std::task::Poll;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use docker_credential::{CredentialRetrievalError, DockerCredential};
 use futures_util::StreamExt;
+use nix::sys::resource::{UsageWho, getrusage};
 use nova_images::store::ImageStore;
 use nova_proto::ids::ImageDigest;
 use oci_client::client::{ClientConfig, ClientProtocol, SizedStream};
@@ -30,8 +34,9 @@ const MANIFEST_TYPES: [&str; 4] = [
 const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
 /// The user name with which Azure Container Registry accepts an identity token as a password.
 const IDENTITY_TOKEN_USER: &str = "00000000-0000-0000-0000-000000000000";
-/// Bounds the text from a registry in an error message.
-const MAX_MESSAGE_LEN: usize = 300;
+/// Bounds the memory for manifests, tokens and error responses, which `oci-client` reads whole. It leaves room for the
+/// largest zstd windows of concurrent layers.
+const MAX_MEMORY_GROWTH_MIB: u64 = 512;
 
 /// Resolves `name` in its registry, downloads the image if necessary, and returns its ID.
 pub(super) fn pull(store: &ImageStore, name: &str) -> anyhow::Result<ImageDigest> {
@@ -51,13 +56,15 @@ struct Registry {
     reference: Reference,
     auth: RegistryAuth,
     runtime: Runtime,
+    max_memory_mib: u64,
 }
 
 impl Registry {
     fn connect(reference: Reference) -> anyhow::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let auth = credentials(reference.registry());
-        let mut registry = Self { client: client(ClientProtocol::Https)?, reference, auth, runtime };
+        let max_memory_mib = peak_memory_mib() + MAX_MEMORY_GROWTH_MIB;
+        let mut registry = Self { client: client(ClientProtocol::Https)?, reference, auth, runtime, max_memory_mib };
         let mut result = registry.authenticate();
         // Like Docker, try plain HTTP if a loopback registry does not speak TLS.
         if let Err(OciDistributionError::RequestError(error)) = &result
@@ -72,12 +79,25 @@ impl Registry {
     }
 
     fn authenticate(&self) -> Result<(), OciDistributionError> {
-        self.runtime.block_on(self.client.auth(&self.reference, &self.auth, RegistryOperation::Pull)).map(drop)
+        self.request(self.client.auth(&self.reference, &self.auth, RegistryOperation::Pull)).map(drop)
     }
 
     fn manifest(&self, reference: &Reference) -> anyhow::Result<Vec<u8>> {
-        let pulled = self.runtime.block_on(self.client.pull_manifest_raw(reference, &self.auth, &MANIFEST_TYPES));
+        let pulled = self.request(self.client.pull_manifest_raw(reference, &self.auth, &MANIFEST_TYPES));
         read_document(&*pulled.map_err(|error| self.explain(error))?.0)
+    }
+
+    /// Waits for a response, unless it takes too much memory.
+    fn request<T>(
+        &self,
+        request: impl Future<Output = oci_client::errors::Result<T>>,
+    ) -> oci_client::errors::Result<T> {
+        let mut request = pin!(request);
+        let too_large = || OciDistributionError::GenericError(Some("the registry's response is too large".to_owned()));
+        self.runtime.block_on(poll_fn(|cx| match peak_memory_mib() > self.max_memory_mib {
+            true => Poll::Ready(Err(too_large())),
+            false => request.as_mut().poll(cx),
+        }))
     }
 
     fn explain(&self, error: OciDistributionError) -> anyhow::Error {
@@ -103,7 +123,7 @@ impl Registry {
                 let remedy = if is_tls { "set SSL_CERT_FILE to its CA" } else { "check the network and HTTPS_PROXY" };
                 anyhow!("failed to reach {host}: {cause}; {remedy}")
             }
-            error => anyhow!("{}", output::truncate(&output::escape(&error.to_string()), MAX_MESSAGE_LEN)),
+            error => anyhow!("{error}"),
         }
     }
 }
@@ -112,7 +132,7 @@ impl Source for Registry {
     fn open(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>> {
         // Passing only the digest ignores a descriptor's `urls`, with which a manifest could reach any host.
         let digest = blob.digest.as_ref().context("blob without a digest")?.as_str();
-        let response = self.runtime.block_on(self.client.pull_blob_stream(&self.reference, digest));
+        let response = self.request(self.client.pull_blob_stream(&self.reference, digest));
         let body = response.map_err(|error| self.explain(error))?;
         Ok(Box::new(Download { runtime: &self.runtime, body, chunk: Cursor::default() }))
     }
@@ -163,6 +183,10 @@ fn client(protocol: ClientProtocol) -> anyhow::Result<Client> {
         ..ClientConfig::default()
     };
     Client::try_from(config).context("failed to create an HTTP client; check HTTPS_PROXY and SSL_CERT_FILE")
+}
+
+fn peak_memory_mib() -> u64 {
+    getrusage(UsageWho::RUSAGE_SELF).map_or(0, |usage| usage.max_rss().unsigned_abs() / 1024)
 }
 
 fn is_loopback(registry: &str) -> bool {

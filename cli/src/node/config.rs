@@ -150,6 +150,9 @@ pub(crate) fn agent_command(home: &Home) -> anyhow::Result<Command> {
     }
     command.arg("--state-dir").arg(home.dir()).arg("--hide").arg(home.dir());
     command.arg("--guest-bin-dir").arg(host::install_dir()?).arg("--crun").arg(host::require("crun")?);
+    for path in host::protected_paths()? {
+        command.arg("--protect").arg(path);
+    }
     if let Some(virtiofsd) = host::find("virtiofsd") {
         command.arg("--virtiofsd").arg(virtiofsd);
     }
@@ -184,12 +187,16 @@ pub(super) fn hosts(workloads: &[Workload]) -> String {
 
 /// Renders the placements file, as JSON.
 pub(super) fn placements(workloads: &[Workload]) -> anyhow::Result<String> {
-    let mut pods = serde_json::to_value(workloads.iter().map(pod).collect::<Vec<_>>())?;
+    let placed = workloads.iter().filter(|workload| workload.damage.is_none() || workload.last_placement.is_some());
+    let mut pods = serde_json::to_value(placed.map(pod).collect::<Vec<_>>())?;
     remove_defaults(&mut pods);
     Ok(serde_json::to_string_pretty(&json!({"trust_domain": TRUST_DOMAIN, "endpoints": pods}))? + "\n")
 }
 
 pub(crate) fn pod(workload: &Workload) -> PodSpec {
+    if let Some(pod) = &workload.last_placement {
+        return pod.clone();
+    }
     let port = |name, port: u16, mode: &str, protocol: &str| PortSpec {
         name,
         port: port.into(),

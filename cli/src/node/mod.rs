@@ -40,12 +40,13 @@ pub(crate) use self::config::{
 };
 pub(crate) use self::publish::{apply, compile, remove_secrets, store_secrets};
 use crate::home::{self, Home, StateLock};
-use crate::{host, output};
+use crate::{disk, host, output};
 
 /// Covers building the initramfs and probing KVM.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// The only variables that the daemons inherit. The rest of the environment may hold secrets.
-const INHERITED_VARIABLES: [&str; 5] = ["NOVA_KERNEL", "RUST_LOG", "SSL_CERT_FILE", "SSL_CERT_DIR", "TMPDIR"];
+const INHERITED_VARIABLES: [&str; 6] =
+    ["NOVA_KERNEL", "NOVA_PATH", "RUST_LOG", "SSL_CERT_FILE", "SSL_CERT_DIR", "TMPDIR"];
 
 /// Starts the node unless it is running, and returns its status once it can run workloads.
 pub(crate) fn ensure_running(home: &Home) -> anyhow::Result<NodeStatus> {
@@ -76,6 +77,7 @@ pub(crate) fn ensure_running(home: &Home) -> anyhow::Result<NodeStatus> {
 }
 
 fn spawn_daemon(home: &Home) -> anyhow::Result<Child> {
+    disk::adjust_reserve(home);
     let log = File::options().create(true).append(true).open(home.join("node/node.log"))?;
     let inherited = INHERITED_VARIABLES.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
     let mut command = Command::new(std::env::current_exe()?);
@@ -90,6 +92,11 @@ fn log_tail(home: &Home, offset: u64) -> String {
     let text = String::from_utf8_lossy(log.get(usize::try_from(offset).unwrap_or(0)..).unwrap_or_default());
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(5)..].iter().map(|line| format!("  {}\n", output::escape(line))).collect()
+}
+
+/// Returns whether the node was stopped on purpose, or has never run. A crash leaves the PID file behind.
+pub(crate) fn is_stopped(home: &Home) -> bool {
+    !home.join("node/node.pid").exists()
 }
 
 /// Returns the PID of `nova node run`, which holds a lock on its PID file.

@@ -47,7 +47,7 @@ pub(crate) fn compile(workloads: &[Workload]) -> anyhow::Result<Compiled> {
         SourceText { file: "rules.yaml", text: &rules },
         SourceText { file: "placements.yaml", text: &placements },
         &CompileOptions { node: NODE_ID.to_owned(), lab: false },
-        &|_| Err(std::io::Error::other("local rules refer to no files").into()),
+        &|_| Err(std::io::Error::other("local rules refer to no files")),
     );
     // The locations are in generated files, so they would not help.
     let data = data.map_err(|report| {
@@ -96,7 +96,7 @@ pub(crate) fn remove_secrets(home: &Home, workload: &Workload) -> anyhow::Result
         return client::remove_tree(&dir);
     }
     let svid = pki::svid_files(&workload.name).map(|name| dir.join("svids").join(name));
-    let credentials = workload.secrets.iter().map(|secret| dir.join("credentials").join(&secret.credential));
+    let credentials = config::pod(workload).credentials.into_iter().map(|name| dir.join("credentials").join(name));
     credentials.chain(svid).try_for_each(|path| client::remove_tree(&path))
 }
 

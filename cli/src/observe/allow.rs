@@ -1,8 +1,6 @@
 //! `nova allow`.
 
-use std::io::{IsTerminal, stdin};
-
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use nova_engine::explain::ForecastVerdict;
 use nova_engine::input::Input;
 
@@ -13,7 +11,7 @@ use super::why::{self, current_forecast, owner};
 use crate::grant::{Destination, Grant, Scheme};
 use crate::home::Home;
 use crate::node;
-use crate::output::{self, escape};
+use crate::output::{self, escape, say};
 use crate::rules;
 use crate::workload::Workload;
 
@@ -60,7 +58,7 @@ pub(crate) fn allow(home: &Home, args: &AllowArgs) -> anyhow::Result<()> {
     describe(&proposal, &id)?;
     output::print(&format!("It becomes:\n{yaml}"))?;
     if !args.yes {
-        confirm()?;
+        output::confirm("Allow?")?;
     }
     save(home, &event, &proposal.grant)?;
     let forecast = current_forecast(home, &event, &input)?;
@@ -96,25 +94,10 @@ fn describe(Proposal { grant, warnings }: &Proposal, id: &str) -> anyhow::Result
     warnings.iter().try_for_each(|warning| say(&format!("Warning: {warning}.")))
 }
 
-fn confirm() -> anyhow::Result<()> {
-    ensure!(stdin().is_terminal(), "nothing was changed, since there is no terminal to ask on: pass --yes to confirm");
-    output::print("Allow? [y/N] ")?;
-    let mut answer = String::new();
-    stdin().read_line(&mut answer)?;
-    if !matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
-        bail!("nothing was changed");
-    }
-    Ok(())
-}
-
 /// Adds the grant to the record, which may have changed during the prompt, and waits until it is in force.
 fn save(home: &Home, event: &Event, grant: &Grant) -> anyhow::Result<()> {
     let lock = home.lock()?;
     let workload = owner(home, event)?.context("the workload has just been removed")?;
     rules::with_grant(&workload, grant, &Workload::list(home)?)?.0.save(home, &lock)?;
     node::apply(home, &lock)
-}
-
-fn say(text: &str) -> anyhow::Result<()> {
-    output::print(&(output::wrap(text) + "\n"))
 }

@@ -16,9 +16,11 @@ const PLAIN_REASONS: [&str; 6] = ["rule", "connect", "listed", "recorded", "no_g
 /// Reasons that say only that one side went away.
 const HANGUP_REASONS: [&str; 4] = ["aborted", "done", "draining", "reset"];
 /// Failures of the destination or of the guest's trust in it, which affect any call to it.
-const DESTINATION_FAILURES: [&str; 8] = [
+const DESTINATION_FAILURES: [&str; 10] = [
     "address_forbidden",
     "client_rejected_ca",
+    "guest_refused",
+    "guest_unreachable",
     "intercept_needs_restart",
     "resolve_failed",
     "upstream_identity",
@@ -29,6 +31,19 @@ const DESTINATION_FAILURES: [&str; 8] = [
 
 #[derive(Debug, Clone)]
 pub(super) struct Event(pub(super) Value);
+
+/// The result of a call for the app. The audit log's `deny` and `error` also cover connections that need no attention.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Allowed,
+    Denied,
+    /// The call failed before a response.
+    Failed,
+    /// The server ended a response by closing the connection, or by stalling.
+    Closed,
+    /// A connection ended without carrying a call.
+    Unused,
+}
 
 impl Event {
     /// Parses a line. Returns `None` unless it reports a decision that no other record reports.
@@ -86,10 +101,19 @@ impl Event {
         logs: &[Log],
         predicate: impl Fn(&Self) -> bool,
     ) -> anyhow::Result<Option<Self>> {
+        Self::newest(logs, ("dest_host", self.text("dest_host")), predicate)
+    }
+
+    /// Returns the newest event that has a field with this value and satisfies `predicate`.
+    pub(super) fn newest(
+        logs: &[Log],
+        (field, value): (&str, &str),
+        predicate: impl Fn(&Self) -> bool,
+    ) -> anyhow::Result<Option<Self>> {
         let mut found = Vec::new();
         for log in logs {
             log.history(|line| {
-                let line = Some(line).filter(|line| raw_field(line, "dest_host") == Some(self.text("dest_host")));
+                let line = Some(line).filter(|line| raw_field(line, field) == Some(value));
                 let Some(event) = line.and_then(Self::parse).filter(&predicate) else {
                     return ControlFlow::Continue(());
                 };
@@ -117,13 +141,37 @@ impl Event {
         self.0["query"].is_string()
     }
 
-    /// Returns whether the call was denied, or failed after it was allowed.
+    pub(super) fn outcome(&self) -> Outcome {
+        // The supervisor answers a failed request with one of these itself.
+        let has_response = self.0["status"].as_u64().is_some_and(|status| !(502..=504).contains(&status))
+            && self.0["grpc_status"].is_null();
+        match (self.text("verdict"), self.reason()) {
+            ("deny", "idle_timeout" | "bad_hello") => Outcome::Unused,
+            // The guest's own services connect while it starts and stops.
+            ("deny", "endpoint_not_ready")
+                if self.text("kind") == "connection" && self.text("direction") == "egress" =>
+            {
+                Outcome::Unused
+            }
+            ("error", "upstream_closed" | "upstream_timeout") if has_response => Outcome::Closed,
+            ("error", _) | ("deny", "handshake_timeout") => Outcome::Failed,
+            ("deny", _) => Outcome::Denied,
+            _ => Outcome::Allowed,
+        }
+    }
+
+    /// Returns whether the app attempted a call that was denied, or that failed before a response.
     pub(super) fn is_failure(&self) -> bool {
-        matches!(self.text("verdict"), "deny" | "error")
+        matches!(self.outcome(), Outcome::Denied | Outcome::Failed)
+    }
+
+    /// Returns the method that the request asks the server to execute instead of its own.
+    pub(super) fn method_override(&self) -> Option<&str> {
+        self.0["input"]["method_override"].as_str().filter(|method| *method != self.text("method"))
     }
 
     pub(super) fn is_destination_failure(&self) -> bool {
-        DESTINATION_FAILURES.contains(&self.reason())
+        self.is_failure() && DESTINATION_FAILURES.contains(&self.reason())
     }
 
     /// Returns the number of calls that the record stands for.
@@ -150,7 +198,10 @@ impl Event {
         let count = (self.count() > 1).then(|| format!(" x{}", self.count()));
         let reason = (!PLAIN_REASONS.contains(&self.reason())).then(|| format!(" ({})", escape(self.reason())));
         let [before, name, after] = self.call_parts();
-        let (before, mut suffix) = (output::truncate(&before, 12), count.into_iter().chain(reason).collect::<String>());
+        let (before, mut suffix) = (
+            output::truncate(&before, "OPTIONS as DELETE ".len()),
+            count.into_iter().chain(reason).collect::<String>(),
+        );
         let after_len = after.len().min(":65535/...".len());
         let spare = width.saturating_sub(before.len() + name.len() + after_len);
         suffix = if suffix.len() > spare && spare < " (abc...".len() {
@@ -169,6 +220,7 @@ impl Event {
         let host = self.text("dest_host");
         let name = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
         let port = self.0["dest_port"].as_u64().map(|port| format!(":{port}")).unwrap_or_default();
+        let overridden = self.method_override().map(|method| format!(" as {method}")).unwrap_or_default();
         let parts = match (self.text("kind"), self.text("method"), self.text("path")) {
             ("summary" | "dropped", ..) => ["".into(), "calls over the log's limit".into(), "".into()],
             _ if !self.text("program").is_empty() => ["exec ".into(), self.text("program").into(), "".into()],
@@ -176,7 +228,7 @@ impl Event {
             (kind, ..) if self.is_syscall() => ["syscall ".into(), format!("supervisor {kind}"), "".into()],
             _ if self.text("direction") == "ingress" => {
                 let peer = self.text("peer").rsplit('/').next().filter(|peer| !peer.is_empty());
-                let request = format!(" {} {}", self.text("method"), self.text("path"));
+                let request = format!(" {}{overridden} {}", self.text("method"), self.text("path"));
                 ["from ".into(), peer.unwrap_or(self.text("src")).into(), request.trim_end().into()]
             }
             _ if self.is_lookup() => ["dns ".into(), self.text("query").into(), "".into()],
@@ -187,7 +239,7 @@ impl Event {
             (_, method, path) => {
                 let default = if self.0["intercepted"] == true { ":443" } else { ":80" };
                 let path = if path == "unparsed" { " (invalid path)" } else { path };
-                [format!("{method} "), name, format!("{}{path}", if port == default { "" } else { &port })]
+                [format!("{method}{overridden} "), name, format!("{}{path}", if port == default { "" } else { &port })]
             }
         };
         parts.map(|part| escape(&part))

@@ -13,7 +13,7 @@ use std::thread;
 use std::time::Duration;
 
 pub(crate) use self::allow::{AllowArgs, allow};
-use self::event::Event;
+use self::event::{Event, Outcome};
 use self::log::{Log, raw_field};
 pub(crate) use self::summary::print_summary;
 pub(crate) use self::why::{WhyArgs, why};
@@ -27,7 +27,7 @@ const NAME_WIDTH: usize = 14;
 pub(crate) struct ObserveArgs {
     /// Show only this workload
     name: Option<String>,
-    /// Show only calls that were denied or that failed
+    /// Show only calls that were denied, or that failed before a response
     #[arg(long)]
     denied: bool,
     /// Keep printing new decisions
@@ -82,13 +82,19 @@ impl ObserveArgs {
     fn select(&self, line: &str) -> Option<Event> {
         let is_selected = self.name.as_deref().is_none_or(|name| raw_field(line, "workload") == Some(name))
             && (!self.denied || matches!(raw_field(line, "verdict"), Some("deny" | "error")));
-        is_selected.then(|| Event::parse(line)).flatten()
+        is_selected.then(|| Event::parse(line)).flatten().filter(|event| !self.denied || event.is_failure())
     }
 }
 
 fn line(event: &Event) -> String {
     let time = escape(event.text("time").get("2026-01-31T".len().."2026-01-31T12:00:00".len()).unwrap_or_default());
-    let verdict = if event.text("verdict") == "recorded" { "record" } else { event.text("verdict") };
+    let verdict = match (event.outcome(), event.text("verdict")) {
+        (Outcome::Failed, _) => "error",
+        (Outcome::Closed, _) => "closed",
+        (Outcome::Unused, _) => "unused",
+        (_, "recorded") => "record",
+        (_, verdict) => verdict,
+    };
     let start = columns(&event.id(), &time, &escape(event.text("workload")), &escape(verdict));
     format!("{start}{}\n", event.brief(WIDTH.saturating_sub(start.len())))
 }

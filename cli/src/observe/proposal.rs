@@ -97,11 +97,12 @@ fn scheme(event: &Event, input: &Input, to: &Destination) -> Scheme {
 /// Limits `grant` to exactly the method and path of a request.
 fn copy_request(grant: &mut Grant, input: &Input) -> anyhow::Result<()> {
     let Some((method, path)) = input.method().zip(input.path()) else { return Ok(()) };
-    for method in [method].into_iter().chain(input.method_override()) {
-        let is_literal = method.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'-');
-        ensure!(is_literal, "the method cannot be written as an exact grant");
-        grant.methods.insert(method.to_owned());
+    let is_literal = method.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'-');
+    ensure!(is_literal, "the method cannot be written as an exact grant");
+    if let Some(other) = input.method_override().filter(|other| *other != method).map(escape) {
+        bail!("the request overrides its method with {other}; to grant both, use --only '{method},{other} /PATH'");
     }
+    grant.methods.insert(method.to_owned());
     let is_exact = path.starts_with('/') && PathPattern::parse(path) == Ok(PathPattern::Exact(path.to_owned()));
     ensure!(is_exact, "no rule can match exactly this path; choose a pattern yourself with --only 'METHOD /PATH'");
     grant.path = Some(path.to_owned());

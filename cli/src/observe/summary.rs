@@ -3,10 +3,12 @@
 use std::ops::ControlFlow;
 use std::time::{Duration, UNIX_EPOCH};
 
+use nova_engine::input::Input;
 use serde_json::json;
 
 use super::event::Event;
 use super::log::{self, Log, raw_field};
+use super::proposal::propose;
 use crate::home::Home;
 use crate::node;
 use crate::output::{self, WIDTH};
@@ -69,7 +71,15 @@ pub(super) fn summarize(logs: &[Log], workload: &Workload) -> anyhow::Result<Str
     if is_cut {
         text += &format!("These are the latest. See the others with `nova observe --denied {}`.\n", workload.name);
     }
-    Ok(text + "Explain one with `nova why ID`, or grant it with `nova allow ID`.")
+    let advice =
+        if groups.iter().any(|(_, event)| is_grantable(event)) { ", or grant it with `nova allow ID`" } else { "" };
+    Ok(format!("{text}Explain one with `nova why ID`{advice}."))
+}
+
+/// Judges by the record alone, since searching the logs would delay the end of the run.
+fn is_grantable(event: &Event) -> bool {
+    let has_proposal = |input: Input| propose(event, &input, &[], None).is_ok();
+    !event.is_syscall() && Input::from_audit_record(&event.0).ok().flatten().is_some_and(has_proposal)
 }
 
 /// Returns the workload's latest failed calls, and whether these are all of them.
@@ -85,7 +95,7 @@ fn failures(logs: &[Log], workload: &Workload) -> anyhow::Result<(Vec<Event>, bo
             if line.contains(&workload.pod_uid) && matches!(raw_field(line, "verdict"), Some("deny" | "error")) {
                 let is_own =
                     |event: &Event| event.text("pod_uid") == workload.pod_uid && event.text("direction") != "ingress";
-                events.extend(Event::parse(line).filter(is_own));
+                events.extend(Event::parse(line).filter(is_own).filter(Event::is_failure));
             }
             let is_over_limit = lines >= MAX_LINES || events.len() >= limit;
             is_complete &= !is_over_limit;

@@ -81,6 +81,29 @@ fn guest_strings_never_become_wildcards() {
 }
 
 #[test]
+fn method_override_is_shown_and_never_proposed() {
+    let mut record = denial(1, "a.test", "GET /a");
+    record["input"]["method_override"] = "DELETE".into();
+    assert!(line(&Event(record.clone())).ends_with("GET as DELETE a.test/a\n"));
+    assert!(proposed(&[record]).unwrap_err().to_string().contains("--only 'GET,DELETE /PATH'"));
+}
+
+#[test]
+fn summary_lists_only_failed_calls() {
+    let workload = Workload { pod_uid: "pod-1".into(), ..Workload::default() };
+    let summarize =
+        |fields: &Value| summary::summarize(&logs_of([with(denial(1, "a.test", "GET /"), fields)]), &workload).unwrap();
+    let closed = |status| json!({"verdict": "error", "reason": "upstream_closed", "status": status});
+    for fields in [json!({"reason": "idle_timeout"}), json!({"reason": "bad_hello"}), closed(200)] {
+        assert_eq!(summarize(&fields), "", "{fields}");
+    }
+    for fields in [closed(502), json!({"direction": null, "reason": "call_not_listed"})] {
+        assert!(summarize(&fields).ends_with("`nova why ID`."), "{fields}");
+    }
+    assert!(summarize(&json!({})).ends_with("`nova allow ID`."));
+}
+
+#[test]
 fn never_proposes_node_or_special_addresses() {
     let literals =
         ["169.254.169.254", "127.0.0.1", "10.77.0.2", "100.100.100.200", "198.18.0.1", "fe80::1", "localhost"];

@@ -6,15 +6,18 @@ use nova_engine::explain::{Forecast, ForecastVerdict, forecast};
 use nova_engine::input::Input;
 use serde_json::json;
 
-use super::event::Event;
+use super::event::{Event, Outcome};
 use super::log::{self, Log};
 use super::proposal::propose;
+use crate::grant::Destination;
 use crate::home::Home;
+use crate::lifecycle::State;
 use crate::output::{self, escape};
-use crate::rules;
 use crate::workload::Workload;
+use crate::{node, rules};
 
-/// Explanations by reason, or by reason and detail: `CODE SENTENCES`, where `{field}` is a field of the record.
+/// Explanations by reason, or by reason and detail: `CODE SENTENCES`, where `{field}` is a field of the record,
+/// and `{port}` names the port of an inbound call.
 const EXPLANATIONS: &str = include_str!("reasons.txt");
 
 #[derive(clap::Args)]
@@ -38,7 +41,7 @@ struct Outlook {
 pub(crate) fn why(home: &Home, args: &WhyArgs) -> anyhow::Result<()> {
     let logs = log::open_all(home)?;
     let event = Event::find(&logs, &args.id)?;
-    let (cause, outlook) = (explanation(&event), outlook(home, &logs, &event)?);
+    let (cause, outlook) = (explanation(&event, owner(home, &event)?.as_ref()), outlook(home, &logs, &event)?);
     if args.json {
         let now = outlook.forecast.map(|now| json!({"verdict": now.verdict, "reason": now.reason, "rule": now.rule}));
         return output::print_json(&json!({
@@ -46,13 +49,8 @@ pub(crate) fn why(home: &Home, args: &WhyArgs) -> anyhow::Result<()> {
             "flag": outlook.flag, "record": event.0,
         }));
     }
-    let outcome = match event.text("verdict") {
-        "deny" => "Denied",
-        "error" => "Failed",
-        _ => "Allowed",
-    };
     let time = escape(event.text("time").split('.').next().unwrap_or_default()).replace('T', " ");
-    let heading = format!("{outcome}: {}: {}", escape(event.text("workload")), event.call());
+    let heading = format!("{:?}: {}: {}", event.outcome(), escape(event.text("workload")), event.call());
     // A few details are sentences of advice for rule authors.
     let detail = Some(event.text("detail")).filter(|detail| !detail.contains(' ')).unwrap_or_default();
     let code = [event.reason(), detail].map(escape).join(" ");
@@ -85,6 +83,9 @@ pub(super) fn profile_advice(event: &Event) -> &'static str {
 }
 
 fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> {
+    if matches!(event.outcome(), Outcome::Closed | Outcome::Unused) {
+        return Ok(Outlook::default());
+    }
     if event.is_syscall() {
         let text = if event.is_failure() { profile_advice(event) } else { "" };
         return Ok(Outlook { text: text.to_owned(), ..Outlook::default() });
@@ -107,6 +108,12 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
         (now, attempt) = (current_forecast(home, contact, &input)?, contact);
     }
     let rule = if now.rule.is_empty() { "A rule".to_owned() } else { format!("Rule {}", now.rule) };
+    if (now.verdict == ForecastVerdict::Allow || now.reason == "connect")
+        && let Some((reason, cause)) = callee_failure(home, logs, event, &input)?
+    {
+        (now.verdict, now.reason) = (ForecastVerdict::Unknown, reason);
+        return Ok(Outlook { forecast: Some(now), text: format!("{rule} matches now, but {cause}."), flag: None });
+    }
     let (text, flag) = match now.verdict {
         ForecastVerdict::Allow if contact.is_none() => {
             (format!("{rule} now permits it. The destination has not been tried since."), None)
@@ -134,13 +141,46 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
     Ok(Outlook { forecast: Some(now), text, flag })
 }
 
+/// Returns the reason and the cause if the call is to a workload that cannot take it. The caller's record does not show
+/// this, because the callee's supervisor accepts the connection before it dials the app.
+fn callee_failure(home: &Home, logs: &[Log], event: &Event, input: &Input) -> anyhow::Result<Option<(String, String)>> {
+    let name = match input.host().map(Destination::from_host) {
+        _ if event.text("direction") == "ingress" => event.text("workload").to_owned(),
+        Some(Ok(Destination::Workload(name))) => name,
+        _ => return Ok(None),
+    };
+    let callee = Workload::find(home, &name)?;
+    let state = node::status(home).ok().map(|status| State::of(home, &status, &callee));
+    if !matches!(state, Some(State::Running { .. })) {
+        return Ok(Some(("endpoint_not_ready".to_owned(), format!("{name} is not running"))));
+    }
+    let last = Event::newest(logs, ("pod_uid", &callee.pod_uid), |other| {
+        let is_same_port = other.text("direction") == "ingress" && other.0["dest_port"] == event.0["dest_port"];
+        is_same_port && (other.text("verdict") == "allow" || other.is_destination_failure())
+    })?;
+    let cause = |last: &Event| format!("the latest call to {name} failed: see `nova why {}`", last.id());
+    Ok(last.filter(Event::is_failure).map(|last| (last.reason().to_owned(), cause(&last))))
+}
+
 /// Explains the recorded outcome in sentences.
-fn explanation(event: &Event) -> String {
+fn explanation(event: &Event, owner: Option<&Workload>) -> String {
+    // The record has a nominal number for a published port.
+    let published = owner.and_then(|owner| owner.named_published().find(|(name, _)| name == event.text("dest_host")));
+    let port = match published {
+        Some((_, port)) => format!("port {} (published on {})", port.target, port.listen),
+        None if event.text("dest_host").starts_with("published-") => "its published port".to_owned(),
+        None => format!("port {}", event.0["dest_port"]),
+    };
     let lookup = |code: &str| EXPLANATIONS.lines().find_map(|line| line.strip_prefix(code)?.strip_prefix(' '));
-    let template = lookup(&format!("{}/{}", event.reason(), event.text("detail"))).or_else(|| lookup(event.reason()));
-    let template = template.unwrap_or("See {reason} in docs/reference/reasons.md or docs/syscalls.md. {fault}");
+    let code = if event.outcome() == Outcome::Closed { "after_response" } else { event.reason() };
+    let template = lookup(&format!("{code}/{}", event.text("detail"))).or_else(|| lookup(code));
+    let template = template.unwrap_or("The supervisor reported {reason}. `nova doctor` checks the node. {fault}");
+    let field = |name: &str| if name == "port" { port.clone() } else { escape(event.text(name)) };
     // Text and field names alternate. Substituted values are never scanned again.
     let parts = template.split(['{', '}']).enumerate();
-    let parts = parts.map(|(index, part)| if index % 2 == 0 { part.to_owned() } else { escape(event.text(part)) });
-    parts.collect::<String>().trim_end().to_owned()
+    let parts = parts.map(|(index, part)| if index % 2 == 0 { part.to_owned() } else { field(part) });
+    let overridden = event.method_override().map(|method| {
+        format!(" A header or parameter asks the server to execute it as {}, so it needs both methods.", escape(method))
+    });
+    parts.collect::<String>().trim_end().to_owned() + &overridden.unwrap_or_default()
 }

@@ -4,7 +4,6 @@ mod store;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::io::{IsTerminal, Write as _, stderr, stdin};
 
 use anyhow::{Context, bail, ensure};
 use nova_profile::{Change, ChangeKind, Profile, compare};
@@ -61,6 +60,8 @@ struct Listing {
     programs: usize,
     /// Recorded permissions that have not been approved.
     pending: usize,
+    /// Existing workloads of the image that do not run under its profile.
+    unenforced: Vec<String>,
 }
 
 pub(crate) fn run(home: &Home, command: &ProfileCommand) -> anyhow::Result<()> {
@@ -76,7 +77,17 @@ pub(crate) fn run(home: &Home, command: &ProfileCommand) -> anyhow::Result<()> {
 /// Called before the record is saved, while the node is running.
 pub(crate) fn prepare(home: &Home, lock: &StateLock, workload: &mut Workload) -> anyhow::Result<()> {
     if !workload.guest.record_syscalls {
-        let Some(profile) = store::active(home, &image_of(workload)?)? else { return Ok(()) };
+        let image = image_of(workload)?;
+        let Some(profile) = store::active(home, &image)? else {
+            let Some(old) = store::predecessor(home, &image)? else { return Ok(()) };
+            bail!(
+                "{} has changed, and its syscall profile is for the previous image: run it with --record and approve \
+                 the recording, or run `nova profile rm {}` to go without a profile",
+                image_name(home, &image),
+                short_id(&old)
+            );
+        };
+        store::save_names(home, lock, &image)?;
         store::install(home, lock, &profile, workload)?;
     }
     workload.is_supervised = true;
@@ -126,11 +137,16 @@ fn approve(home: &Home, target: &str, yes: bool) -> anyhow::Result<()> {
     let incomplete = incomplete.map(|it| format!("the recording of {} lacks some syscalls: record again", it.workload));
     text += &section("Recorded, but never permitted", proposal.skipped.iter().cloned());
     text += &section("Warnings", incomplete.chain(proposal.warnings.iter().map(|warning| warning.replace('\n', " "))));
-    output::print(&(output::wrap(&text) + "\n"))?;
+    output::say(&text)?;
     if !changes.is_empty() {
-        ensure!(yes || confirm()?, "not approved");
+        if !yes {
+            output::confirm("Approve?")?;
+        }
         activate(home, active.as_ref(), proposal.profile)?;
-        output::print(&(output::wrap(&format!("Approved. Later runs of {name} are enforced.")) + "\n"))?;
+    }
+    end_recordings(home, &image)?;
+    if !changes.is_empty() {
+        output::say(&format!("Approved. New runs of {name} are enforced."))?;
     }
     selected.iter().filter(|it| !pods.contains(&it.pod_uid)).try_for_each(|it| node::remove_tree(&it.path))
 }
@@ -143,30 +159,47 @@ fn activate(home: &Home, previous: Option<&Profile>, mut profile: Profile) -> an
     // A running supervisor remembers the serials of removed profiles, and would take a lower one for a rollback.
     profile.serial = profile.serial.max(output::now_ms());
     store::save(home, &lock, &profile)?;
-    for workload in users(home, &profile.image)? {
-        if workload.guest.record_syscalls {
-            Workload { is_recording_approved: true, ..workload.clone() }.save(home, &lock)?;
-        } else if workload.is_supervised {
-            store::install(home, &lock, &profile, &workload)?;
-        }
+    store::save_names(home, &lock, &profile.image)?;
+    for workload in users(home, &profile.image)?.iter().filter(|workload| is_enforced(workload)) {
+        store::install(home, &lock, &profile, workload)?;
         output::note(&format!("To apply it to {0}, run `nova restart {0}`.", workload.name));
     }
     Ok(())
 }
 
-fn confirm() -> anyhow::Result<bool> {
-    ensure!(stdin().is_terminal(), "cannot ask without a terminal: pass --yes");
-    write!(stderr(), "Approve? [y/N] ")?;
-    let answer = stdin().lines().next().transpose()?.unwrap_or_default();
-    Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
+/// Makes the workloads that record `image` stop doing so when the user next starts them.
+fn end_recordings(home: &Home, image: &ImageDigest) -> anyhow::Result<()> {
+    let lock = home.lock()?;
+    for mut workload in users(home, image)?.into_iter().filter(|workload| !is_enforced(workload)) {
+        workload.is_recording_approved = workload.guest.record_syscalls;
+        workload.save(home, &lock)?;
+        output::note(&unenforced_warning(&workload));
+    }
+    Ok(())
+}
+
+fn is_enforced(workload: &Workload) -> bool {
+    workload.is_supervised && !workload.guest.record_syscalls
+}
+
+fn unenforced_warning(workload: &Workload) -> String {
+    let needs_approval = workload.guest.record_syscalls && !workload.is_recording_approved;
+    let approve = if needs_approval { "approve its recording and " } else { "" };
+    let automatic = if workload.guest.restart.is_some() { " Automatic restarts do not count." } else { "" };
+    format!("{0} is not enforced until you {approve}run `nova restart {0}`.{automatic}", workload.name)
 }
 
 fn list(home: &Home, json: bool) -> anyhow::Result<()> {
-    let (recordings, mut listings) = (Recording::all(home)?, Vec::new());
+    let (recordings, mut listings, mut warnings) = (Recording::all(home)?, Vec::new(), String::new());
     for image in store::images(home, &recordings)? {
         let (active, recorded) = (store::active(home, &image)?, of_image(&recordings, &image));
         let proposal = (!recorded.is_empty()).then(|| store::propose(&image, active.as_ref(), &recorded));
+        let unenforced: Vec<_> = users(home, &image)?.into_iter().filter(|user| !is_enforced(user)).collect();
+        warnings.extend(
+            unenforced.iter().filter(|_| active.is_some()).map(|user| output::wrap(&unenforced_warning(user)) + "\n"),
+        );
         listings.push(Listing {
+            unenforced: unenforced.into_iter().map(|user| user.name).collect(),
             name: image_name(home, &image),
             is_enforced: active.is_some(),
             programs: active.as_ref().map_or(0, |profile| profile.nova.programs.len()),
@@ -178,14 +211,15 @@ fn list(home: &Home, json: bool) -> anyhow::Result<()> {
         return output::print_json(&listings);
     }
     let rows = listings.into_iter().map(|listing| {
+        let state = if listing.unenforced.is_empty() { "enforced" } else { "new runs only" };
         let status = match (listing.is_enforced, listing.pending) {
             (false, _) => "recorded".to_owned(),
-            (true, 0) => "enforced".to_owned(),
-            (true, pending) => format!("enforced, {pending} to approve"),
+            (true, 0) => state.to_owned(),
+            (true, pending) => format!("{state}, {pending} to approve"),
         };
         [short_id(&listing.image).to_owned(), listing.name, status, listing.programs.to_string()]
     });
-    output::print(&output::table(["ID", "IMAGE", "STATUS", "PROGRAMS"], rows))
+    output::print(&(output::table(["ID", "IMAGE", "STATUS", "PROGRAMS"], rows) + &warnings))
 }
 
 fn show(home: &Home, target: &str, json: bool) -> anyhow::Result<()> {
@@ -196,7 +230,7 @@ fn show(home: &Home, target: &str, json: bool) -> anyhow::Result<()> {
         return output::print(&profile.to_json());
     }
     let text = format!("The profile of {} permits only:\n", image_name(home, &image));
-    output::print(&(output::wrap(&(text + &describe(&additions(None, &profile)))) + "\n"))
+    output::say(&(text + &describe(&additions(None, &profile))))
 }
 
 fn remove(home: &Home, target: &str, keeps_profile: bool) -> anyhow::Result<()> {
@@ -250,8 +284,8 @@ fn image_of(workload: &Workload) -> anyhow::Result<ImageDigest> {
 }
 
 fn image_name(home: &Home, image: &ImageDigest) -> String {
-    let name = home.images().names().unwrap_or_default().into_iter().find(|(_, named)| named.id == *image);
-    name.map_or_else(|| short_id(image).to_owned(), |(name, _)| name)
+    let name = store::names_of(home, image).ok().and_then(|mut names| names.next());
+    name.unwrap_or_else(|| short_id(image).to_owned())
 }
 
 fn additions(active: Option<&Profile>, next: &Profile) -> Vec<Change> {

@@ -4,9 +4,10 @@
 //! |---|---|
 //! | `node/recordings/<pod>.jsonl` | Written by the syscall supervisor, and kept until approved |
 //! | `profiles/<image ID>.json` | The approved profile of an image |
+//! | `profiles/names.json` | For each image name, the last ID that had a profile under it |
 //! | `node/syscall-inputs/profiles/<workload>.json` | A copy of it that is signed for one workload |
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -24,6 +25,7 @@ use crate::workload::Workload;
 
 /// Stands for the workload in the profile of an image.
 const ANY_WORKLOAD: &str = "any";
+const NAMES_FILE: &str = "profiles/names.json";
 const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The syscalls that one pod has made under `--record`.
@@ -102,6 +104,32 @@ pub(super) fn active(home: &Home, image: &ImageDigest) -> anyhow::Result<Option<
 
 pub(super) fn save(home: &Home, _lock: &StateLock, profile: &Profile) -> anyhow::Result<()> {
     write_signed(home, &profile_path(home, &profile.image), profile)
+}
+
+/// Remembers that the current names of `image` have a profile, for [`predecessor`].
+pub(super) fn save_names(home: &Home, _lock: &StateLock, image: &ImageDigest) -> anyhow::Result<()> {
+    let mut names = profiled_names(home)?;
+    names.extend(names_of(home, image)?.map(|name| (name, image.clone())));
+    write_private(&home.join(NAMES_FILE), &serde_json::to_vec_pretty(&names)?).map(drop)
+}
+
+/// Returns an image that still has a profile, and that one of the names of `image` used to refer to.
+pub(super) fn predecessor(home: &Home, image: &ImageDigest) -> anyhow::Result<Option<ImageDigest>> {
+    let mut names = profiled_names(home)?;
+    Ok(names_of(home, image)?.filter_map(|name| names.remove(&name)).find(|old| profile_path(home, old).exists()))
+}
+
+fn profiled_names(home: &Home) -> anyhow::Result<BTreeMap<String, ImageDigest>> {
+    let path = home.join(NAMES_FILE);
+    let read = || match fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeMap::new()),
+        text => anyhow::Ok(serde_json::from_slice(&text?)?),
+    };
+    read().with_context(|| format!("failed to read {}; repair or delete the file", path.display()))
+}
+
+pub(super) fn names_of(home: &Home, image: &ImageDigest) -> anyhow::Result<impl Iterator<Item = String>> {
+    Ok(home.images().names()?.into_iter().filter(move |(_, named)| named.id == *image).map(|(name, _)| name))
 }
 
 /// Gives the syscall supervisor a copy of `profile` for `workload`.

@@ -15,10 +15,11 @@ use anyhow::{Context, anyhow, bail, ensure};
 use serde_json::Value;
 
 pub(crate) use self::render::render;
-use crate::grant::{Destination, Grant};
+use crate::grant::{Destination, Grant, Scheme};
 use crate::home::Home;
 use crate::output;
 use crate::secret::Secret;
+use crate::shares::SharedPaths;
 use crate::workload::{ExposedPort, Workload};
 
 /// Each file lists grants in the syntax of `--allow`, one per line.
@@ -54,6 +55,9 @@ pub(crate) struct RuleArgs {
     ///
     /// The app sees only a placeholder in NAME. Append ',HOST' for more hosts, ',file=PATH' to read the value from a
     /// file, and ',header=NAME' or ',parameter=NAME' to choose where the placeholder is replaced.
+    ///
+    /// Without an --allow for HOST, this allows every HTTPS request to it. If --allow lists any external URL, HOST
+    /// needs a grant too.
     #[arg(long, value_name = "NAME@HOST")]
     pub(crate) secret: Vec<String>,
 }
@@ -74,7 +78,7 @@ pub(crate) type SecretValues = Vec<(String, zeroize::Zeroizing<Vec<u8>>)>;
 impl RuleArgs {
     /// Sets the grants, secrets and placeholder variables of a new workload, whose name and pod UID are set.
     pub(crate) fn apply_to(&self, home: &Home, workload: &mut Workload) -> anyhow::Result<SecretValues> {
-        let values = self.configure(workload)?;
+        let values = self.configure(workload, &SharedPaths::load(home)?)?;
         // The services of a Compose project are created one by one, and may refer to later ones.
         if workload.project.is_none() {
             let mut workloads = Workload::list(home)?;
@@ -88,19 +92,23 @@ impl RuleArgs {
         Ok(values)
     }
 
-    fn configure(&self, workload: &mut Workload) -> anyhow::Result<SecretValues> {
+    fn configure(&self, workload: &mut Workload, shared: &SharedPaths) -> anyhow::Result<SecretValues> {
         for text in &self.allow {
             let grant = text.parse().and_then(|grant| check_grant(&grant).map(|()| grant));
             workload.grants.push(grant.map_err(|error| anyhow!("invalid --allow {text:?}: {error:#}\n{EXAMPLES}"))?);
         }
+        // If a URL had a misspelled host, an implied grant would lift the restriction that it was meant to be.
+        let is_url =
+            |grant: &Grant| matches!((grant.scheme, &grant.to), (Scheme::Http | Scheme::Https, Destination::Host(_)));
+        let implies_grants = !workload.grants.iter().any(is_url);
         for name in &self.preset {
             workload.grants.extend(preset(name)?);
         }
         let mut values = SecretValues::new();
         for flag in &self.secret {
-            let (secret, value) = Secret::read(flag, &workload.pod_uid)?;
+            let (secret, value) = Secret::read(flag, &workload.pod_uid, shared)?;
             values.push((secret.credential.clone(), value));
-            add_secret(workload, secret)?;
+            add_secret(workload, secret, implies_grants)?;
         }
         check(workload).map(|()| values)
     }
@@ -153,7 +161,7 @@ fn preset(name: &str) -> anyhow::Result<Vec<Grant>> {
     text.lines().filter(|line| !line.starts_with('#')).map(str::parse).collect()
 }
 
-fn add_secret(workload: &mut Workload, secret: Secret) -> anyhow::Result<()> {
+fn add_secret(workload: &mut Workload, secret: Secret, implies_grants: bool) -> anyhow::Result<()> {
     let variable = &secret.variable;
     ensure!(
         workload.guest.env.insert(variable.clone(), secret.placeholder()).is_none(),
@@ -168,6 +176,12 @@ fn add_secret(workload: &mut Workload, secret: Secret) -> anyhow::Result<()> {
             );
         }
         if !plan::allows_https(&workload.grants, host) {
+            ensure!(
+                implies_grants,
+                "invalid --secret {variable}: no --allow covers https://{host}; check the spelling of both, or add \
+                 --allow https://{host} to allow every request to it"
+            );
+            output::note(&format!("nova: --secret allows every request to https://{host}"));
             workload.grants.push(format!("https://{host}").parse()?);
         }
     }

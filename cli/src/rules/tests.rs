@@ -31,7 +31,7 @@ fn configure(flags: &[&str]) -> anyhow::Result<Workload> {
     }
     let published = vec![PublishedPort { listen: "[::]:8080".parse()?, target: 80 }];
     let mut app = Workload { name: "app".into(), pod_uid: "p1".into(), published, ..Workload::default() };
-    let values = args.configure(&mut app)?;
+    let values = args.configure(&mut app, &SharedPaths::default())?;
     assert!(values.iter().all(|(_, value)| **value == b"s3cr3t-value"));
     Ok(app)
 }
@@ -106,6 +106,9 @@ fn rejects_invalid_grants_with_examples() {
     let addresses = ["10.0.0.1", "169.254.169.254:80", "127.0.0.1:80", "0.0.0.0/0:80", "fd00::1:80", "icmp://a.test"];
     let requests = ["GET a.test", "TRACE https://a.test", "https://a.test/a*", "https://a.test/?q", "https://api"];
     let options = ["a.test:1 websocket", "a.test addresses=127.0.0.0/8", "api addresses=10.0.0.0/8", "udp://a.test"];
+    for flag in ["localhost:5000", "host.docker.internal:5000"] {
+        assert!(configure(&[flag]).err().unwrap().to_string().contains("cannot reach this machine"), "{flag}");
+    }
     for flag in [&hosts[..], &addresses, &requests, &options].concat() {
         let error = configure(&[flag]).err().unwrap_or_else(|| panic!("accepted {flag:?}")).to_string();
         assert!(error.contains("Examples:"), "{error}");
@@ -146,7 +149,7 @@ fn every_combination_compiles() {
 
 #[test]
 fn secret_reaches_only_its_hosts_over_tls() {
-    let data = data(&["*.a.test", "GET https://c.test/v1/**", "KEY@b.a.test,c.test,d.test"]);
+    let data = data(&["*.a.test", "GET https://c.test/v1/**", "https://d.test", "KEY@b.a.test,c.test,d.test"]);
     for call in ["b.a.test 443 POST /x", "c.test 443 GET /v1/x", "d.test 443 PUT /x"] {
         assert!(decide(&data, call).credential.starts_with("key-") && target(&data, call).intercepts(), "{call}");
     }
@@ -160,19 +163,24 @@ fn secret_reaches_only_its_hosts_over_tls() {
 
 #[test]
 fn rejects_unusable_secrets() {
-    let cases: [(&[&str], &str); 5] = [
+    let cases: [(&[&str], &str); 6] = [
+        (&["KEY@a.test", "GET https://typo.test/**"], "no --allow covers https://a.test"),
         (&["KEY=hunter2@a.test"], "never the value"),
         (&["KEY@*.a.test"], "without a wildcard"),
         (&["KEY@a.test", "KEY2@a.test"], "one secret per workload"),
         (&["KEY@a.test,header=host"], "framing or routing"),
-        (&["KEY@a.test", "http://a.test:443"], "either HTTP or HTTPS"),
+        (&["KEY@a.test", "https://a.test", "http://a.test:443"], "either HTTP or HTTPS"),
     ];
     for (flags, expected) in cases {
         let error = format!("{:#}", configure(flags).err().unwrap());
         assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
     }
-    for flag in ["NOVA_TEST_UNSET@a.test", "KEY@a.test,file=/dev/null", "KEY@a.test,file=/dev/zero"] {
-        assert!(Secret::read(flag, "p1").is_err(), "{flag}");
+    assert!(
+        format!("{:#}", Secret::read("NOVA_UNSET@a.test", "p1", &SharedPaths::default()).unwrap_err())
+            .contains("export NOVA_UNSET,")
+    );
+    for flag in ["KEY@a.test,file=/dev/null", "KEY@a.test,file=/dev/zero"] {
+        assert!(Secret::read(flag, "p1", &SharedPaths::default()).is_err(), "{flag}");
     }
 }
 

@@ -4,11 +4,31 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use nova_model::spec::{HealthcheckSpec, MountSpec};
+use nova_model::spec::{HealthcheckSpec, MountSpec, SpecError};
 
-use crate::image::PullPolicy;
+use crate::image::{PullPolicy, parse_platform};
 use crate::rules::RuleArgs;
 use crate::workload::{ExposedPort, PublishedPort};
+
+/// Options of `-v` that have no effect, as under Docker on Linux without SELinux.
+pub(crate) const INERT_MOUNT_OPTIONS: [&str; 5] = ["z", "Z", "cached", "delegated", "consistent"];
+/// The flags that set each field of a pod spec.
+const FLAGS: [(&str, &str); 14] = [
+    ("guest.command", "the command"),
+    ("guest.entrypoint", "--entrypoint"),
+    ("guest.env", "--env"),
+    ("guest.healthcheck.test", "--health-cmd"),
+    ("guest.healthcheck", "--health-*"),
+    ("guest.memory_mib", "--memory"),
+    ("guest.millicpus", "--cpus"),
+    ("guest.mounts", "--volume or --tmpfs"),
+    ("guest.restart", "--restart"),
+    ("guest.stop_signal", "--stop-signal"),
+    ("guest.stop_timeout_s", "--stop-timeout"),
+    ("guest.user", "--user"),
+    ("guest.workdir", "--workdir"),
+    ("ports", "--expose"),
+];
 
 #[derive(clap::Parser)]
 #[command(override_usage = "nova run [OPTIONS] IMAGE [--] [COMMAND]...")]
@@ -34,6 +54,9 @@ pub(crate) struct RunArgs {
     /// When to pull the image
     #[arg(long, value_enum, default_value_t, value_name = "WHEN")]
     pub(super) pull: PullPolicy,
+    /// Only this host's platform is accepted
+    #[arg(long = "platform", value_name = "PLATFORM", value_parser = parse_platform)]
+    _platform: Option<String>,
 
     #[command(flatten, next_help_heading = "Network")]
     pub(super) rules: RuleArgs,
@@ -141,6 +164,19 @@ impl HealthArgs {
     }
 }
 
+/// Rewrites each `guest.field: message (remedy: ...)` of a validation error in terms of its flag.
+pub(super) fn explain(error: &SpecError) -> String {
+    let explain_one = |problem: &str| {
+        let (path, message) = problem.split_once(": ").unwrap_or_default();
+        let Some((_, flag)) = FLAGS.iter().find(|(field, _)| path.starts_with(field)) else { return problem.into() };
+        let field = path.rsplit('.').next().unwrap_or(path);
+        let rest = message.strip_prefix(field).map_or_else(|| format!(": {message}"), str::to_owned);
+        format!("{flag}{rest}").replace("in the container sandbox", "with --isolation container")
+    };
+    let text = format!("{error}; ").replace(" (remedy: ", "; ");
+    text.split_terminator("); ").map(explain_one).collect::<Vec<_>>().join("\n  ")
+}
+
 fn parse_name(text: &str) -> Result<String, &'static str> {
     let is_label = nova_model::is_plain_name(text) && !text.starts_with('-') && !text.ends_with('-');
     let is_valid = is_label && text != "localhost" && text.starts_with(|c: char| c.is_ascii_lowercase());
@@ -175,11 +211,16 @@ pub(super) fn parse_exposed(text: &str) -> Result<ExposedPort, String> {
 
 /// Parses `-v`. An anonymous volume has an empty name, and a host path is still relative.
 fn parse_volume(text: &str) -> Result<MountSpec, String> {
-    let (source, target, read_only) = match text.split(':').collect::<Vec<_>>()[..] {
-        [target] => ("", target, false),
-        [source, target] | [source, target, "rw"] if !source.is_empty() => (source, target, false),
-        [source, target, "ro"] if !source.is_empty() => (source, target, true),
+    let (source, target, options) = match text.split(':').collect::<Vec<_>>()[..] {
+        [target] => ("", target, "rw"),
+        [source, target] if !source.is_empty() => (source, target, "rw"),
+        [source, target, options] if !source.is_empty() => (source, target, options),
         _ => return Err("expected SOURCE:TARGET, optionally followed by :ro or :rw".to_owned()),
+    };
+    let read_only = match options.split(',').filter(|it| !INERT_MOUNT_OPTIONS.contains(it)).collect::<Vec<_>>()[..] {
+        [] | ["rw"] => false,
+        ["ro"] => true,
+        _ => return Err(format!("the options {options:?} are not supported; use ro or rw")),
     };
     let is_path = source.contains('/') || source.starts_with(['.', '~']);
     let (host_path, volume) = if is_path { (Some(source.to_owned()), None) } else { (None, Some(source.to_owned())) };
@@ -204,8 +245,8 @@ fn parse_memory(text: &str) -> Result<u64, &'static str> {
 
 /// Parses a number of CPUs, and returns it in thousandths.
 fn parse_cpus(text: &str) -> Result<u64, &'static str> {
-    let cpus = text.parse::<f64>().ok().filter(|cpus| (0.01..=1024.0).contains(cpus));
-    cpus.map(|cpus| (cpus * 1000.0).round() as u64).ok_or("expected a number such as 0.5 or 2")
+    let cpus = text.parse::<f64>().ok().filter(|cpus| (0.01..=255.0).contains(cpus));
+    cpus.map(|cpus| (cpus * 1000.0).round() as u64).ok_or("expected a number from 0.01 to 255")
 }
 
 #[cfg(test)]
@@ -230,11 +271,11 @@ mod tests {
     #[test]
     fn distinguishes_paths_from_volumes() {
         let source = |text| parse_volume(text).map(|mount| (mount.host_path, mount.volume, mount.read_only));
-        assert_eq!(source(".:/src"), Ok((Some(".".into()), None, false)));
-        assert_eq!(source("a/b:/src:ro"), Ok((Some("a/b".into()), None, true)));
+        assert_eq!(source(".:/src:cached"), Ok((Some(".".into()), None, false)));
+        assert_eq!(source("a/b:/src:z,ro"), Ok((Some("a/b".into()), None, true)));
         assert_eq!(source("data:/data:rw"), Ok((None, Some("data".into()), false)));
         assert_eq!(source("/data"), Ok((None, Some(String::new()), false)));
-        for text in [":/data", "data:relative", "data", ".:/src:z"] {
+        for text in [":/data", "data:relative", "data", ".:/src:rshared", ".:/src:ro,rw"] {
             assert!(source(text).is_err(), "{text}");
         }
     }

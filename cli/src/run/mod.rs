@@ -5,7 +5,7 @@ mod args;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, anyhow, bail, ensure};
@@ -13,14 +13,18 @@ use nova_agent::admin::NodeStatus;
 use nova_images::store::Image;
 use nova_model::spec::{GuestSpec, MountSpec, Validator};
 
-pub(crate) use self::args::RunArgs;
-use crate::home::Home;
+pub(crate) use self::args::{INERT_MOUNT_OPTIONS, RunArgs};
+use crate::home::{Home, StateLock};
 use crate::host::{self, MicrovmTools};
 use crate::image::{self, PullPolicy};
 use crate::lifecycle::{self, State};
 use crate::rules::SecretValues;
+use crate::shares::SharedPaths;
 use crate::workload::{PublishedPort, Workload};
 use crate::{node, observe, output, profile, terminal, volume};
+
+/// Length from which a secret's value cannot occur in other text by chance.
+const MIN_DISTINCT_SECRET_LEN: usize = 8;
 
 /// A workload that has been validated, but not saved. Callers may adjust it before [`create`].
 pub(crate) struct Draft {
@@ -34,7 +38,15 @@ pub(crate) fn run(home: &Home, args: RunArgs) -> anyhow::Result<ExitCode> {
     let (workload, _claim) = create(home, Draft::new(home, &args)?)?;
     warn_if_emulated(&node::ensure_running(home)?, &workload);
     if args.detach {
-        lifecycle::wait_until_started(home, &workload).inspect_err(|_| discard(home, &workload))?;
+        if let Err(error) = lifecycle::wait_until_started(home, &workload) {
+            let has_reported = lifecycle::container_status(home, &workload).error.is_some();
+            let state = has_reported.then(|| lifecycle::wait_until_finished(home, &workload));
+            discard(home, &workload);
+            // The command was not executable, or was not found.
+            let Some(Ok(State::Exited { exit_code: code @ (126 | 127), .. })) = state else { return Err(error) };
+            output::note(&format!("nova: {error:#}"));
+            return Ok(code.into());
+        }
         output::print(&format!("{}\n", workload.name))?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -77,7 +89,7 @@ pub(crate) fn warn_if_emulated(status: &NodeStatus, workload: &Workload) {
     }
 }
 
-fn is_container(workload: &Workload) -> bool {
+pub(crate) fn is_container(workload: &Workload) -> bool {
     workload.guest.sandbox.as_deref() == Some("container")
 }
 
@@ -96,7 +108,7 @@ impl Draft {
             guest: GuestSpec {
                 command: command.strip_prefix(&["--".to_owned()]).unwrap_or(command).to_vec(),
                 entrypoint: args.entrypoint.as_ref().map(|one| one.split_terminator('\0').map(Into::into).collect()),
-                env: environment(args)?,
+                env: environment(args, &SharedPaths::load(home)?)?,
                 workdir: args.workdir.clone(),
                 user: args.user.clone(),
                 memory_mib: args.memory,
@@ -128,7 +140,26 @@ impl Draft {
         }
         let secrets = args.rules.apply_to(home, &mut workload)?;
         validate(&workload)?;
-        Ok(Self { workload, secrets, pull: args.pull })
+        let draft = Self { workload, secrets, pull: args.pull };
+        draft.check_secrets().map(|()| draft)
+    }
+
+    /// Fails if the app would receive the value of one of its secrets.
+    pub(crate) fn check_secrets(&self) -> anyhow::Result<()> {
+        let guest = &self.workload.guest;
+        let health_test = guest.healthcheck.iter().flat_map(|check| &check.test);
+        let words = guest.command.iter().chain(guest.entrypoint.iter().flatten()).chain(health_test);
+        let texts: Vec<_> = words.chain(guest.env.iter().flat_map(<[_; 2]>::from)).chain(&guest.workdir).collect();
+        for (secret, (_, value)) in self.workload.secrets.iter().zip(&self.secrets) {
+            let value = str::from_utf8(value)?;
+            ensure!(
+                value.len() < MIN_DISTINCT_SECRET_LEN || !texts.iter().any(|text| text.contains(value)),
+                "the environment or command contains the value of the secret {0}: remove it, and let the app read the \
+                 placeholder from {0}",
+                secret.variable
+            );
+        }
+        Ok(())
     }
 }
 
@@ -136,7 +167,8 @@ impl Draft {
 fn validate(workload: &Workload) -> anyhow::Result<()> {
     let mut trial = Workload { host_number: 1, published: Vec::new(), ..workload.clone() };
     trial.guest.image = Some(format!("sha256:{:064}", 0));
-    Validator::new(node::TRUST_DOMAIN).validate(node::pod(&trial)).map(drop).map_err(|error| anyhow!("{error}"))
+    let validated = Validator::new(node::TRUST_DOMAIN).validate(node::pod(&trial));
+    validated.map(drop).map_err(|error| anyhow!(args::explain(&error)))
 }
 
 /// Pulls the image, starts the node and publishes the workload, which then boots. The file is its
@@ -169,7 +201,7 @@ pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) 
     workload.host_number = (2..=254).find(is_free).context("too many workloads: remove some with `nova rm`")?;
     lifecycle::check_published_ports(&workload)?;
     choose_host_ports(&mut workload.published)?;
-    create_host_paths(&mut workload.guest.mounts)?;
+    create_host_paths(home, &lock, &mut workload.guest.mounts)?;
     profile::prepare(home, &lock, &mut workload)?;
     others.retain(|other| !other.is_removed);
     others.push(workload.clone());
@@ -179,7 +211,7 @@ pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) 
     // Saved as removed first, so that the secrets are cleaned up if this process is killed.
     Workload { is_removed: true, ..workload.clone() }.save(home, &lock)?;
     node::store_secrets(home, &workload, &secrets)?;
-    workload.save(home, &lock)?;
+    workload.set_removed(home, &lock, false)?;
     let applied = node::apply(home, &lock);
     drop(lock);
     applied.inspect_err(|_| discard(home, &workload))?;
@@ -203,17 +235,31 @@ fn default_name(image: &str, pod_uid: &str) -> String {
     format!("{base}-{}", &pod_uid[..6])
 }
 
-fn environment(args: &RunArgs) -> anyhow::Result<BTreeMap<String, String>> {
-    let read = |path: &PathBuf| fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()));
-    let files = args.env_file.iter().map(read).collect::<anyhow::Result<Vec<_>>>()?;
-    let lines = files.iter().flat_map(|text| text.lines()).map(str::trim_start);
-    let entries = lines.filter(|line| !line.is_empty() && !line.starts_with('#'));
+fn read_env_file(path: &Path, shared: &SharedPaths) -> anyhow::Result<Vec<String>> {
+    let real = shared.resolve(path)?;
+    let text = shared.read(&real)?;
+    let lines = text.lines().map(str::trim_start).filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let entries: Vec<_> = lines.map(str::to_owned).collect();
+    if let Some(name) = entries.iter().find(|entry| !entry.contains('=') && std::env::var_os(entry).is_some()) {
+        ensure!(
+            !shared.contains(&real)?,
+            "a workload may have added the line {name}, which copies a host variable: remove it, or pass -e {name}"
+        );
+    }
+    Ok(entries)
+}
+
+fn environment(args: &RunArgs, shared: &SharedPaths) -> anyhow::Result<BTreeMap<String, String>> {
+    let mut entries = Vec::new();
+    for path in &args.env_file {
+        entries.extend(read_env_file(path, shared).with_context(|| format!("failed to read {}", path.display()))?);
+    }
     let variable = |entry: &str| match entry.split_once('=') {
         Some((name, value)) => Some((name.to_owned(), value.to_owned())),
         // As under Docker, a variable that nova lacks stays unset.
         None => Some((entry.to_owned(), std::env::var(entry).ok()?)),
     };
-    Ok(entries.chain(args.env.iter().map(String::as_str)).filter_map(variable).collect())
+    Ok(entries.iter().chain(&args.env).map(String::as_str).filter_map(variable).collect())
 }
 
 /// Makes a host path absolute. Shells do not expand the `~` in `-v ~:/src`, so this does.
@@ -225,15 +271,17 @@ fn absolute_path(path: &str) -> anyhow::Result<String> {
     to_utf8(&std::path::absolute(expanded)?)
 }
 
-/// Creates missing host directories, as Docker does, and resolves symlinks.
-fn create_host_paths(mounts: &mut [MountSpec]) -> anyhow::Result<()> {
+/// Resolves symlinks, creates missing host directories as Docker does, and records the writable paths.
+fn create_host_paths(home: &Home, lock: &StateLock, mounts: &mut [MountSpec]) -> anyhow::Result<()> {
+    let shared = SharedPaths::load(home)?;
     for path in mounts.iter_mut().filter_map(|mount| mount.host_path.as_mut()) {
+        *path = to_utf8(&shared.resolve(Path::new(path)).with_context(|| format!("cannot share {path}"))?)?;
         if fs::symlink_metadata(&path).is_err() {
             fs::create_dir_all(&path).with_context(|| format!("failed to create {path}"))?;
         }
-        *path = to_utf8(&fs::canonicalize(&path).with_context(|| format!("failed to open {path}"))?)?;
     }
-    Ok(())
+    let writable = mounts.iter().filter(|mount| !mount.read_only);
+    shared.add(home, lock, writable.filter_map(|mount| Some(mount.host_path.as_ref()?.into())))
 }
 
 fn to_utf8(path: &Path) -> anyhow::Result<String> {

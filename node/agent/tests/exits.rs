@@ -57,9 +57,10 @@ fn pod(guest: &str, extra: &str) -> String {
 fn exited_pod_runs_only_once() {
     let mut node = ScriptedNode::start(0, &pod("", ""));
     node.agent.until_in_phase("a", Phase::Pending);
+    wait_until("the guest has booted", || node.boots() == 1);
     node.agent.kill();
     node.let_app_exit();
-    wait_until("only the muxer is left", || node.boots() == 1 && leftover_pids(node.agent.dir.path()).len() == 1);
+    wait_until("only the muxer is left", || leftover_pids(node.agent.dir.path()).len() == 1);
     node.respawn();
     let status = node.until_exited();
     assert_eq!((status.exit_code, status.failure, status.generation), (Some(0), None, 1));

@@ -59,14 +59,14 @@ fn container_outlives_agent_but_not_placement() {
 /// Runs `script` in the view of `source`, as a hostile guest with every permission would. In `dir`, the private
 /// directory `home/data/nova` is named through the symlink `home/link`, and also mounted at `home/alias`.
 fn run_in_view(dir: &Path, source: &str, read_only: bool, script: &str) -> String {
-    for name in ["home/data/nova", "home/alias", "view"] {
+    for name in ["home/data/nova", "home/data/bin", "home/alias", "view"] {
         fs::create_dir_all(dir.join(name)).unwrap();
     }
     fs::write(dir.join("home/data/nova/key"), "secret").unwrap();
     fs::write(dir.join("home/notes"), "notes\n").unwrap();
     symlink("data", dir.join("home/link")).unwrap();
-    symlink("data/nova", dir.join("home/swapped")).unwrap();
-    let share = Share { source: dir.join(source), read_only, private: vec![dir.join("home/link/nova")] };
+    let [private, protected] = ["home/link/nova", "home/link/bin"].map(|path| vec![dir.join(path)]);
+    let share = Share { source: dir.join(source), read_only, private, protected };
     let command = ["sh", "-c", &format!("cd view; {script}")].map(String::from).to_vec();
     let launch = Launch::with_private_network(command).with_share(share, &dir.join("view"));
     let mut program = Command::new(ROOTLESS[0]);
@@ -85,7 +85,7 @@ fn view_output(source: &str, read_only: bool, script: &str) -> String {
 #[ignore = "userns: needs user namespaces"]
 fn share_hides_private_directory() {
     assert_eq!(view_output("home", false, "cat notes data/nova/key alias/nova/key; touch data/nova/x || :"), "notes\n");
-    assert_eq!(view_output("home/swapped", false, "ls -A"), "");
+    assert_eq!(view_output("home/data/nova", false, "ls -A"), "");
     assert_eq!(view_output("/", true, "find proc sys -mindepth 1 -maxdepth 1; head -c1 dev/zero; :"), "");
 }
 
@@ -101,6 +101,8 @@ fn share_pins_path_to_private_directory() {
 fn share_limits_writes() {
     let script = "for path in notes alias/new; do touch $path && echo $path; done; :";
     assert_eq!(view_output("home", true, script), "");
+    let script = "for path in data/bin/new alias/bin/new data/new; do touch $path && echo $path; done; :";
+    assert_eq!(view_output("home", false, script), "data/new\n");
     assert_eq!(
         view_output("home/notes", false, "touch other; ls -A; echo more >> file; cat file"),
         "file\nnotes\nmore\n"

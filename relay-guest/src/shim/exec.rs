@@ -20,7 +20,7 @@ use nix::sys::socket::sockopt::PeerCredentials;
 use nova_proto::syscalls::{HEADER_LEN, LaunchPlan, SyscallRequest, SyscallResponse, parse_header};
 use rustix::fs::{Access, Mode, OFlags};
 
-use super::socket::{ACK, abstract_address};
+use super::socket::{ACK, QUERY_ID, abstract_address};
 use super::sys::notify::ARCH;
 use super::sys::start::{LaunchError, LaunchState, Program, exec_filtered};
 use crate::relay::handover::send_with_fds;
@@ -66,7 +66,9 @@ pub enum ExecError {
     ForwarderInContainer(i32),
     #[error("the node refused to start the program: {0}")]
     NoPlan(String),
-    #[error("cannot start {program:?}: {source}\nIf the node denied it, its denial log has the reason.")]
+    #[error(
+        "cannot start {program:?}: {source}\nIf the syscall profile denied it, the node's denial log has the reason."
+    )]
     Start { program: CString, source: io::Error },
 }
 
@@ -93,7 +95,7 @@ pub fn exec(options: &ExecOptions, command: &[OsString]) -> Result<Infallible, E
     prctl::set_dumpable(false).map_err(setup_error("make the process non-dumpable"))?;
     let program = prepare(command)?;
     let mut forwarder = connect(options)?;
-    let plan = request_plan(&mut forwarder)?;
+    let plan = request_plan(&mut forwarder, 0)?;
     prctl::set_no_new_privs().map_err(setup_error("set no_new_privs"))?;
     restrict_execution(&plan.executable_paths)?;
     let progress = Arc::new(LaunchState::new());
@@ -102,6 +104,12 @@ pub fn exec(options: &ExecOptions, command: &[OsString]) -> Result<Infallible, E
     let helper = thread::Builder::new().spawn(move || run_helper(&forwarder, &shared, &name));
     helper.map_err(setup_error("start a thread"))?;
     exec_filtered(&program, &plan.filters, &progress)
+}
+
+/// Returns the files and directories that the app may execute, or none if it is unrestricted. Blocks.
+pub(crate) fn executable_paths(options: &ExecOptions) -> Result<Vec<PathBuf>, ExecError> {
+    let plan = request_plan(&mut connect(options)?, QUERY_ID)?;
+    Ok(plan.executable_paths.iter().map(|path| OsStr::from_bytes(path).into()).collect())
 }
 
 fn prepare(command: &[OsString]) -> Result<Program, ExecError> {
@@ -144,9 +152,9 @@ fn connect(options: &ExecOptions) -> Result<UnixStream, ExecError> {
     Ok(forwarder)
 }
 
-fn request_plan(forwarder: &mut UnixStream) -> Result<LaunchPlan, ExecError> {
+fn request_plan(forwarder: &mut UnixStream, id: u64) -> Result<LaunchPlan, ExecError> {
     let request_error = |source| ExecError::Setup { operation: "request a launch plan from the forwarder", source };
-    forwarder.write_all(&SyscallRequest::Start { id: 0, arch: ARCH }.encode()).map_err(request_error)?;
+    forwarder.write_all(&SyscallRequest::Start { id, arch: ARCH }.encode()).map_err(request_error)?;
     match read_response(forwarder).map_err(request_error)? {
         SyscallResponse::Plan { plan, .. } if plan.filters.is_empty() => {
             Err(ExecError::NoPlan("the launch plan has no filter".into()))

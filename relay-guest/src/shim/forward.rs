@@ -23,7 +23,7 @@ use super::path::proc_fd_path;
 use super::permission::is_privileged;
 use super::pinned::PinnedFiles;
 use super::quota::{Closer, FailureLog, PendingStart, StartQuotas};
-use super::socket::{ACK, abstract_address, read_message};
+use super::socket::{ACK, QUERY_ID, abstract_address, read_message};
 use super::sys::notify::ARCH;
 use crate::relay::handover::recv_with_fds;
 use crate::relay::slots::SupervisorSlots;
@@ -233,6 +233,9 @@ async fn run_handshake(
     enable_fd_passing(app.as_fd());
     timeout(HANDSHAKE_TIMEOUT, app.write_all(&response.encode())).await??;
     let SyscallResponse::Plan { plan: LaunchPlan { hold_ms, .. }, .. } = response else { return Ok(None) };
+    if request_id == QUERY_ID {
+        return Ok(None);
+    }
     let listener = timeout(HANDSHAKE_TIMEOUT, receive_listener(&app)).await??;
     // One byte always fits in the socket buffer, so no timeout is needed.
     app.write_all(&[ACK]).await?;

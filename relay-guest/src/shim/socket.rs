@@ -13,6 +13,8 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// Default socket name.
 pub const DEFAULT_SOCKET: &str = "@nova-shim";
+/// The ID of a start request that only reads the plan. No listener follows it.
+pub(super) const QUERY_ID: u64 = u64::MAX;
 /// The byte that carries and acknowledges the seccomp listener.
 pub(super) const ACK: u8 = 1;
 

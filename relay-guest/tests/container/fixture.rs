@@ -31,7 +31,7 @@ pub(super) struct Container {
 /// One console connection.
 pub(super) struct Session(UnixStream);
 
-/// What a session received until its process exited.
+/// The output and exit status of a session.
 #[derive(Debug, Default)]
 pub(super) struct Output {
     pub(super) stdout: String,

@@ -188,4 +188,8 @@ fn mounts_volumes_and_shares() {
     container.config()["process"]["args"][2] =
         json!("touch /app/deps/new /tmpfs/new /dev/shm/new && ! touch /new 2>&-");
     container.run().success();
+
+    // The kernel omits the default size.
+    container.config()["process"]["args"][2] = json!("grep -cE ' (/tmpfs|/dev/shm) .*size=' /proc/mounts");
+    assert_eq!(container.run().success(), "2\n");
 }

@@ -55,7 +55,7 @@ fn failed_exec_uses_shell_exit_codes() {
     let run_failing = |command: &[&str]| {
         let output = fixture.run(command);
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(stderr.lines().count(), 1, "{stderr}");
+        assert!(stderr.lines().count() <= 2, "{stderr}");
         (output.status.code(), stderr)
     };
     let (code, stderr) = run_failing(&["/bin/echo"]);

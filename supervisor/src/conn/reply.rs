@@ -141,7 +141,7 @@ fn problem_body(record: &mut Entry, public: PublicReason, call: Option<&str>) ->
         message: (public == PublicReason::TooLarge).then(|| public.message()),
         decision_id: id,
         call,
-        explain: call.map(|_| format!("nova-supervisor replay {id}")),
+        explain: call.map(|_| format!("nova why {id} (for nova run), or nova-supervisor replay {id}")),
     };
     problem.to_json()
 }

@@ -90,6 +90,39 @@ pub fn filter_for_vmm(arch: Arch) -> Vec<u8> {
     program.into_iter().flat_map(Instruction::to_bytes).collect()
 }
 
+/// Returns the filter for virtiofsd, which refuses to give a file a mode that changes the user or group on `exec`.
+///
+/// A filter cannot tell files from directories, so the latter cannot be given such a mode either.
+pub fn filter_for_file_server(arch: Arch) -> Vec<u8> {
+    const SETUID: u32 = 0o4000;
+    // The kernel ignores the setgid bit of a file that its group cannot execute.
+    const SETGID: u32 = 0o2010;
+    const ENOSYS: u32 = 38;
+    // `mkdir` ignores both bits.
+    let mode_in_register: [&[&str]; 3] =
+        [&["chmod", "fchmod", "creat", "mknod"], &["fchmodat", "fchmodat2", "open", "mknodat"], &["openat"]];
+    let mut program = prologue(arch, RET_KILL_PROCESS);
+    for (register, names) in (1..).zip(mode_in_register) {
+        for number in names.iter().filter_map(|name| arch.syscall_number(name)) {
+            program.extend([
+                jump(BPF_JEQ, number, 0, 6),
+                load(low_offset(register)),
+                jump(BPF_JSET, SETUID, 2, 0),
+                Instruction { code: BPF_AND, jt: 0, jf: 0, value: SETGID },
+                jump(BPF_JEQ, SETGID, 0, 1),
+                ret(RET_ERRNO | u32::from(EPERM)),
+                ret(RET_ALLOW),
+            ]);
+        }
+    }
+    // Its mode is in memory. virtiofsd falls back to `openat`, and its root directory still confines the paths.
+    if let Some(number) = arch.syscall_number("openat2") {
+        program.extend([jump(BPF_JEQ, number, 0, 1), ret(RET_ERRNO | ENOSYS)]);
+    }
+    program.push(ret(RET_ALLOW));
+    program.into_iter().flat_map(Instruction::to_bytes).collect()
+}
+
 /// Returns the instruction count of the longest filter across all architectures.
 pub(super) fn max_filter_len(seccomp: &Seccomp) -> usize {
     let lengths = Arch::ALL.iter().map(|arch| build_filter(*arch, &seccomp.allowed(*arch)).len());

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use nova_daemon::guest::{DialError, GuestStream};
 use nova_daemon::unix::{UnixListener, UnixStream};
@@ -22,6 +22,7 @@ use super::log::LogWriter;
 use super::sessions::{Client, Sessions, sanitize};
 use super::socket;
 use super::status::ContainerStatus;
+use crate::history::now_ms;
 
 /// Time after which a container starts without the client that it waits for, which has probably been killed.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -99,6 +100,7 @@ async fn run_container(
     let (client_reader, mut client_writer) = client.map(|client| (client.reader, client.writer)).unzip();
 
     let (guest_reader, mut guest_writer) = split(connect_guest(config).await?);
+    Message::Clock(now_ms()).write(&mut guest_writer).await.map_err(MonitorError::Console)?;
     Message::Start(size.unwrap_or_default()).write(&mut guest_writer).await.map_err(MonitorError::Console)?;
     let input = pin!(async {
         if let Some(client) = client_reader {
@@ -194,9 +196,4 @@ impl Recorder {
         change(&mut status);
         if self.status_tx.send_replace(status.clone()) == status { Ok(()) } else { status.write(&self.dir) }
     }
-}
-
-fn now_ms() -> u64 {
-    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
 }

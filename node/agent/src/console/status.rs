@@ -30,6 +30,12 @@ impl ContainerStatus {
         }
     }
 
+    /// Like [`Self::read`], but reports a damaged file in `error`. Its container has started, and its fate is unknown.
+    pub fn read_or_explain(dir: &Path) -> Self {
+        let explain = |error| format!("failed to read {}: {error}", dir.join(Self::FILE).display());
+        Self::read(dir).unwrap_or_else(|error| Self { error: Some(explain(error)), ..Self::default() })
+    }
+
     /// Removes the status before a new boot.
     pub(crate) fn reset(dir: &Path) -> io::Result<()> {
         match std::fs::remove_file(dir.join(Self::FILE)) {
@@ -38,13 +44,18 @@ impl ContainerStatus {
         }
     }
 
-    /// Replaces the status atomically. On a full disk it overwrites the file instead, which needs no new block.
+    /// Replaces the status atomically. On a full disk it overwrites the file instead, which needs no new block. An exit
+    /// is synced, so that a finished job does not run again after a power failure.
     pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
         let (path, mut text) = (dir.join(Self::FILE), serde_json::to_vec(self)?);
         let replace = || {
             let mut file = tempfile::NamedTempFile::new_in(dir)?;
             file.write_all(&text)?;
-            file.persist(&path).map(drop).map_err(|error| error.error)
+            if self.exit_code.is_some() {
+                file.as_file().sync_data()?;
+            }
+            file.persist(&path).map_err(|error| error.error)?;
+            if self.exit_code.is_some() { File::open(dir)?.sync_all() } else { Ok(()) }
         };
         replace().or_else(|error: io::Error| {
             let mut file = File::options().write(true).open(&path).map_err(|_| error)?;

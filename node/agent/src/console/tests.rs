@@ -51,6 +51,9 @@ impl Fixture {
             stream.write_all(response).await.unwrap();
         }
         let mut peer = Peer::new(stream);
+        if matches!(first, Message::Start(_)) {
+            assert!(matches!(peer.0.next().await.unwrap(), Message::Clock(_)));
+        }
         peer.expect([first]).await;
         peer
     }

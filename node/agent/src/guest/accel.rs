@@ -5,9 +5,12 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::GuestError;
+use crate::launch::read_tsc;
 
 /// Timeout for the test kernel to panic for lack of a root filesystem. This takes about half a second on working KVM.
 const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(8);
+/// Duration of the measurement of the TSC's frequency, for an error of a few parts per million.
+const TSC_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The QEMU accelerator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum, strum::IntoStaticStr)]
@@ -44,6 +47,19 @@ impl Accel {
             Self::Tcg | Self::Auto => ["-accel", "tcg,tb-size=128", "-cpu", "max"],
         }
     }
+}
+
+/// Measures the frequency of the host's TSC in kHz. TCG passes that counter to its guests.
+pub(super) fn measure_tsc_khz() -> Option<u128> {
+    let sample = || {
+        // The fastest attempt was not preempted.
+        let attempts = (0..16).filter_map(|_| Some((read_tsc()?, Instant::now(), read_tsc()?)));
+        attempts.min_by_key(|(before, _, after)| after.wrapping_sub(*before))
+    };
+    let (first, start, _) = sample()?;
+    std::thread::sleep(TSC_INTERVAL);
+    let (last, end, _) = sample()?;
+    Some(u128::from(last.checked_sub(first)?) * 1_000_000 / (end - start).as_nanos())
 }
 
 /// Returns whether a test boot is worthwhile. Without VMX or SVM, `/dev/kvm` may support only paravirtualized guests,

@@ -16,6 +16,7 @@ use std::{fs, io};
 use nova_images::{BaseImage, ImageSpec, Machine};
 use tokio::sync::{Mutex, OnceCell};
 
+use super::accel::measure_tsc_khz;
 use super::config::{GuestEnvironment, Link};
 use super::gate::SocketGate;
 use super::image::DeviceSource;
@@ -35,6 +36,8 @@ const DEFAULT_MEMORY_MIB: u32 = 256;
 const KERNEL_MIB: u64 = 48;
 /// The `microvm` machine has 24 virtio-mmio slots, but a guest hangs at boot if all are used (QEMU 7.2).
 const MAX_DEVICES: usize = 23;
+/// A typical TSC frequency, for hosts without a TSC.
+const DEFAULT_TSC_KHZ: u128 = 2_600_000;
 
 /// The vsock implementation used by microVMs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,6 +71,8 @@ pub struct Microvm {
     base: (OnceCell<BaseImage>, PathBuf),
     /// Held while the cached initramfs of containers is built or copied.
     lean: Mutex<()>,
+    /// The TSC's frequency, for guests that cannot calibrate it. A wrong value makes their clocks drift.
+    tsc_khz: Option<u128>,
 }
 
 /// The disks and shares of one VM.
@@ -105,7 +110,10 @@ impl Microvm {
         options.kernel =
             readable_copy(&options.kernel, &run_dir.join("kernel")).map_err(io_error("copy", &options.kernel))?;
         tracing::info!(accel = <&str>::from(options.accel), machine = ?options.machine, "microVM backend ready");
-        Ok(Self { options, image, base, lean: Mutex::default() })
+        // Under TCG the microvm machine has no reference to calibrate the TSC against, and the kernel hangs.
+        let needs_tsc = matches!((options.machine, options.accel), (Machine::Microvm, Accel::Tcg));
+        let tsc_khz = needs_tsc.then(|| measure_tsc_khz().unwrap_or(DEFAULT_TSC_KHZ));
+        Ok(Self { options, image, base, lean: Mutex::default(), tsc_khz })
     }
 
     /// Returns the files required to start any guest.
@@ -301,11 +309,8 @@ impl Microvm {
     }
 
     fn kernel_command_line(&self) -> String {
-        let clock = match (self.options.machine, &self.options.accel) {
-            // Under TCG the microvm machine has no reference to calibrate the TSC against, and the kernel hangs.
-            (Machine::Microvm, Accel::Tcg) => "tsc_early_khz=2600000 ",
-            _ => "",
-        };
+        // On a busy host the kernel would otherwise reject the TSC, and count timer interrupts, of which many are lost.
+        let clock = self.tsc_khz.map(|khz| format!("tsc_early_khz={khz} tsc=reliable ")).unwrap_or_default();
         // The emulator does not speculate, and its timers are late on a busy host.
         let tuning =
             if self.options.accel == Accel::Tcg { "mitigations=off no_timer_check cryptomgr.notests " } else { "" };

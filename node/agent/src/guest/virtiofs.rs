@@ -11,9 +11,21 @@ use super::{BootSpec, GuestError, io_error, wait_for_socket};
 use crate::children::ManagedProcess;
 use crate::launch::{Launch, Share};
 
+/// Host IDs of guests' users when the agent is the real root: above those of accounts, `/etc/subuid` and systemd's
+/// containers, and below 2^31.
+const UNUSED_IDS: SubordinateIds = SubordinateIds { offset: 2_100_000_000, end: 65536 };
+
+/// The host IDs that stand for the guest IDs `1..end`.
+#[derive(Debug, Clone, Copy)]
+struct SubordinateIds {
+    offset: u32,
+    end: u32,
+}
+
 /// Starts virtiofsd for the share `tag`, and returns it with the socket for QEMU.
 ///
-/// Whichever IDs the guest uses, its files belong to `owner` on the host. It sees that user as `app_uid`.
+/// The files of the guest's root and of `app_uid` belong to the share's owner, and those of other users to subordinate
+/// IDs.
 pub(super) async fn serve(
     boot: &BootSpec<'_>,
     self_exe: &Path,
@@ -31,14 +43,68 @@ pub(super) async fn serve(
         program.display().to_string(),
         format!("--socket-path={}", socket.display()),
         format!("--shared-dir={}", view.display()),
-        format!("--translate-uid=squash-guest:0:{uid}:{}", u32::MAX),
-        format!("--translate-gid=squash-guest:0:{gid}:{}", u32::MAX),
     ];
-    command.extend(["--sandbox=namespace", "--modcaps=-mknod:-setfcap", "--log-level=error"].map(String::from));
-    command.extend(app_uid.map(|app_uid| format!("--translate-uid=host:{uid}:{app_uid}:1")));
+    // Without `CAP_FSETID`, a write clears the file's setuid and setgid bits.
+    command.extend(["--sandbox=namespace", "--modcaps=-mknod:-setfcap:-fsetid", "--log-level=error"].map(String::from));
+    let ids = |path| SubordinateIds::from_id_map(&fs::read_to_string(path).ok()?);
+    // The group of an app that is not root is unknown here, so all groups map to the owner's.
+    let gids = ids("/proc/self/gid_map").filter(|_| app_uid.is_none());
+    for (kind, rules) in
+        [("uid", id_rules(uid, app_uid, ids("/proc/self/uid_map"))), ("gid", id_rules(gid, None, gids))]
+    {
+        command.extend(rules.iter().map(|rule| format!("--translate-{kind}={rule}")));
+    }
     let launch = Launch::with_private_network(command).with_share(share.clone(), &view);
     let process = boot.launch("virtiofsd", self_exe, launch, &format!("{tag}.log"))?;
     wait_for_socket(&socket, &process).await?;
     chown(&socket, boot.vmm_user, boot.vmm_user).map_err(io_error("change the owner of", &socket))?;
     Ok((process, socket))
+}
+
+/// Returns virtiofsd's translation rules. The guest sees `owner` as `app`, or else unchanged. Guest IDs without a
+/// subordinate ID map to `owner`.
+fn id_rules(owner: u32, app: Option<u32>, ids: Option<SubordinateIds>) -> Vec<String> {
+    let SubordinateIds { offset, end } = ids.unwrap_or(SubordinateIds { offset: 0, end: 1 });
+    // A guest has changed the owner in an earlier run.
+    let owner = if (offset + 1..offset + end).contains(&owner) { 0 } else { owner };
+    let app = app.unwrap_or(owner);
+    let (split, resume) = if (1..end).contains(&app) { (app, app + 1) } else { (end, end) };
+    let rules = [
+        ("squash-guest", 0, owner, 1),
+        ("guest", 1, offset + 1, split - 1),
+        ("squash-guest", split, owner, resume - split),
+        ("guest", resume, offset + resume, end - resume),
+        ("squash-guest", end, owner, u32::MAX - end),
+        ("host", offset + 1, 1, end - 1),
+        ("host", owner, app, 1),
+    ];
+    let rules = rules.into_iter().filter(|(.., count)| *count > 0);
+    rules.map(|(kind, from, to, count)| format!("{kind}:{from}:{to}:{count}")).collect()
+}
+
+impl SubordinateIds {
+    /// Parses the agent's `uid_map` or `gid_map`. `unshare --map-auto` maps the subordinate IDs from 1 on.
+    fn from_id_map(map: &str) -> Option<Self> {
+        map.lines().find_map(|line| match line.split_whitespace().flat_map(str::parse).collect::<Vec<u32>>()[..] {
+            [0, 0, u32::MAX] => Some(UNUSED_IDS),
+            [1, _, count] => Some(Self { offset: 0, end: count.checked_add(1)? }),
+            _ => None,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn maps_root_and_app_to_owner() {
+        let rules = |owner, app, map| id_rules(owner, app, SubordinateIds::from_id_map(map)).join(" ");
+        assert_eq!(rules(0, Some(7), "0 1000 1"), "squash-guest:0:0:1 squash-guest:1:0:4294967294 host:0:7:1");
+        assert_eq!(
+            rules(999, Some(7), "0 1000 1\n1 100000 65535"),
+            "squash-guest:0:0:1 guest:1:1:6 squash-guest:7:0:1 guest:8:8:65528 squash-guest:65536:0:4294901759 \
+             host:1:1:65535 host:0:7:1"
+        );
+    }
 }

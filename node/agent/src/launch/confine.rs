@@ -11,7 +11,8 @@ use std::process::Command;
 
 use anyhow::{Context, bail};
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
-use nova_profile::{Arch, filter_for_vmm};
+use nova_profile::{Arch, filter_for_file_server, filter_for_vmm};
+use rustix::thread::{CapabilitiesSecureBits, set_capabilities_secure_bits};
 
 use super::sys;
 
@@ -29,9 +30,21 @@ pub(super) fn enter(user: Option<u32>) -> anyhow::Result<()> {
     if let Some(user) = user {
         become_user(user).with_context(|| format!("cannot switch to user {user}: run nova-agent as root"))?;
     }
+    install_filter(filter_for_vmm)
+}
+
+/// Prepares to run virtiofsd, and keeps it from creating setuid and setgid programs.
+pub(super) fn enter_file_server() -> anyhow::Result<()> {
+    // virtiofsd switches users to create a file. The guest has checked the permissions, and its root user must not be
+    // refused because it maps to an ordinary user.
+    set_capabilities_secure_bits(CapabilitiesSecureBits::NO_SETUID_FIXUP).context("failed to set the securebits")?;
+    install_filter(filter_for_file_server)
+}
+
+fn install_filter(build: fn(Arch) -> Vec<u8>) -> anyhow::Result<()> {
     let arch = Arch::ALL.into_iter().find(|arch| arch.as_str() == std::env::consts::ARCH);
     let Some(arch) = arch else { bail!("no seccomp filter is available for {}", std::env::consts::ARCH) };
-    sys::install_seccomp_filter(&filter_for_vmm(arch)).context("failed to install the seccomp filter")
+    sys::install_seccomp_filter(&build(arch)).context("failed to install the seccomp filter")
 }
 
 fn become_user(user: u32) -> nix::Result<()> {

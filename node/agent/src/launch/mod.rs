@@ -4,7 +4,7 @@
 //! ```text
 //! nova-agent --spawn--> launch: PDEATHSIG, net namespace --exec--> muxer
 //! nova-agent --spawn--> launch: PDEATHSIG, net namespace, setuid, seccomp --exec--> QEMU, vhost-device-vsock
-//! nova-agent --spawn--> launch: PDEATHSIG, net and mount namespaces, the view of a share --exec--> virtiofsd
+//! nova-agent --spawn--> launch: PDEATHSIG, net and mount namespaces, the view of a share, seccomp --exec--> virtiofsd
 //! nova-agent --spawn--> launch: PDEATHSIG, net, mount and PID namespaces
 //!                          \--spawn--> PID 1: PDEATHSIG, mounts --exec--> nova-init
 //! nova-agent --spawn--> launch: PDEATHSIG, stays as monitor
@@ -43,6 +43,7 @@ pub use mounts::Mounts;
 pub(crate) use mounts::{ContainerMounts, STORAGE_DIR};
 pub(crate) use share::FILE_NAME as SHARED_FILE_NAME;
 pub use share::Share;
+pub(crate) use sys::read_tsc;
 pub use vacate::{VacateError, kill_user_processes, vacate_uid};
 
 /// Name of the hidden subcommand.
@@ -161,7 +162,7 @@ impl Launch {
         Self { disks, ..self }
     }
 
-    /// Mounts the view of `share` at the directory `target`, for the child only.
+    /// Mounts the view of `share` at the directory `target`, for the child only. The child cannot set setuid bits.
     #[must_use]
     pub fn with_share(self, share: Share, target: &Path) -> Self {
         Self { share: Some((share, target.to_owned())), ..self }
@@ -218,6 +219,7 @@ impl Launch {
             unshare(CloneFlags::CLONE_NEWNS).context(UNSHARE_ERROR)?;
             mounts::make_private()?;
             share::open_views(&[share])?.iter().try_for_each(|view| share::mount_view(view, target))?;
+            confine::enter_file_server()?;
         }
         launch.exec()
     }

@@ -1,9 +1,10 @@
 //! Builds the view of a host directory or file that a guest may have.
 //!
 //! The private directories are covered at their real paths, in the launcher's mount namespace, before the source is
-//! resolved. A source that another guest swaps for a symlink therefore leads to a cover at worst.
+//! resolved, and protected paths are made read-only. The source is opened without following symlinks, which a guest
+//! may have planted.
 //!
-//! Every directory and symlink on the way to a private directory is bind-mounted on itself. A mount point cannot be
+//! Every directory and symlink on the way to these paths is bind-mounted on itself. A mount point cannot be
 //! renamed or removed, so a guest can neither put its own directory at a private path, nor move a private directory to
 //! a path that a later share would not cover.
 
@@ -18,7 +19,8 @@ use std::{fs, io};
 use anyhow::Context;
 use nix::libc::{MOUNT_ATTR_NODEV, MOUNT_ATTR_NOSUID, MOUNT_ATTR_RDONLY};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use rustix::fs::{CWD, FileType, fstat};
+use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, openat2};
+use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use serde::{Deserialize, Serialize};
 
@@ -51,6 +53,9 @@ pub struct Share {
     pub read_only: bool,
     /// Directories that the guest must not reach.
     pub private: Vec<PathBuf>,
+    /// Directories and files that the guest must not change.
+    #[serde(default)]
+    pub protected: Vec<PathBuf>,
 }
 
 /// A line of `/proc/self/mountinfo`.
@@ -70,8 +75,16 @@ impl Share {
         Ok(hidden.find(|path| source.starts_with(path)))
     }
 
+    /// Opens the source with `O_PATH`.
+    pub(crate) fn open_source(&self) -> io::Result<fs::File> {
+        match openat2(CWD, &self.source, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_SYMLINKS) {
+            Err(Errno::LOOP) => Err(io::Error::other("the path contains a symlink; remove it, or share the real path")),
+            opened => Ok(opened?.into()),
+        }
+    }
+
     fn clone_source(&self) -> anyhow::Result<OwnedFd> {
-        let tree = clone_tree(&self.source, OpenTreeFlags::empty())?;
+        let tree = clone_tree(self.open_source()?, Path::new(""))?;
         let attributes = MOUNT_ATTR_NODEV | MOUNT_ATTR_NOSUID | if self.read_only { MOUNT_ATTR_RDONLY } else { 0 };
         set_mount_attributes(tree.as_fd(), attributes).context("mount_setattr, which needs Linux 5.12, failed")?;
         Ok(tree)
@@ -87,14 +100,20 @@ pub(super) fn open_views(shares: &[&Share]) -> anyhow::Result<Vec<OwnedFd>> {
     let mounts = read_mounts().context("failed to read the mount table")?;
     let given: Vec<PathBuf> = shares.iter().flat_map(|share| share.private.clone()).collect();
     let mut hidden = private_paths(&given, &mounts);
+    let protected: Vec<PathBuf> = shares.iter().flat_map(|share| share.protected.clone()).collect();
+    let mut read_only = private_paths(&protected, &mounts);
+    read_only.retain(|path| path.exists());
     // Sorted paths have their parents first.
     let mut pins = BTreeSet::new();
-    for path in given.iter().chain(&hidden) {
+    for path in given.iter().chain(&hidden).chain(&protected).chain(&read_only) {
         resolve(path, &mut pins, &mut 0);
     }
     for path in &pins {
-        let pin = clone_tree(path, OpenTreeFlags::AT_SYMLINK_NOFOLLOW).and_then(|tree| attach(&tree, path));
+        let pin = clone_tree(CWD, path).and_then(|tree| attach(&tree, path));
         pin.with_context(|| format!("failed to pin {}", path.display()))?;
+    }
+    for path in &read_only {
+        protect(path).with_context(|| format!("failed to make {} read-only", path.display()))?;
     }
     hidden.extend(kernel_paths(&mounts));
     let is_outermost = |path: &&PathBuf| !path.ancestors().skip(1).any(|parent| hidden.contains(parent));
@@ -107,7 +126,7 @@ pub(super) fn open_views(shares: &[&Share]) -> anyhow::Result<Vec<OwnedFd>> {
     let open =
         |share: &&Share| share.clone_source().with_context(|| format!("cannot share {}", share.source.display()));
     let views = shares.iter().map(open).collect();
-    for path in covered {
+    for path in covered.into_iter().chain(read_only.iter().rev()) {
         umount2(path, MntFlags::MNT_DETACH).with_context(|| format!("failed to unmount {}", path.display()))?;
     }
     views
@@ -147,9 +166,16 @@ pub(super) fn mount_view(tree: &OwnedFd, target: &Path) -> anyhow::Result<()> {
     attach(tree, &target.join(FILE_NAME)).with_context(context)
 }
 
-fn clone_tree(path: &Path, flags: OpenTreeFlags) -> io::Result<OwnedFd> {
+/// Clones the mounts at `path`, or at `dir` if that is empty. A final symlink is not followed.
+fn clone_tree(dir: impl AsFd, path: &Path) -> io::Result<OwnedFd> {
     let clone = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
-    Ok(open_tree(CWD, path, clone | flags)?)
+    Ok(open_tree(dir, path, clone | OpenTreeFlags::AT_SYMLINK_NOFOLLOW | OpenTreeFlags::AT_EMPTY_PATH)?)
+}
+
+fn protect(path: &Path) -> io::Result<()> {
+    let tree = clone_tree(CWD, path)?;
+    set_mount_attributes(tree.as_fd(), MOUNT_ATTR_RDONLY)?;
+    attach(&tree, path)
 }
 
 /// Attaches a detached mount tree. A symlink at `target` is not followed.
@@ -241,7 +267,9 @@ mod tests {
         let path = |name: &str| dir.path().canonicalize().unwrap().join(name);
         fs::create_dir_all(path("private/keys")).unwrap();
         symlink("private/keys", path("link")).unwrap();
-        let check = |source| Share { source, read_only: true, private: vec![path("private")] }.forbidden_ancestor();
+        let share = |source| Share { source, read_only: true, private: vec![path("private")], protected: Vec::new() };
+        let check = |source| share(source).forbidden_ancestor();
+        assert!(share(path("link")).open_source().is_err() && share(path("private/keys")).open_source().is_ok());
         assert_eq!(check(path("link")).unwrap(), Some(path("private")));
         assert_eq!(check("/proc/self".into()).unwrap(), Some("/proc".into()));
         assert_eq!(check(path("")).unwrap(), None);

@@ -1,5 +1,5 @@
 //! System calls that have no safe wrapper in our dependencies.
-#![allow(unsafe_code, reason = "seccomp(2) and mount_setattr(2) have no safe wrapper")]
+#![allow(unsafe_code, reason = "seccomp(2), mount_setattr(2) and RDTSC have no safe wrapper")]
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::{io, ptr};
@@ -31,6 +31,16 @@ pub(super) fn install_seccomp_filter(program: &[u8]) -> io::Result<()> {
     let result =
         unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, no_flags, ptr::from_ref(&program)) };
     if result < 0 { Err(Errno::last().into()) } else { Ok(()) }
+}
+
+/// Reads the time stamp counter, if the processor has one.
+pub(crate) fn read_tsc() -> Option<u64> {
+    #[cfg(target_arch = "x86_64")]
+    // SAFETY: every x86-64 processor has the instruction, which accesses no memory.
+    let ticks = Some(unsafe { std::arch::x86_64::_rdtsc() });
+    #[cfg(not(target_arch = "x86_64"))]
+    let ticks = None;
+    ticks
 }
 
 /// Sets `MOUNT_ATTR_*` flags on all mounts of a tree.

@@ -147,7 +147,7 @@ impl Node {
 
     fn container_status(&self, placement: &Placement) -> Option<ContainerStatus> {
         let images = self.images.as_ref().filter(|_| placement.guest.image.is_some())?;
-        Some(ContainerStatus::read(&images.container_dir(placement.pod_uid())).unwrap_or_default())
+        Some(ContainerStatus::read_or_explain(&images.container_dir(placement.pod_uid())))
     }
 
     /// Determines how the pod's last boot ended. `cause` applies if the guest has not reported that.
@@ -378,6 +378,7 @@ impl PodHandle {
             tenant: placement.endpoint.workload.tenant.to_string(),
             workload_ip: placement.endpoint.ip.to_string(),
             generation: if is_drained { node.last_generation(placement.pod_uid()) } else { 0 },
+            phase: if desired.is_up() { Phase::Starting } else { Phase::Stopped },
             socket: node.delivery.resolve(placement),
             shared_dir: dirs.shared.clone(),
             private_dir: dirs.private.clone(),

@@ -3,13 +3,14 @@
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nova_proto::container::{Message, WindowSize};
 use nova_proto::hello::{Hello, HelloKind, HelloStatus};
 use nova_proto::ids::BootToken;
+use rustix::time::{ClockId, clock_settime};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
@@ -92,7 +93,12 @@ impl<'a> Console<'a> {
     async fn serve_connection(&self, mut stream: Stream) -> io::Result<()> {
         timeout(HELLO_TIMEOUT, self.authenticate(&mut stream)).await??;
         let mut session = Session::new(stream);
-        let event = match session.receive().await? {
+        let mut first = session.receive().await?;
+        if let Message::Clock(time_ms) = first {
+            self.advance_clock(Duration::from_millis(time_ms))?;
+            first = session.receive().await?;
+        }
+        let event = match first {
             Message::Start(size) if !self.has_main_session.replace(true) => Event::Start(session, size),
             Message::Signal(number) => Event::Signal(number),
             Message::Exec(size, process) => return self.serve_exec(session, size, &process).await,
@@ -102,6 +108,14 @@ impl<'a> Console<'a> {
             }
         };
         self.events.send(event).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    /// Sets a VM's clock if it is behind the host's, as it is by up to two seconds after it was read from the RTC.
+    fn advance_clock(&self, host_time: Duration) -> io::Result<()> {
+        if self.runtime.config.is_guest_init && UNIX_EPOCH.elapsed().is_ok_and(|now| now < host_time) {
+            clock_settime(ClockId::Realtime, host_time.try_into().map_err(io::Error::other)?)?;
+        }
+        Ok(())
     }
 
     async fn authenticate(&self, stream: &mut Stream) -> io::Result<()> {

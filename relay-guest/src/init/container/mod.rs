@@ -135,7 +135,14 @@ async fn prepare<E: Display>(
     mounted.await.map_err(failed_to("mount the container's root"))??;
     started.map_err(ProcessError::new)?;
     cgroup::prepare(runtime.config.is_guest_init, children.services()).map_err(failed_to("set up cgroups"))?;
-    ContainerTrust::prepare(runtime.config, Path::new(rootfs::ROOT)).await.map_err(ProcessError::new)
+    let trust = ContainerTrust::prepare(runtime.config, Path::new(rootfs::ROOT)).await.map_err(ProcessError::new)?;
+    if runtime.config.syscalls {
+        let forwarder_uid = runtime.config.relay_uid.unwrap_or_else(|| nix::unistd::geteuid().as_raw());
+        spawn_blocking(move || rootfs::seal_programs(forwarder_uid))
+            .await
+            .map_err(failed_to("seal the programs"))??;
+    }
+    Ok(trust)
 }
 
 /// Runs the main process. Returns its session, if the host is still connected, and the outcome to report.

@@ -22,6 +22,8 @@ use crate::init::environment::render_hosts;
 use crate::init::root_dir::RootDir;
 use crate::relay::capture::RESOLVER;
 use crate::shim::elf;
+use crate::shim::exec::{ExecOptions, executable_paths};
+use crate::shim::socket::DEFAULT_SOCKET;
 use crate::sys::set_mount_attributes;
 
 /// A tmpfs that only root can enter. It holds all mounts and the runtime's state.
@@ -50,7 +52,7 @@ pub(super) fn prepare(config: &GuestConfig, container: &ContainerConfig) -> Resu
     // Volumes receive the image's files, so all sources are prepared before any mount hides those.
     let mut sources = Vec::new();
     for (index, mount) in mounts.enumerate() {
-        let source = open_source(mount, &Path::new(STATE_DIR).join(format!("mount{index}")), &root);
+        let source = open_source(mount, &Path::new(STATE_DIR).join(format!("mount{index}")), &root, config);
         sources.push((source.map_err(mount_error(&mount.target))?, mount.target.as_path(), mount.read_only));
     }
     for (dir, is_read_only) in guest_dirs(config).map_err(failed_to("prepare the socket directory"))? {
@@ -67,6 +69,25 @@ pub(super) fn prepare(config: &GuestConfig, container: &ContainerConfig) -> Resu
         seal_runtime(&container.runtime).map_err(failed_to(format_args!("use {}", container.runtime.display())))?;
     }
     Ok(())
+}
+
+/// Returns the options of `/dev/shm` and of tmpfs mounts. In a process guest, no cgroup protects the host's memory.
+pub(super) fn tmpfs_options(config: &GuestConfig) -> &'static str {
+    if config.is_guest_init { "mode=1777" } else { "mode=1777,size=10%" }
+}
+
+/// Mounts each program and loader of the syscall profile read-only over itself. Landlock permits a file whatever it
+/// contains, so root could otherwise overwrite one between the check of its digest and the exec. Blocks.
+pub(super) fn seal_programs(forwarder_uid: u32) -> Result<(), ProcessError> {
+    let options = ExecOptions { socket: DEFAULT_SOCKET.to_owned(), forwarder_uid, forwarder_outside: false };
+    let paths = executable_paths(&options)
+        .map_err(|error| ProcessError { code: error.exit_code(), message: error.to_string() })?;
+    // A program in a volume or a host directory can be changed from outside anyway.
+    let root = RootDir::new(Path::new(ROOT)).map_err(failed_to("open the container's root"))?.without_mounts();
+    paths.iter().try_for_each(|path| match root.open(path) {
+        Ok(file) if file.metadata().is_ok_and(|it| it.is_file()) => bind(&file, &file, true).map_err(mount_error(path)),
+        _ => Ok(()),
+    })
 }
 
 /// Flushes and unmounts the disks and shares of a microVM.
@@ -104,7 +125,8 @@ fn mount_overlay(layers: &RootFs, is_vm: bool) -> Result<RootDir, ProcessError> 
         .and_then(|()| ["upper", "work"].iter().try_for_each(|name| fs::create_dir_all(writable.join(name))))
         .map_err(failed_to("mount the writable layer"))?;
     // A user namespace cannot set the default `trusted.*` attributes.
-    let xattrs = if is_vm { "" } else { ",userxattr" };
+    // Without redirects, which `userxattr` also disables, the directory of a sealed program cannot be renamed.
+    let xattrs = if is_vm { ",redirect_dir=off" } else { ",userxattr" };
     let (image, writable) = (image.display(), writable.display());
     let options = format!("lowerdir={image},upperdir={writable}/upper,workdir={writable}/work,index=off{xattrs}");
     mount_new("overlay", "overlay", Path::new(ROOT), MsFlags::empty(), &options)
@@ -123,7 +145,7 @@ fn write_etc(root: &RootDir, config: &GuestConfig) -> io::Result<()> {
 }
 
 /// Mounts the storage of `mount` at `dir`, and opens the part that the container gets.
-fn open_source(mount: &Mount, dir: &Path, image: &RootDir) -> io::Result<File> {
+fn open_source(mount: &Mount, dir: &Path, image: &RootDir, config: &GuestConfig) -> io::Result<File> {
     match &mount.source {
         MountSource::Volume(storage) => {
             mount_storage(storage, dir)?;
@@ -134,7 +156,7 @@ fn open_source(mount: &Mount, dir: &Path, image: &RootDir) -> io::Result<File> {
             RootDir::new(dir)?.open(Path::new(file.as_deref().unwrap_or("/")))
         }
         MountSource::Tmpfs => {
-            mount_new("tmpfs", "tmpfs", dir, MsFlags::MS_NOSUID, "mode=1777")?;
+            mount_new("tmpfs", "tmpfs", dir, MsFlags::MS_NOSUID, tmpfs_options(config))?;
             File::open(dir)
         }
     }

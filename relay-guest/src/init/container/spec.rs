@@ -9,7 +9,7 @@ use nova_proto::container::{ContainerConfig, Process, WindowSize};
 use serde_json::{Value, json};
 
 use super::error::{ProcessError, failed_to};
-use super::rootfs::{ROOT, SHIM};
+use super::rootfs::{ROOT, SHIM, tmpfs_options};
 use super::user::User;
 use super::{cgroup, seccomp};
 use crate::init::config::GuestConfig;
@@ -134,7 +134,7 @@ fn kernel_mounts(config: &GuestConfig) -> Vec<Value> {
         mount("sysfs", "/sys", "nosuid,noexec,nodev,ro"),
         mount("tmpfs", "/dev", "nosuid,mode=755,size=65536k"),
         mount("devpts", "/dev/pts", &format!("nosuid,noexec,newinstance,ptmxmode=0666,mode=0620{tty_group}")),
-        mount("tmpfs", "/dev/shm", "nosuid,noexec,nodev,mode=1777"),
+        mount("tmpfs", "/dev/shm", &format!("nosuid,noexec,nodev,{}", tmpfs_options(config))),
         mount("mqueue", "/dev/mqueue", "nosuid,noexec,nodev"),
     ];
     // Language runtimes size their heaps and thread pools by the limits in it.

@@ -27,8 +27,9 @@ use crate::protocol::client_hello::{self, HelloOutcome, read_client_hello};
 use crate::reason::Reason;
 use crate::tls::{ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2};
 
-/// Timeout applied separately to the ClientHello and to the handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout applied separately to the ClientHello and to the handshake. It is nginx's, because a busy single-threaded
+/// client can leave a handshake waiting for many seconds.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A handshake that takes longer than this releases its permit and continues without it.
 const MAX_PERMIT_HOLD: Duration = Duration::from_secs(1);

@@ -29,7 +29,11 @@ fn returns_problem_details() {
         assert!(problem["status"] == 403 && problem["decision_id"] == id, "{problem}");
         let call = problem["call"].as_str().unwrap();
         assert!(call.starts_with("DELETE ") && call.ends_with("/v1/orders/1"), "{problem}");
-        assert_eq!(problem["explain"], format!("nova-supervisor replay {id}"), "{problem}");
+        assert_eq!(
+            problem["explain"],
+            format!("nova why {id} (for nova run), or nova-supervisor replay {id}"),
+            "{problem}"
+        );
         assert!(problem["detail"].as_str().is_some_and(|text| text.contains("ask the policy owner")), "{problem}");
         fixture.node.wait_for_record(|record| record["decision_id"] == *id);
     }

@@ -81,13 +81,17 @@ impl Fixture {
 
     /// Starts the fixture with additional rules and host names.
     pub(crate) fn with(extra_rules: &str, hosts: &[(&str, &str)]) -> Self {
+        Self::with_options(NodeOptions::default(), extra_rules, hosts)
+    }
+
+    pub(crate) fn with_options(options: NodeOptions, extra_rules: &str, hosts: &[(&str, &str)]) -> Self {
         let dependencies: Vec<_> = Target::iter()
             .map(|target| {
                 let guest_ip = format!("127.0.1.{}", 10 + target as u8);
                 json!({"host": target.host(), "port": target.port(), "guest_ip": guest_ip})
             })
             .collect();
-        let options = NodeOptions::default().edit_endpoint("x", json!({"dependencies": dependencies}));
+        let options = options.edit_endpoint("x", json!({"dependencies": dependencies}));
         let hosts = hosts.iter().chain(&[("look.test", "NET.80")]);
         let hosts = hosts.map(|&(name, address)| (name.to_owned(), address.to_owned())).collect();
         // Tests look up every denial in the audit log, so none may be throttled.

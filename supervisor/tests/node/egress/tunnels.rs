@@ -4,7 +4,8 @@ use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
 use nova_testkit::{
-    GuestStream, Node, POD_X, Shared, Upstream, assert_fields, client_hello, read_head, read_response, wait_until,
+    GuestStream, Node, NodeOptions, POD_X, Shared, Upstream, assert_fields, client_hello, read_head, read_response,
+    wait_until,
 };
 
 use super::fixture::{Fixture, Target};
@@ -150,7 +151,8 @@ fn closes_tunnel_on_sni_mismatch() {
 
 #[test]
 fn opaque_bytes_need_opaque_grant() {
-    let fixture = Fixture::start();
+    let options = NodeOptions::default().with_limits("x", serde_json::json!({"idle_timeout_ms": 6000}));
+    let fixture = Fixture::with_options(options, "", &[]);
     let _upstream = start_banner_server(&fixture.node);
     let mut link = open_tunnel(&fixture.node, "CONNECT tcp.test:5432 HTTP/1.1\r\nHost: x\r\n\r\n");
     link.send(b"\x00\x01random");

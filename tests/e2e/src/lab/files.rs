@@ -119,7 +119,7 @@ pub fn placements_yaml(kind: GuestKind, trust_domain: &str) -> String {
              backend: {{ hybrid: {{ file: v.sock, half_close: false }} }}\n    drain_timeout_ms: 30000\n    ports:\n      \
              - {{ name: https, port: 443, target_port: 8080, mode: mtls, protocol: http }}\n      \
              - {{ name: raw, port: 5432, target_port: 5432, mode: tcp, protocol: tcp }}\n    guest:\n      \
-             memory_mib: 256\n      command: [/nova/nova-lab, agent, --listen, \"{listen}\", --name, {id}, \
+             memory_mib: 384\n      command: [/nova/nova-lab, agent, --listen, \"{listen}\", --name, {id}, \
              --app, \"http:8080\", --app, \"tcp-first:5432\"]\n"
         ));
         if id == X.id {

@@ -63,7 +63,7 @@ pub fn placement() -> anyhow::Result<String> {
         "  - workload_id: {}\n    tenant: t\n    pod_uid: {}\n    workload_ip: {}\n    image: \"{IMAGE_DIGEST}\"\n    \
          backend: {{ hybrid: {{ file: v.sock, half_close: false }} }}\n    drain_timeout_ms: 2000\n    ports:\n      \
          - {{ name: https, port: 443, target_port: {PORT}, mode: mtls, protocol: http }}\n    guest:\n      \
-         memory_mib: 256\n      command: {command}\n",
+         memory_mib: 384\n      command: {command}\n",
         WEB.id, WEB.pod, WEB.ip
     ))
 }

@@ -41,6 +41,9 @@ pub struct ImageOptions {
     /// Let pods mount directories and files of this host
     #[arg(long, requires = "state_dir")]
     pub allow_host_mounts: bool,
+    /// Directory or file that is read-only in host mounts (repeatable)
+    #[arg(long, value_name = "PATH", requires = "state_dir")]
+    pub protect: Vec<PathBuf>,
     /// Let pods choose `sandbox: container`, which shares this host's kernel
     #[arg(long, requires = "state_dir")]
     pub allow_container_sandbox: bool,
@@ -106,7 +109,7 @@ impl ImageHost {
             MountSource::Volume(name) => Some(name.as_str()),
             _ => None,
         });
-        self.claims.claim(placement.pod_uid(), names.collect())
+        self.claims.claim(&format!("{} (pod {})", placement.endpoint.workload.id, placement.pod_uid()), names.collect())
     }
 
     /// Checks that the node permits the pod, and creates its file systems.
@@ -127,7 +130,8 @@ impl ImageHost {
         let mut console_token = [0; 16];
         getrandom::fill(&mut console_token).map_err(|error| GuestError::Program(error.to_string()))?;
 
-        let mut devices = Devices::new(&self.dir, launch.shares_kernel, &self.private, process.user.as_deref(), image);
+        let (protected, user) = (&self.options.protect, process.user.as_deref());
+        let mut devices = Devices::new(&self.dir, launch.shares_kernel, &self.private, protected, user, image);
         let (container_dir, mounts) = (dir.clone(), launch.mounts.clone());
         let (root, mounts, devices) = off_thread(move || {
             let mounts = mounts.iter().map(|mount| devices.mount(mount)).collect::<Result<_, _>>()?;

@@ -52,6 +52,7 @@ pub(super) struct Devices {
     state_dir: PathBuf,
     uses_directories: bool,
     private: Vec<PathBuf>,
+    protected: Vec<PathBuf>,
     user: Option<String>,
     image: Image,
     list: Vec<Device>,
@@ -63,11 +64,13 @@ impl Devices {
         dir: &Path,
         uses_directories: bool,
         private: &[PathBuf],
+        protected: &[PathBuf],
         user: Option<&str>,
         image: Image,
     ) -> Self {
         let (state_dir, private, user) = (dir.to_owned(), private.to_vec(), user.map(str::to_owned));
-        Self { state_dir, uses_directories, private, user, image, list: Vec::new(), volumes: BTreeMap::new() }
+        let (protected, list, volumes) = (protected.to_vec(), Vec::new(), BTreeMap::new());
+        Self { state_dir, uses_directories, private, protected, user, image, list, volumes }
     }
 
     pub(super) fn into_list(self) -> Vec<Device> {
@@ -125,12 +128,16 @@ impl Devices {
     }
 
     fn share(&mut self, path: &Path, read_only: bool) -> Result<MountSource, GuestError> {
-        let share = Share { source: path.to_owned(), read_only, private: self.private.clone() };
+        let (private, protected) = (self.private.clone(), self.protected.clone());
+        let share = Share { source: path.to_owned(), read_only, private, protected };
         let reject = |cause: String| GuestError::Placement(format!("cannot share {}: {cause}", path.display()));
-        let inspect = || Ok((fs::metadata(path)?, share.forbidden_ancestor()?));
+        let inspect = || Ok((share.open_source()?.metadata()?, share.forbidden_ancestor()?));
         let (meta, forbidden) = inspect().map_err(|error: io::Error| reject(error.to_string()))?;
         if let Some(dir) = forbidden {
             return Err(reject(format!("{} is private to the node; share another path", dir.display())));
+        }
+        if !read_only && self.protected.iter().flat_map(fs::canonicalize).any(|dir| path.starts_with(dir)) {
+            return Err(reject("it holds the node's programs; share it read-only".into()));
         }
         if !meta.is_dir() && !meta.is_file() {
             return Err(reject("only directories and regular files can be shared".into()));
@@ -233,24 +240,25 @@ pub(super) struct VolumeClaims(Arc<Mutex<BTreeMap<String, String>>>);
 #[derive(Debug)]
 pub(crate) struct VolumeClaim {
     claims: VolumeClaims,
-    pod_uid: String,
+    holder: String,
 }
 
 impl VolumeClaims {
-    pub(super) fn claim(&self, pod_uid: &str, names: Vec<&str>) -> Result<VolumeClaim, GuestError> {
+    /// `holder` identifies the pod, and names it in errors.
+    pub(super) fn claim(&self, holder: &str, names: Vec<&str>) -> Result<VolumeClaim, GuestError> {
         let mut holders = lock(&self.0);
         if let Some((name, holder)) = names.iter().find_map(|name| holders.get_key_value(*name)) {
-            let message = format!("volume {name} is in use by pod {holder}, and a disk serves one VM at a time");
-            return Err(GuestError::Program(format!("{message}: stop that pod")));
+            let message = format!("volume {name} is in use by {holder}, and a disk serves one VM at a time");
+            return Err(GuestError::Program(format!("{message}: stop that workload")));
         }
-        holders.extend(names.into_iter().map(|name| (name.to_owned(), pod_uid.to_owned())));
-        Ok(VolumeClaim { claims: self.clone(), pod_uid: pod_uid.to_owned() })
+        holders.extend(names.into_iter().map(|name| (name.to_owned(), holder.to_owned())));
+        Ok(VolumeClaim { claims: self.clone(), holder: holder.to_owned() })
     }
 }
 
 impl Drop for VolumeClaim {
     fn drop(&mut self) {
-        lock(&self.claims.0).retain(|_, holder| *holder != self.pod_uid);
+        lock(&self.claims.0).retain(|_, holder| *holder != self.holder);
     }
 }
 
@@ -263,7 +271,7 @@ mod tests {
         let claims = VolumeClaims::default();
         let first = claims.claim("a", vec!["data", "data"]).unwrap();
         let error = claims.claim("b", vec!["logs", "data"]).unwrap_err().to_string();
-        assert!(error.starts_with("volume data is in use by pod a"), "{error}");
+        assert!(error.starts_with("volume data is in use by a,"), "{error}");
         drop((claims.claim("c", vec!["logs"]).unwrap(), first));
         claims.claim("b", vec!["logs", "data"]).unwrap();
     }

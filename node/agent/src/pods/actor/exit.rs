@@ -110,8 +110,10 @@ impl PodActor {
     pub(super) fn on_guest_stopped(&mut self, goal: Goal) {
         let is_agent_exiting = matches!(goal, Goal::Removed | Goal::Killed);
         let has_image = self.instance.as_ref().is_some_and(|instance| instance.placement.guest.image.is_some());
+        // The previous agent may have been exiting, in which case only a restart policy may run the image again.
+        let was_stopping = has_image && self.instance.as_ref().is_some_and(|instance| instance.was_stopping);
         if self.ended.is_none() && (has_image || !is_agent_exiting) {
-            self.record_end("the guest was stopped before its app exited", !is_agent_exiting);
+            self.record_end("the guest was stopped before its app exited", !is_agent_exiting && !was_stopping);
         }
     }
 

@@ -71,6 +71,8 @@ struct PodInstance {
     started: Instant,
     /// Whether the guest is known to have started its relay.
     is_connected: bool,
+    /// Whether a previous agent process had begun to stop the guest.
+    was_stopping: bool,
     _volumes: Option<VolumeClaim>,
 }
 
@@ -249,6 +251,7 @@ impl PodActor {
             supervisor_started: true,
             started: Instant::now(),
             is_connected: false,
+            was_stopping: false,
             _volumes: volumes,
         });
         self.publish(State::Pending, Step::Pending);

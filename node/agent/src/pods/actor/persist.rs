@@ -3,12 +3,15 @@
 use std::time::Duration;
 
 use nova_daemon::error_chain::format_error_chain;
+use nova_proto::control::State;
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::{PodActor, PodInstance, PodResources};
 use crate::children::BootRecord;
+use crate::failure::FailureReason;
 use crate::lock;
+use crate::placement::Placement;
 use crate::pods::{Node, Phase};
 
 /// Time allowed for supervisors to reconnect after an agent restart. Their backoff is capped at 5 s.
@@ -17,8 +20,12 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 impl PodActor {
     /// Resumes the guest adopted from a previous agent process, if any.
     pub(super) fn resume(&mut self) {
-        self.resume_ended();
         let adopted = lock(&self.node.adopted).remove(&self.uid());
+        if adopted.is_none() {
+            let placement = self.desired_rx.borrow().placement.clone();
+            self.node.recover_end(&placement);
+        }
+        self.resume_ended();
         let Some(mut adopted) = adopted else { return };
         self.node.runtime(&adopted.placement).resume_boot(&mut adopted.guest, &self.dirs, &adopted.placement);
         let (generation, address) = (adopted.generation, adopted.placement.endpoint.ip);
@@ -37,6 +44,7 @@ impl PodActor {
             supervisor_started: false,
             started: Instant::now(),
             is_connected: false,
+            was_stopping: adopted.published_state == State::Draining,
             _volumes: adopted.volumes,
         });
         self.set_status(Phase::Pending, generation, "adopted; waiting for a supervisor");
@@ -54,6 +62,18 @@ impl PodActor {
 }
 
 impl Node {
+    /// Restores the end of a container from its status file. A power failure can lose the record, which is not synced.
+    fn recover_end(&self, placement: &Placement) {
+        let pod_uid = placement.pod_uid();
+        let is_recorded = self.children.pods.get(pod_uid).is_some_and(|pod| pod.ended.is_some());
+        if !is_recorded && self.container_status(placement).is_some_and(|status| status.exit_code.is_some()) {
+            let generation = self.last_generation(pod_uid).max(placement.endpoint.generation);
+            self.restore_generation(pod_uid, generation);
+            self.children.pods.update(pod_uid, |pod| pod.generation = generation);
+            self.persist_end(placement, &self.outcome(placement, ""), FailureReason::GuestEnded, false);
+        }
+    }
+
     /// Persists the instance for the next agent process. Call this before publishing to supervisors, so that a
     /// restarted agent never publishes an older state.
     pub(super) fn persist_instance(&self, instance: &PodInstance, routed: bool) {

@@ -1,7 +1,5 @@
 //! Tunnels governed by HTTP rules. The app must send cleartext, or TLS that a rule allows the supervisor to intercept.
 
-use std::time::Duration;
-
 use nova_engine::input::Input;
 use nova_model::host::Host;
 use tokio::io::AsyncReadExt;
@@ -13,8 +11,6 @@ use crate::net::stream::PrefixedStream;
 use crate::protocol::client_hello::HANDSHAKE;
 use crate::proxy::egress::{GuestConnection, intercept, unless_drained};
 use crate::reason::Reason;
-
-const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the app's stream with at least one byte of plaintext buffered.
 ///
@@ -62,7 +58,7 @@ async fn read_first_bytes(
     let mut first = first.to_vec();
     if first.is_empty() {
         let mut buffer = vec![0; 4096];
-        let reading = tokio::time::timeout(FIRST_BYTE_TIMEOUT, stream.read(&mut buffer));
+        let reading = tokio::time::timeout(guest.spec.limits.idle_timeout, stream.read(&mut buffer));
         match unless_drained(&guest.endpoint, reading).await {
             Some(Ok(Ok(read @ 1..))) => first.extend_from_slice(&buffer[..read]),
             Some(Ok(_)) => {

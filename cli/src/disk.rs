@@ -1,0 +1,86 @@
+//! Free space on the file system of the state directory. Supervisors deny all calls while they cannot write their
+//! audit logs, so workloads and pulls must leave some.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::Path;
+
+use nix::errno::Errno;
+use nix::sys::statvfs::{Statvfs, fstatvfs, statvfs};
+
+use crate::home::Home;
+use crate::output;
+
+/// Bytes to keep free, unless that is more than a tenth of the file system.
+const MAX_FLOOR: u64 = 512 << 20;
+/// Size of a file that is given up if the disk fills regardless.
+const MAX_RESERVE: u64 = 16 << 20;
+const RESERVE: &str = "node/reserve";
+
+/// The space on a file system, in bytes.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Space {
+    pub(crate) free: u64,
+    floor: u64,
+}
+
+/// A writer that reports a full disk at the floor.
+pub(crate) struct FloorWriter<'a>(pub(crate) &'a File);
+
+impl Space {
+    pub(crate) fn of(home: &Home) -> Self {
+        statvfs(home.dir()).map(Self::new).unwrap_or_default()
+    }
+
+    fn new(stat: Statvfs) -> Self {
+        let (free, total) = (stat.blocks_available() * stat.fragment_size(), stat.blocks() * stat.fragment_size());
+        Self { free, floor: MAX_FLOOR.min(total / 10) }
+    }
+
+    pub(crate) fn is_low(self) -> bool {
+        self.free < self.floor
+    }
+
+    /// Returns the full size of the reserve.
+    pub(crate) fn reserve(self) -> u64 {
+        MAX_RESERVE.min(self.floor)
+    }
+}
+
+pub(crate) fn warn_if_low(home: &Home) {
+    let space = Space::of(home);
+    if space.is_low() {
+        output::note(&format!(
+            "nova: warning: the disk of {} is full ({} left), so calls may be denied without a record: free space with \
+             `nova rm -f`, `nova volume rm` or `nova rmi`",
+            home.dir().display(),
+            indicatif::HumanBytes(space.free)
+        ));
+    }
+}
+
+/// Fills the reserve if there is ample space, or releases half of it if there is hardly any. Returns the bytes released.
+pub(crate) fn adjust_reserve(home: &Home) -> u64 {
+    let (space, path) = (Space::of(home), home.join(RESERVE));
+    let size = fs::metadata(&path).map_or(0, |metadata| metadata.len());
+    if size < space.reserve() && space.free > space.floor + space.reserve() {
+        let _ = open(&path).map(|file| nix::fcntl::posix_fallocate(file, 0, space.reserve().cast_signed()));
+    } else if space.free < size / 4 && open(&path).and_then(|file| file.set_len(size / 2)).is_ok() {
+        return size / 2;
+    }
+    0
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    File::options().create(true).write(true).truncate(false).open(path)
+}
+
+impl Write for FloorWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if Space::new(fstatvfs(self.0)?).is_low() { Err(Errno::ENOSPC.into()) } else { self.0.write(bytes) }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}

@@ -1,0 +1,141 @@
+//! `nova ps`.
+
+use std::net::Ipv4Addr;
+
+use nova_agent::admin::NodeStatus;
+use serde::Serialize;
+
+use crate::disk::Space;
+use crate::home::Home;
+use crate::lifecycle::{self, State};
+use crate::workload::{ExposedPort, PublishedPort, Workload};
+use crate::{node, output};
+
+#[derive(clap::Args)]
+pub(crate) struct PsArgs {
+    /// Include workloads that have exited
+    #[arg(short, long)]
+    all: bool,
+    /// Print only names
+    #[arg(short, long, conflicts_with = "json")]
+    quiet: bool,
+    /// Print a JSON array
+    #[arg(long)]
+    json: bool,
+}
+
+/// An entry of `nova ps --json`.
+#[derive(Serialize)]
+struct Listing<'a> {
+    name: &'a str,
+    id: &'a str,
+    image: &'a str,
+    image_id: Option<&'a str>,
+    isolation: &'a str,
+    dedicated: bool,
+    /// `recorded` or `enforced`, if its syscalls are supervised.
+    syscalls: Option<&'a str>,
+    project: Option<&'a str>,
+    created_at: u64,
+    exposed: &'a [ExposedPort],
+    published: &'a [PublishedPort],
+    #[serde(flatten)]
+    state: State,
+    /// Restarts by its restart policy since it was last started by hand.
+    restart_count: u32,
+    /// A damaged file, or why its supervisor does not serve it.
+    problem: Option<String>,
+}
+
+pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
+    let is_stopped = node::is_stopped(home);
+    if !is_stopped && let Err(error) = lifecycle::collect_garbage(home) {
+        output::note(&format!("nova: warning: failed to finish a removal: {error:#}"));
+    }
+    let workloads = Workload::list(home)?;
+    let status = match (!is_stopped && !workloads.is_empty()).then(|| node::ensure_running(home)).transpose() {
+        // The user needs the names to free space.
+        Err(_) if Space::of(home).is_low() => None,
+        status => status?,
+    };
+    let mut listings: Vec<_> = workloads.iter().map(|workload| Listing::new(home, status.as_ref(), workload)).collect();
+    // A failure stays visible until the user removes it.
+    listings
+        .retain(|it| args.all || it.problem.is_some() || !matches!(it.state, State::Exited { .. } | State::Stopped));
+    if args.json {
+        return output::print_json(&listings);
+    }
+    if args.quiet {
+        return output::print(&listings.iter().map(|listing| format!("{}\n", listing.name)).collect::<String>());
+    }
+    output::print(&output::table(["NAME", "IMAGE", "STATUS", "PORTS"], listings.iter().flat_map(Listing::rows)))?;
+    for Listing { name, state, problem, .. } in &listings {
+        match (state, problem) {
+            (_, Some(error)) | (State::Failed { error } | State::Exited { error: Some(error), .. }, _) => {
+                output::say(&format!("{name}: {error}"))?;
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+impl<'a> Listing<'a> {
+    /// `status` is `None` if the node is not running.
+    fn new(home: &Home, status: Option<&NodeStatus>, workload: &'a Workload) -> Self {
+        let container = lifecycle::container_status(home, workload);
+        let state = match (status, container.exit_code) {
+            (Some(status), _) => State::of(home, status, workload),
+            (None, Some(exit_code)) => State::Exited { exit_code, error: container.error.clone() },
+            (None, None) if node::is_stopped(home) => State::Stopped,
+            (None, None) => State::Failed { error: "the node cannot start on a full disk".to_owned() },
+        };
+        let problem = workload.damage.clone().or_else(|| lifecycle::supervisor_problem(status?, workload));
+        let syscalls = if workload.guest.record_syscalls { "recorded" } else { "enforced" };
+        Self {
+            name: &workload.name,
+            id: &workload.pod_uid,
+            image: &workload.image_name,
+            image_id: workload.guest.image.as_deref(),
+            isolation: workload.guest.sandbox.as_deref().unwrap_or("microvm"),
+            dedicated: workload.is_dedicated,
+            syscalls: workload.is_supervised.then_some(syscalls),
+            project: workload.project.as_deref(),
+            created_at: workload.created_at,
+            exposed: &workload.exposed,
+            published: &workload.published,
+            restart_count: status.map_or(0, |status| lifecycle::restart_count(status, workload)),
+            problem: problem.or(container.error.filter(|_| !state.is_finished())),
+            state,
+        }
+    }
+
+    /// Returns the workload's row. Further ports and the restart count continue below it.
+    fn rows(&self) -> Vec<[String; 4]> {
+        let published = self.published.iter().map(|PublishedPort { listen, target }| match listen.ip() {
+            ip if ip == Ipv4Addr::LOCALHOST => format!("{}->{target}", listen.port()),
+            _ => format!("{listen}->{target}"),
+        });
+        let ports = published.chain(self.exposed.iter().map(|port| port.port.to_string())).collect();
+        let restarts = (self.restart_count > 0).then(|| format!("restarts: {}", self.restart_count));
+        let status = [describe(&self.state)].into_iter().chain(restarts).collect();
+        let columns: [Vec<String>; 4] = [vec![self.name.to_owned()], vec![self.image.to_owned()], status, ports];
+        let row = |index: usize| columns.each_ref().map(|column| column.get(index).cloned().unwrap_or_default());
+        (0..columns.iter().map(Vec::len).max().unwrap_or(0)).map(row).collect()
+    }
+}
+
+fn describe(state: &State) -> String {
+    match state {
+        State::Starting => "starting".to_owned(),
+        State::Running { started_at, is_healthy } => {
+            let health = is_healthy.map_or("", |is_healthy| if is_healthy { " (healthy)" } else { " (unhealthy)" });
+            format!("up {}{health}", output::age(*started_at))
+        }
+        State::Restarting { exit_code: Some(exit_code) } => format!("restarting ({exit_code})"),
+        State::Restarting { exit_code: None } => "restarting".to_owned(),
+        State::Exited { exit_code, .. } => format!("exited ({exit_code})"),
+        State::Stopped => "stopped".to_owned(),
+        State::Failed { .. } => "failed".to_owned(),
+    }
+}

@@ -1,0 +1,111 @@
+//! A full disk, damaged files and interrupted stops.
+
+use std::fs;
+use std::process::{Command, Stdio};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use nova_testkit::oci::busybox;
+use nova_testkit::programs::try_run;
+use nova_testkit::wait_until_within;
+
+use crate::common::{Host, TIMEOUT};
+
+/// Returns the start of a command that runs a shell script in a container.
+fn run_script(host: &Host, flags: &str) -> String {
+    format!("run --isolation container {flags} {} sh -c", busybox().write(&host.dir().join("busybox")))
+}
+
+fn wait_for_state(host: &Host, name: &str, state: &str) {
+    wait_until_within(TIMEOUT, &format!("{name} is {state}"), || host.workload(name)["state"] == state);
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn survives_full_disk() {
+    let Some(host) = Host::enter(&survives_full_disk) else { return };
+    let home = host.nova_home();
+    try_run(Command::new("mount").args(["--mkdir", "-t", "tmpfs", "-o", "size=128m,mode=700", "tmpfs"]).arg(home))
+        .unwrap();
+    host.nova(&format!("{} 'sleep 9999'", run_script(&host, "-d --name idle -v data:/data")));
+    host.nova(&format!("{} 'while :; do cat /dev/zero >> /big; done'", run_script(&host, "-d --name hog")));
+    wait_for_state(&host, "hog", "failed");
+    let output = host.try_nova("ps");
+    assert!(output.stdout.contains("filling the disk") && output.stderr.contains("is full"), "{output:?}");
+    assert_eq!(host.workload("idle")["state"], "running");
+
+    let fill =
+        || try_run(Command::new("sh").args(["-c", "rm node/reserve; ! cat /dev/zero >> filler"]).current_dir(home));
+    fill().unwrap();
+    host.nova("rm -f hog");
+    assert_eq!(host.nova(&format!("{} 'echo ok'", run_script(&host, "--name job"))), "ok\n");
+    // This removal frees too little to publish it.
+    fill().unwrap();
+    for command in ["rm -f idle", "ps", "volume rm data"] {
+        host.nova(command);
+    }
+    host.nova("node stop");
+    fill().unwrap();
+    assert!(host.error("node start").contains("is full"));
+    assert!(host.nova("ps --all").contains("job"));
+    host.nova("rm job");
+    host.nova("rmi oci:busybox");
+    fs::remove_file(home.join("filler")).unwrap();
+    host.nova("node start");
+    wait_until_within(TIMEOUT, "the removal ends", || fs::read_dir(home.join("workloads")).unwrap().count() == 0);
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn damaged_files_affect_one_workload() {
+    let Some(host) = Host::enter(&damaged_files_affect_one_workload) else { return };
+    let path =
+        |pattern: &str, name| host.nova_home().join(pattern.replace('*', host.workload(name)["id"].as_str().unwrap()));
+    let mut web = host.command(&format!(
+        "{} 'touch /kept; sleep 9999'",
+        run_script(&host, "-d --name web -p 8080:80 --stop-timeout 1 --secret KEY@api.example.com")
+    ));
+    assert_eq!(host.output(web.env("KEY", "secret")).code, Some(0));
+    host.nova(&format!("{} 'echo once'", run_script(&host, "--name job")));
+    host.nova(&format!("{} true", run_script(&host, "--name empty")));
+    let (record, started_at) = (path("workloads/*.json", "web"), host.workload("web")["started_at"].clone());
+    fs::write(path("containers/*/status.json", "empty"), "").unwrap();
+    fs::write(&record, "{}").unwrap();
+    fs::write(host.nova_home().join("workloads/0123456789ab.json"), "half").unwrap();
+
+    assert!(host.nova("ps").contains(record.to_str().unwrap()));
+    assert!(host.workload("empty")["error"].as_str().unwrap().contains("status.json"));
+    host.nova("rm empty 0123456789ab");
+    host.nova("exec web ls /kept");
+    assert_eq!(host.workload("web")["started_at"], started_at);
+
+    // A power failure can empty the agent's record of a finished job.
+    host.nova("node stop");
+    fs::write(path("run/state/pods/*.json", "job"), "").unwrap();
+    host.nova("node start");
+    wait_for_state(&host, "job", "exited");
+    assert_eq!(host.nova("logs job"), "once\n");
+    host.nova("rm -f web job");
+    assert_eq!(fs::read_dir(host.nova_home().join("node/secrets/_shared/credentials")).unwrap().count(), 0);
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn interrupted_agent_stop_does_not_rerun_job() {
+    let Some(host) = Host::enter(&interrupted_agent_stop_does_not_rerun_job) else { return };
+    let script = "trap \"echo stopping\" TERM; echo boot; until [ -e /go ]; do sleep 0.05; done";
+    host.nova(&format!("{} '{script}'", run_script(&host, "-d --name job --stop-timeout 600")));
+    wait_until_within(TIMEOUT, "the job runs", || host.nova("logs job") == "boot\n");
+    let agent = host.json("node status --json")["pid"].as_i64().unwrap();
+    let mut stop = host.program("/mnt/bin/nova-agent");
+    let mut stop =
+        stop.args(["stop", "--run-dir"]).arg(host.nova_home().join("run")).stderr(Stdio::null()).spawn().unwrap();
+    wait_until_within(TIMEOUT, "the job is stopping", || host.nova("logs job").contains("stopping"));
+    kill(Pid::from_raw(agent.try_into().unwrap()), Signal::SIGKILL).unwrap();
+    stop.wait().unwrap();
+    host.nova("node start");
+    // The job may exit before this does.
+    host.try_nova("exec job touch /go");
+    wait_for_state(&host, "job", "exited");
+    assert_eq!(host.nova("logs job").matches("boot").count(), 1);
+}
