@@ -191,7 +191,8 @@ mod tests {
     #[test]
     fn ci_installs_every_test_tool() {
         for (needs, tool) in TOOLS {
-            assert!(is_needed(needs, Tier::Ci) || **needs == [ToolSet::Bench], "no group needs {}", tool.name());
+            let is_outside_ci = matches!(**needs, [ToolSet::Bench | ToolSet::Images]);
+            assert!(is_needed(needs, Tier::Ci) || is_outside_ci, "no group needs {}", tool.name());
         }
     }
 
