@@ -99,7 +99,12 @@ impl TlsOriginator {
     ) -> Result<Stream, UpstreamDialError> {
         let config = self.external_config(ca, alpn, permit)?;
         let name = ServerName::try_from(host.to_owned()).map_err(|_| UpstreamDialError::new(Reason::BadDestination))?;
-        handshake(stream, config, name, addr, EXTERNAL_HANDSHAKE_TIMEOUT).await
+        let result = handshake(stream, config, name, addr, EXTERNAL_HANDSHAKE_TIMEOUT).await;
+        if result.as_ref().is_err_and(|error| error.detail == HandshakeError::PeerExpired.as_str()) {
+            // The rule's CA may have expired during the handshake, which is not the peer's fault.
+            self.external_config(ca, alpn, permit)?;
+        }
+        result
     }
 
     fn workload_config(

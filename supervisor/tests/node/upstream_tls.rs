@@ -17,6 +17,8 @@ use nova_testkit::{
 use rcgen::ExtendedKeyUsagePurpose::ClientAuth;
 use rcgen::{BasicConstraints, IsCa, date_time_ymd};
 use rustls::ServerConfig;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
 use rustls::version::TLS12;
 use serde_json::{Value, json};
 
@@ -156,6 +158,24 @@ fn ca_expiring_at(expiry: SystemTime) -> DevCa {
     DevCa::from_pem((ca.pem() + &ca.key_pem()).as_bytes()).unwrap()
 }
 
+/// Stalls a handshake that starts shortly before `until`, so that the client verifies the certificate after that time.
+#[derive(Debug)]
+struct StallingResolver {
+    inner: Arc<dyn ResolvesServerCert>,
+    until: SystemTime,
+}
+
+impl ResolvesServerCert for StallingResolver {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        if let Ok(remaining) = self.until.duration_since(SystemTime::now())
+            && remaining < Duration::from_secs(3)
+        {
+            std::thread::sleep(remaining);
+        }
+        self.inner.resolve(hello)
+    }
+}
+
 #[test]
 fn rejects_valid_leaf_of_expired_ca() {
     let mut node = Node::start();
@@ -164,21 +184,24 @@ fn rejects_valid_leaf_of_expired_ca() {
     node.web_ca = ca_expiring_at(expiry);
     node.publish(RULES);
     let leaf = LeafCert::issued_by(&node.web_ca, |params| params.subject_alt_names = dns(&["api.test"]));
-    let host = TlsUpstream::start(&node.addr(80, 9443), leaf.server_config(&[]), |_, mut tls| {
+    let mut config = Arc::unwrap_or_clone(leaf.server_config(&[]));
+    // Certificate validity has a resolution of one second.
+    let until = expiry + Duration::from_secs(1);
+    config.cert_resolver = Arc::new(StallingResolver { inner: config.cert_resolver, until });
+    let host = TlsUpstream::start(&node.addr(80, 9443), Arc::new(config), |_, mut tls| {
         if read_request(&mut tls).is_ok() {
             let _ = tls.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
         }
     });
-    let (failure, last_success) = request_until_failure(&node);
-    assert!(
-        last_success < expiry + Duration::from_secs(1),
-        "served {:?} after expiry",
-        last_success.duration_since(expiry)
-    );
+    let (during_handshake, last_success) = request_until_failure(&node);
+    assert!(last_success < until, "served {:?} after expiry", last_success.duration_since(expiry));
     assert!(host.upstream.accepted() > 2, "each request should use a new connection");
-    let record = node.egress_record(&failure);
-    assert_eq!(failure.status, 502, "{failure:?}");
-    assert_fields(&record, &[("verdict", "error"), ("reason", "upstream_identity"), ("detail", "ca_expired")]);
+    let before_handshake = node.send_egress(API_REQUEST);
+    for failure in [during_handshake, before_handshake] {
+        assert_eq!(failure.status, 502, "{failure:?}");
+        let record = node.egress_record(&failure);
+        assert_fields(&record, &[("verdict", "error"), ("reason", "upstream_identity"), ("detail", "ca_expired")]);
+    }
 }
 
 #[test]
