@@ -11,15 +11,16 @@ use super::support::{pseudo_headers, start, start_api_host};
 
 /// An HTTP/1.1 server that sends 200 before reading the body. For `/echo` it then reads and echoes the body; for
 /// `/done` the response is already complete and the body is discarded.
+///
+/// It never closes first: that would race with the next POST on the pooled connection, which cannot be retried.
 fn respond_early(stream: &mut (impl Read + Write)) {
     while let Ok(head) = read_head(stream) {
-        if head.contains("/done") {
-            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfine");
-            let _ = stream.flush();
-            let _ = stream.read(&mut [0; 1024]);
-            return;
-        }
-        let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n");
+        let (before_body, after_body) = if head.contains("/done") {
+            ("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfine", "")
+        } else {
+            ("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n", "4\r\nbody\r\n0\r\n\r\n")
+        };
+        let _ = stream.write_all(before_body.as_bytes());
         let _ = stream.flush();
         let length = header(&head, "content-length").and_then(|length| length.parse().ok());
         // Without `Content-Length`, the body arrives as a single chunk.
@@ -27,7 +28,7 @@ fn respond_early(stream: &mut (impl Read + Write)) {
         if stream.read_exact(&mut body).is_err() {
             return;
         }
-        let _ = stream.write_all(b"4\r\nbody\r\n0\r\n\r\n");
+        let _ = stream.write_all(after_body.as_bytes());
         let _ = stream.flush();
     }
 }
