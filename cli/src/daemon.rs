@@ -77,21 +77,21 @@ fn stop(home: &Home) -> anyhow::Result<()> {
         lifecycle::stop_all(home, &Workload::list(home)?.into_iter().filter(|w| !resumes(w)).collect::<Vec<_>>())?;
     }
     let _lock = home.lock()?;
-    let terminate = |pid: Option<u32>| {
-        pid.inspect(|pid| node::signal(*pid, Signal::SIGTERM));
-        node::wait_for_exit(pid.as_slice())
+    let terminate = |pid: u32| {
+        node::signal(pid, Signal::SIGTERM);
+        node::wait_for_exit(pid)
     };
-    terminate(node::daemon_pid(home))?;
+    node::daemon_pid(home).map(terminate).transpose()?;
     if let Some(agent) = agent {
         node::request(home, &AdminRequest::Stop)?;
-        node::wait_for_exit(&[agent])?;
+        node::wait_for_exit(agent)?;
     }
-    terminate(syscall_supervisor_pid(home))?;
+    syscall_supervisor_pid(home).map(terminate).transpose()?;
     node::remove_tree(&home.join("node/node.pid"))
 }
 
 fn syscall_supervisor_pid(home: &Home) -> Option<u32> {
-    let stream = UnixStream::connect(home.join("node/syscalls/admin.sock")).ok()?;
+    let stream = UnixStream::connect(node::syscall_socket(home)).ok()?;
     getsockopt(&stream, sockopt::PeerCredentials).ok()?.pid().try_into().ok()
 }
 
@@ -173,9 +173,7 @@ fn maintain_forever(home: &Home) {
     let mut last_logged: Option<Instant> = None;
     loop {
         thread::sleep(MAINTENANCE_INTERVAL);
-        let logs = node::instances(home).into_iter().map(|instance| instance.audit_log);
-        let rotated =
-            logs.chain([home.join("node/syscalls/audit.jsonl")]).map(|log| rotate(&log).context("log rotation"));
+        let rotated = node::audit_logs(home).into_iter().map(|log| rotate(&log).context("log rotation"));
         let refreshed = home.lock().and_then(|lock| node::refresh(home, &lock));
         for error in rotated.chain([refreshed, lifecycle::collect_garbage(home)]).filter_map(Result::err) {
             if last_logged.is_none_or(|logged| logged.elapsed() > Duration::from_secs(600)) {
@@ -191,7 +189,7 @@ fn guard_space_forever(home: &Home) {
     // The sizes by pod UID, and the free space when they were measured.
     let mut last: Option<(BTreeMap<String, u64>, u64)> = None;
     loop {
-        let space = Space::of(home);
+        let space = Space::measure(home);
         // The least growth that counts. It keeps a full but idle disk from being measured over and over.
         let step = space.reserve() / 16;
         if !space.is_low() {
@@ -204,7 +202,7 @@ fn guard_space_forever(home: &Home) {
                 workloads.iter().map(|it| (it.pod_uid.clone(), storage_size(home, it))).collect();
             let growth = |it: &Workload| sizes[&it.pod_uid].checked_sub(*last.as_ref()?.0.get(&it.pod_uid)?);
             let is_running =
-                |it: &&Workload| node::status(home).is_ok_and(|node| !State::of(home, &node, it).is_finished());
+                |it: &&Workload| node::status(home).is_ok_and(|node| !State::new(home, &node, it).is_finished());
             let growing = workloads.iter().filter(|it| growth(it) >= Some(step / 2)).filter(is_running);
             if let Some(workload) = growing.max_by_key(|it| growth(it)) {
                 lifecycle::kill_for_space(home, workload);

@@ -28,7 +28,7 @@ pub(crate) struct Space {
 pub(crate) struct FloorWriter<'a>(pub(crate) &'a File);
 
 impl Space {
-    pub(crate) fn of(home: &Home) -> Self {
+    pub(crate) fn measure(home: &Home) -> Self {
         statvfs(home.dir()).map(Self::new).unwrap_or_default()
     }
 
@@ -48,7 +48,7 @@ impl Space {
 }
 
 pub(crate) fn warn_if_low(home: &Home) {
-    let space = Space::of(home);
+    let space = Space::measure(home);
     if space.is_low() {
         output::note(&format!(
             "nova: warning: the disk of {} is full ({} left), so calls may be denied without a record: free space with \
@@ -61,7 +61,7 @@ pub(crate) fn warn_if_low(home: &Home) {
 
 /// Fills the reserve if there is ample space, or releases half of it if there is hardly any. Returns the bytes released.
 pub(crate) fn adjust_reserve(home: &Home) -> u64 {
-    let (space, path) = (Space::of(home), home.join(RESERVE));
+    let (space, path) = (Space::measure(home), home.join(RESERVE));
     let size = fs::metadata(&path).map_or(0, |metadata| metadata.len());
     if size < space.reserve() && space.free > space.floor + space.reserve() {
         let _ = open(&path).map(|file| nix::fcntl::posix_fallocate(file, 0, space.reserve().cast_signed()));

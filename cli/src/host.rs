@@ -7,14 +7,15 @@
 //!                    PREFIX/lib/nova/kernel/{boot/vmlinuz-VERSION,lib/modules/VERSION}
 //! ```
 
+use std::env;
 use std::ffi::OsStr;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::{env, fs};
 
 use anyhow::{Context, ensure};
 use nix::unistd::geteuid;
+use nova_agent::host::{find_in, newest_kernel};
 
 /// Overrides the guest kernel. Its modules must be in `../lib/modules/VERSION`.
 pub(crate) const KERNEL_VARIABLE: &str = "NOVA_KERNEL";
@@ -30,7 +31,7 @@ pub(crate) struct Kernel {
     pub(crate) modules: PathBuf,
 }
 
-/// What microVMs need beyond the prerequisites of containers.
+/// The prerequisites of microVMs, beyond those of containers.
 #[derive(Debug, Clone)]
 pub(crate) struct MicrovmTools {
     pub(crate) qemu: PathBuf,
@@ -81,7 +82,7 @@ pub(crate) fn protected_paths() -> anyhow::Result<Vec<PathBuf>> {
 }
 
 pub(crate) fn find(program: &str) -> Option<PathBuf> {
-    search_path().into_iter().map(|dir| dir.join(program)).find(|path| path.is_file())
+    find_in(search_path(), program)
 }
 
 pub(crate) fn require(program: &str) -> anyhow::Result<PathBuf> {
@@ -106,15 +107,6 @@ pub(crate) fn kernel() -> anyhow::Result<Kernel> {
         )
     })?;
     Ok(Kernel { image, modules })
-}
-
-fn newest_kernel(dir: &Path) -> Option<PathBuf> {
-    let names = fs::read_dir(dir).ok()?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
-    let version = |name: &String| -> Vec<u32> {
-        name.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).collect()
-    };
-    let newest = names.filter(|name| name.starts_with("vmlinuz-") && name.contains("-cloud-")).max_by_key(version)?;
-    Some(dir.join(newest))
 }
 
 /// Returns a command that runs `program` as root: the real one, or that of a new user namespace. The namespace

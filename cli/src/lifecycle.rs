@@ -39,7 +39,7 @@ pub(crate) struct RmArgs {
     names: Names,
 }
 
-/// What a workload is doing.
+/// The lifecycle state of a workload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub(crate) enum State {
@@ -67,7 +67,7 @@ pub(crate) enum State {
 
 impl State {
     /// Combines the agent's view of the pod with the monitor's view of its container.
-    pub(crate) fn of(home: &Home, status: &NodeStatus, workload: &Workload) -> Self {
+    pub(crate) fn new(home: &Home, status: &NodeStatus, workload: &Workload) -> Self {
         let Some(PodSummary { status: pod, .. }) = pod(status, workload) else {
             return workload.damage.clone().map_or(Self::Starting, |error| Self::Failed { error });
         };
@@ -113,7 +113,12 @@ fn pod<'a>(status: &'a NodeStatus, workload: &Workload) -> Option<&'a PodSummary
 
 /// Returns the current state, restarting the node if necessary.
 pub(crate) fn state(home: &Home, workload: &Workload) -> anyhow::Result<State> {
-    Ok(State::of(home, &node::ensure_running(home)?, workload))
+    Ok(State::new(home, &node::ensure_running(home)?, workload))
+}
+
+/// Returns whether the workload is running or about to run.
+pub(crate) fn is_active(home: &Home, workload: &Workload) -> anyhow::Result<bool> {
+    Ok(workload.path(home).exists() && !state(home, workload)?.is_finished())
 }
 
 /// Returns the supervisor's reason for rejecting the workload's endpoint, or for failing to open one of its ports.
@@ -130,7 +135,7 @@ pub(crate) fn check_booting(home: &Home, workload: &Workload) -> anyhow::Result<
         ensure!(workload.path(home).exists(), "{} was removed", workload.name);
         ensure!(status.errors.is_empty(), "the node agent rejected {}: {}", workload.name, status.errors.join("; "));
     }
-    match (State::of(home, &status, workload), supervisor_problem(&status, workload)) {
+    match (State::new(home, &status, workload), supervisor_problem(&status, workload)) {
         (State::Failed { error }, _) | (_, Some(error)) => bail!("failed to start {}: {error}", workload.name),
         (State::Stopped, _) => bail!("{} was stopped", workload.name),
         (state, None) => Ok(state),
@@ -182,7 +187,7 @@ pub(crate) fn stop_all(home: &Home, workloads: &[Workload]) -> anyhow::Result<()
     in_parallel(workloads, |workload| stop_one(home, workload)).into_iter().collect()
 }
 
-fn stop_one(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+pub(crate) fn stop_one(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     if !wait_for_pod(home, workload)?.is_finished() {
         let drained = node::request(home, &AdminRequest::Drain { pod_uid: workload.pod_uid.clone() });
         drained.with_context(|| format!("failed to stop {}", workload.name))?;
@@ -190,7 +195,7 @@ fn stop_one(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Kills a workload, and records why for [`State::of`].
+/// Kills a workload, and records why for [`State::new`].
 pub(crate) fn kill_for_space(home: &Home, workload: &Workload) {
     let _ = File::create(disk_full_marker(home, workload));
     kill(home, workload);
@@ -234,9 +239,7 @@ pub(crate) fn start_one(home: &Home, workload: &Workload) -> anyhow::Result<()> 
         let restarted = if profile::enforce(home, &workload.name)? {
             node::poll(TIMEOUT, || Ok((generation()? != previous).then_some(())))?.context("timed out")
         } else {
-            node::request(home, &AdminRequest::Restart { pod_uid: workload.pod_uid.clone() })
-                .map(drop)
-                .map_err(Into::into)
+            node::request(home, &AdminRequest::Restart { pod_uid: workload.pod_uid.clone() }).map(drop)
         };
         restarted.with_context(|| format!("failed to start {}", workload.name))?;
     }
@@ -255,11 +258,9 @@ fn wait_for_pod(home: &Home, workload: &Workload) -> anyhow::Result<State> {
     let state = node::poll(TIMEOUT, || {
         let status = node::ensure_running(home)?;
         match pod(&status, workload) {
-            Some(_) => Ok(Some(State::of(home, &status, workload))),
+            Some(_) => Ok(Some(State::new(home, &status, workload))),
             None if !status.errors.is_empty() || workload.damage.is_some() => Ok(Some(State::Stopped)),
-            None => {
-                Ok((!Workload::list(home)?.iter().any(|w| w.pod_uid == workload.pod_uid)).then_some(State::Stopped))
-            }
+            None => Ok((!workload.path(home).exists()).then_some(State::Stopped)),
         }
     })?;
     state.with_context(|| format!("the node agent does not know {}: see `nova node status`", workload.name))
@@ -276,7 +277,7 @@ pub(crate) fn rm(home: &Home, args: &RmArgs) -> anyhow::Result<()> {
         let name = &workload.name;
         let is_finished = || match state(home, workload) {
             // The node may be unable to start.
-            Err(_) if Space::of(home).is_low() && container_status(home, workload).exit_code.is_some() => Ok(true),
+            Err(_) if Space::measure(home).is_low() && container_status(home, workload).exit_code.is_some() => Ok(true),
             state => state.map(|state| state.is_finished()),
         };
         ensure!(args.force || is_finished()?, "{name} is running: stop it, or use --force");
@@ -290,7 +291,7 @@ pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> 
     let lock = home.lock()?;
     workloads.iter().try_for_each(|workload| workload.set_removed(home, &lock, true))?;
     drop(lock);
-    if Space::of(home).is_low() {
+    if Space::measure(home).is_low() {
         // Publishing needs space.
         for workload in workloads {
             kill(home, workload);
@@ -298,7 +299,7 @@ pub(crate) fn remove(home: &Home, workloads: &[Workload]) -> anyhow::Result<()> 
         }
     }
     match withdraw(home, workloads) {
-        Err(_) if Space::of(home).is_low() => return Ok(()),
+        Err(_) if Space::measure(home).is_low() => return Ok(()),
         withdrawn => withdrawn?,
     }
     let lock = home.lock()?;

@@ -4,6 +4,7 @@ use std::io::{IsTerminal, Write, stderr, stdin};
 
 use anyhow::ensure;
 pub(crate) use nova_agent::history::now_ms;
+pub(crate) use nova_daemon::terminal::escape;
 use serde::Serialize;
 
 pub(crate) const WIDTH: usize = 80;
@@ -23,9 +24,9 @@ pub(crate) fn say(text: &str) -> anyhow::Result<()> {
 }
 
 /// Fails unless the user answers yes.
-pub(crate) fn confirm(question: &str) -> anyhow::Result<()> {
+pub(crate) fn confirm(prompt: &str) -> anyhow::Result<()> {
     ensure!(stdin().is_terminal(), "nothing was changed, since there is no terminal to ask on: pass --yes to confirm");
-    write!(stderr(), "{question} [y/N] ")?;
+    write!(stderr(), "{prompt} [y/N] ")?;
     let answer = stdin().lines().next().transpose()?.unwrap_or_default();
     ensure!(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"), "nothing was changed");
     Ok(())
@@ -34,13 +35,6 @@ pub(crate) fn confirm(question: &str) -> anyhow::Result<()> {
 /// Writes a wrapped message to stderr, which may be closed.
 pub(crate) fn note(text: &str) {
     let _ = writeln!(stderr(), "{}", wrap(text));
-}
-
-/// Escapes all but printable ASCII, so that text from a guest or an image cannot control the terminal or imitate
-/// another name.
-pub(crate) fn escape(text: &str) -> String {
-    let escape_char = |c: char| if matches!(c, ' '..='~') { c.to_string() } else { c.escape_default().to_string() };
-    text.chars().map(escape_char).collect()
 }
 
 /// Returns whether `c` is a control character or is otherwise invisible, such as a bidirectional override.

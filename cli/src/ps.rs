@@ -55,7 +55,7 @@ pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
     let workloads = Workload::list(home)?;
     let status = match (!is_stopped && !workloads.is_empty()).then(|| node::ensure_running(home)).transpose() {
         // The user needs the names to free space.
-        Err(_) if Space::of(home).is_low() => None,
+        Err(_) if Space::measure(home).is_low() => None,
         status => status?,
     };
     let mut listings: Vec<_> = workloads.iter().map(|workload| Listing::new(home, status.as_ref(), workload)).collect();
@@ -85,7 +85,7 @@ impl<'a> Listing<'a> {
     fn new(home: &Home, status: Option<&NodeStatus>, workload: &'a Workload) -> Self {
         let container = lifecycle::container_status(home, workload);
         let state = match (status, container.exit_code) {
-            (Some(status), _) => State::of(home, status, workload),
+            (Some(status), _) => State::new(home, status, workload),
             (None, Some(exit_code)) => State::Exited { exit_code, error: container.error.clone() },
             (None, None) if node::is_stopped(home) => State::Stopped,
             (None, None) => State::Failed { error: "the node cannot start on a full disk".to_owned() },
@@ -97,7 +97,7 @@ impl<'a> Listing<'a> {
             id: &workload.pod_uid,
             image: &workload.image_name,
             image_id: workload.guest.image.as_deref(),
-            isolation: workload.guest.sandbox.as_deref().unwrap_or("microvm"),
+            isolation: workload.isolation(),
             dedicated: workload.is_dedicated,
             syscalls: workload.is_supervised.then_some(syscalls),
             project: workload.project.as_deref(),

@@ -84,6 +84,22 @@ impl ExposedPort {
 }
 
 impl Workload {
+    /// Returns `microvm` or `container`.
+    pub(crate) fn isolation(&self) -> &str {
+        self.guest.sandbox.as_deref().unwrap_or("microvm")
+    }
+
+    pub(crate) fn is_container(&self) -> bool {
+        self.isolation() == "container"
+    }
+
+    /// Offers `port` to other workloads, unless its number is already offered.
+    pub(crate) fn expose(&mut self, port: ExposedPort) {
+        if self.exposed.iter().all(|exposed| exposed.port != port.port) {
+            self.exposed.push(port);
+        }
+    }
+
     /// Returns the published ports with their names in rules.
     pub(crate) fn named_published(&self) -> impl Iterator<Item = (String, &PublishedPort)> {
         self.published.iter().enumerate().map(|(index, port)| (format!("published-{index}"), port))
@@ -136,10 +152,8 @@ impl Workload {
 
     /// Returns the records that need their image and volumes. A removal on a full disk releases these early.
     pub(crate) fn with_storage(home: &Home) -> anyhow::Result<Vec<Self>> {
-        Ok(Self::all(home)?
-            .into_iter()
-            .filter(|it| !it.is_removed || home.container_dir(&it.pod_uid).exists())
-            .collect())
+        let has_storage = |workload: &Self| !workload.is_removed || home.container_dir(&workload.pod_uid).exists();
+        Ok(Self::all(home)?.into_iter().filter(has_storage).collect())
     }
 
     /// Returns the records that are not being removed, oldest first.
@@ -149,10 +163,8 @@ impl Workload {
 
     /// Returns the workload with this name or pod UID.
     pub(crate) fn find(home: &Home, name: &str) -> anyhow::Result<Self> {
-        match Self::list(home)?.into_iter().find(|workload| workload.name == name || workload.pod_uid == name) {
-            Some(workload) => Ok(workload),
-            None => bail!("no workload {name:?}: see `nova ps --all`"),
-        }
+        let found = Self::list(home)?.into_iter().find(|workload| workload.name == name || workload.pod_uid == name);
+        found.with_context(|| format!("no workload {name:?}: see `nova ps --all`"))
     }
 
     /// Writes the record. It takes effect with the next [`crate::node::apply`].

@@ -34,13 +34,6 @@ const PROGRAMS: [&str; 4] = ["nova-init", "nova-relay", "nova-shim", "nova-lab"]
 
 /// Modules that a container's file systems need.
 const CONTAINER_MODULES: [&str; 5] = ["virtio_blk", "squashfs", "overlay", "fuse", "virtiofs"];
-/// Locations of the host's CA bundle, by distribution.
-const CA_BUNDLES: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 
 /// An error building the guest image.
 #[derive(Debug, thiserror::Error)]
@@ -117,7 +110,7 @@ impl ImageSpec {
     /// Fails if a required program or kernel module is missing.
     pub fn build_lean(&self, crun: &Path, cache_dir: &Path) -> Result<BaseImage, ImageError> {
         let programs = &PROGRAMS[..3];
-        let roots = CA_BUNDLES.iter().map(Path::new).find(|path| path.exists());
+        let roots = nova_proto::trust::SYSTEM_BUNDLE_PATHS.iter().map(Path::new).find(|path| path.exists());
         // `ld.so.cache` changes with every library update.
         let others = [crun, &self.modules, Path::new("/etc/ld.so.cache"), Path::new("/proc/self/exe")];
         let inputs =

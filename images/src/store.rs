@@ -17,6 +17,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use nova_daemon::files::unless_missing;
 use nova_proto::ids::ImageDigest;
 use serde::{Deserialize, Deserializer, Serialize};
 use tempfile::{NamedTempFile, TempDir};
@@ -115,13 +116,13 @@ impl ImageStore {
         };
         let Some(id) = id else { return Ok(None) };
         let dir = self.image_dir(&id);
-        let Some(json) = if_exists(fs::read(dir.join(CONFIG)))? else { return Ok(None) };
+        let Some(json) = unless_missing(fs::read(dir.join(CONFIG)))? else { return Ok(None) };
         Ok(Some(Image { id, root: dir.join(ROOT), config: ImageConfig::parse(&json)? }))
     }
 
     /// Returns the IDs of all images.
     pub fn ids(&self) -> io::Result<Vec<ImageDigest>> {
-        let entries = if_exists(fs::read_dir(&self.dir))?.into_iter().flatten().collect::<io::Result<Vec<_>>>()?;
+        let entries = unless_missing(fs::read_dir(&self.dir))?.into_iter().flatten().collect::<io::Result<Vec<_>>>()?;
         let id = |entry: &fs::DirEntry| ImageDigest::new(format!("sha256:{}", entry.file_name().display())).ok();
         Ok(entries.iter().filter_map(id).collect())
     }
@@ -129,7 +130,7 @@ impl ImageStore {
     /// Returns all names, [normalized](normalize).
     pub fn names(&self) -> io::Result<BTreeMap<String, NamedImage>> {
         let path = self.dir.join(NAMES);
-        let Some(json) = if_exists(fs::read(&path))? else { return Ok(BTreeMap::new()) };
+        let Some(json) = unless_missing(fs::read(&path))? else { return Ok(BTreeMap::new()) };
         let damaged = |error| io::Error::other(format!("failed to parse {}: {error}; delete it", path.display()));
         serde_json::from_slice(&json).map_err(damaged)
     }
@@ -189,7 +190,7 @@ impl ImageStore {
         let (lock, trash) = (self.lock()?, self.dir.join("trash"));
         let empty_trash = || fs::read_dir(&trash)?.try_for_each(|entry| remove_tree(&entry?.path()));
         empty_trash()?;
-        if_exists(fs::rename(self.image_dir(id), trash.join("image")))?;
+        unless_missing(fs::rename(self.image_dir(id), trash.join("image")))?;
         empty_trash()?;
         drop(lock);
         // Last, because a full disk has no room for the new list.
@@ -207,7 +208,7 @@ impl ImageStore {
         let lock = lock_dir(&parent)?;
         if !root.exists() {
             let partial = root.with_extension("partial");
-            if_exists(fs::remove_dir_all(&partial))?;
+            unless_missing(fs::remove_dir_all(&partial))?;
             unpack_squashfs(&image.root, &partial).inspect_err(|_| _ = fs::remove_dir_all(&partial))?;
             rustix::fs::syncfs(&lock)?;
             fs::rename(&partial, &root)?;
@@ -328,13 +329,6 @@ fn create_dir(dir: &Path, mode: u32) -> io::Result<()> {
 fn lock_dir(dir: &Path) -> io::Result<File> {
     let file = File::open(dir)?;
     file.lock().map(|()| file)
-}
-
-fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 /// Go writes empty lists and maps as `null`.

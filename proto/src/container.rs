@@ -88,7 +88,7 @@ pub enum Storage {
 pub struct Mount {
     /// Absolute path in the container.
     pub target: PathBuf,
-    /// What is mounted.
+    /// The contents of the mount.
     pub source: MountSource,
     /// Whether the container cannot write to it.
     pub read_only: bool,

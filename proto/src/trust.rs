@@ -24,6 +24,15 @@ pub const INSTALLED: u8 = 1;
 pub const NOT_INSTALLED: u8 = 0;
 /// Maximum PEM length, in bytes. Large enough for a CA with thousands of names.
 pub const MAX_PEM_LEN: usize = 256 * 1024;
+/// Usual locations of a distribution's CA bundle. The first that exists is used.
+pub const SYSTEM_BUNDLE_PATHS: [&str; 6] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/pki/tls/cacert.pem",
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
 
 /// The error returned when the PEM data exceeds [`MAX_PEM_LEN`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -2,8 +2,9 @@
 
 use std::fs::{self, Permissions};
 use std::io;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Creates `dir` and any missing ancestors with mode 0755, regardless of the inherited umask.
 pub(crate) fn create_world_readable(dir: &Path) -> io::Result<()> {
@@ -11,6 +12,11 @@ pub(crate) fn create_world_readable(dir: &Path) -> io::Result<()> {
     let missing: Vec<&Path> = dir.ancestors().take_while(is_missing).collect();
     fs::create_dir_all(dir)?;
     missing.into_iter().try_for_each(|created| fs::set_permissions(created, Permissions::from_mode(0o755)))
+}
+
+/// Returns a path that refers to the open file.
+pub(crate) fn proc_fd_path(file: impl AsFd) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()).into()
 }
 
 pub(crate) fn remove_if_exists(path: &Path) -> io::Result<()> {

@@ -24,6 +24,8 @@ pub mod relay;
 pub mod shim;
 mod sys;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 /// Installs a `tracing` subscriber that writes to stderr.
 pub fn init_logging() {
     tracing_subscriber::fmt()
@@ -33,4 +35,9 @@ pub fn init_logging() {
         // Drop a line that cannot be written instead of panicking.
         .log_internal_errors(false)
         .init();
+}
+
+/// Locks `mutex`, ignoring poisoning.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

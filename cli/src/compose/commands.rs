@@ -81,7 +81,7 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
     for warning in warnings(&project, &plan, Workload::list(home)?, args.services.is_empty()) {
         output::note(&format!("nova: warning: {warning}"));
     }
-    if let Some(planned) = plan.iter().find(|planned| !run::is_container(&planned.draft.workload)) {
+    if let Some(planned) = plan.iter().find(|planned| !planned.draft.workload.is_container()) {
         run::warn_if_emulated(&node::ensure_running(home)?, &planned.draft.workload);
     }
     if !args.detach && !args.wait {
@@ -107,7 +107,7 @@ pub(crate) fn down(home: &Home, args: &DownArgs) -> anyhow::Result<()> {
     };
     // Dependencies were created first, unless they have been recreated.
     for workload in Workload::list(home)?.iter().rev().filter(|workload| workload.project.as_ref() == Some(&name)) {
-        lifecycle::stop_all(home, slice::from_ref(workload))?;
+        lifecycle::stop_one(home, workload)?;
         lifecycle::remove(home, slice::from_ref(workload))?;
         output::note(&format!("{}: removed", workload.name));
     }
@@ -123,11 +123,10 @@ pub(crate) fn down(home: &Home, args: &DownArgs) -> anyhow::Result<()> {
 fn describe_access(project: &Project, plan: &[PlannedService]) -> String {
     let mut lines = Vec::new();
     for workload in plan.iter().map(|planned| &planned.draft.workload) {
-        let isolation = workload.guest.sandbox.as_deref().unwrap_or("microvm");
-        lines.push(format!("{} runs {} in a {isolation}", workload.name, workload.image_name));
+        lines.push(format!("{} runs {} in a {}", workload.name, workload.image_name, workload.isolation()));
         for mount in &workload.guest.mounts {
-            let (source, mode) =
-                (mount.host_path.iter().chain(&mount.volume), if mount.read_only { "ro" } else { "rw" });
+            let mode = if mount.read_only { "ro" } else { "rw" };
+            let source = mount.host_path.iter().chain(&mount.volume);
             lines.extend(source.map(|source| format!("  mounts {source} ({mode})")));
         }
         lines.extend(workload.published.iter().map(|port| format!("  listens on {}", port.listen)));

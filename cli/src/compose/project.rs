@@ -153,10 +153,8 @@ impl Project {
             workload.guest.healthcheck.get_or_insert_default().test.clone_from(&service.health_test);
         }
         // Under Compose, other services can use a published port without `expose`. Here they still need a grant.
-        for port in workload.published.iter().map(|published| published.target) {
-            if workload.exposed.iter().all(|exposed| exposed.port != port) {
-                workload.exposed.push(ExposedPort { port, protocol: "tcp".to_owned() });
-            }
+        for published in workload.published.clone() {
+            workload.expose(ExposedPort { port: published.target, protocol: "tcp".to_owned() });
         }
         draft.check_secrets().map(|()| draft)
     }

@@ -1,7 +1,6 @@
 //! Starts the services of a project in dependency order, and follows them in the foreground.
 
 use std::cmp::Reverse;
-use std::slice;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, sleep};
 use std::time::Duration;
@@ -12,8 +11,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::project::PlannedService;
 use super::service::Condition;
 use crate::home::Home;
-use crate::lifecycle::{self, State};
-use crate::terminal::{LineReader, is_active, write_output};
+use crate::lifecycle::{self, State, is_active};
+use crate::terminal::{LineReader, write_output};
 use crate::workload::Workload;
 use crate::{node, observe, output, run};
 
@@ -136,7 +135,7 @@ impl<'a> Runner<'a> {
             existing => {
                 output::note(&format!("{name}: {}", if existing.is_some() { "recreating" } else { "creating" }));
                 if let Some(outdated) = existing {
-                    lifecycle::stop_all(home, slice::from_ref(&outdated))?;
+                    lifecycle::stop_one(home, &outdated)?;
                     lifecycle::remove(home, &[outdated])?;
                 }
                 let (workload, _claim) = run::create(home, draft)?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use nova_agent::admin::NodeStatus;
 use nova_agent::pods::Phase;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::{Check, Outcome, Scope, problem};
 use crate::home::Home;
@@ -35,9 +35,9 @@ pub(super) fn check(home: &Home) -> Vec<Check> {
             None => ("supervisor".to_owned(), Scope::All),
             Some(workload) => (format!("supervisor of {workload}"), Scope::Optional),
         };
-        let ready = instance.query(&json!({"op": "ready"}));
+        let ready = instance.query("ready");
         let outcome =
-            ready.as_ref().map_or_else(|_| problem(format!("not running. {}", managed.reason), RESTART), readiness);
+            ready.as_ref().map_or_else(|| problem(format!("not running. {}", managed.reason), RESTART), readiness);
         checks.push(Check::new(&name, scope, outcome));
         let warnings = ready.iter().flat_map(|ready| list(&ready["warnings"])).filter_map(Value::as_str);
         checks.extend(warnings.map(|warning| Check::new(&name, Scope::Optional, problem(warning, RESTART))));
@@ -69,7 +69,7 @@ fn readiness(ready: &Value) -> Outcome {
 
 /// Checks the active bundle. Its absence is already reported as a lack of readiness.
 fn bundle(instance: &Instance) -> Option<Check> {
-    let policy = instance.query(&json!({"op": "policy"})).ok()?;
+    let policy = instance.query("policy")?;
     let expires = policy["expires"].as_str()?;
     let outcome = match policy["stale"].as_bool()? {
         true => problem(format!("expired at {expires} and was not renewed"), RESTART),

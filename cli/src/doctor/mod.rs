@@ -17,7 +17,7 @@ pub(crate) struct DoctorArgs {
     json: bool,
 }
 
-/// What does not work if a check fails.
+/// The workloads or features that depend on a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Scope {

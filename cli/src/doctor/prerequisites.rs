@@ -11,6 +11,7 @@ use nova_agent::guest::Accel;
 
 use super::Scope::{All, Container, Microvm, Optional};
 use super::{Check, Outcome, Scope, problem};
+use crate::disk::Space;
 use crate::home::Home;
 use crate::{host, node};
 
@@ -69,7 +70,7 @@ pub(super) fn check(home: &Home) -> Vec<Check> {
     checks.push(Check::new("/dev/net/tun", Container, tun()));
     checks.push(Check::new("Landlock", Optional, landlock()));
     checks.push(Check::new("DNS servers", Optional, dns_servers()));
-    checks.push(Check::new("disk space", Optional, disk_space(home.dir())));
+    checks.push(Check::new("disk space", Optional, disk_space(home)));
     checks
 }
 
@@ -212,8 +213,8 @@ fn dns_servers() -> Outcome {
     Ok(servers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
 }
 
-fn disk_space(dir: &Path) -> Outcome {
-    let free = rustix::fs::statvfs(dir).map_or(0, |stats| stats.f_bavail.saturating_mul(stats.f_frsize));
+fn disk_space(home: &Home) -> Outcome {
+    let (free, dir) = (Space::measure(home).free, home.dir());
     if free < MIN_FREE_SPACE {
         return problem(format!("{} MiB free in {}", free >> 20, dir.display()), "nova images; nova rmi IMAGE");
     }

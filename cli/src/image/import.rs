@@ -237,7 +237,7 @@ fn in_parallel<T: Send>(count: usize, job: impl Fn(usize) -> anyhow::Result<T> +
     results.into_iter().map(|(_, result)| result).collect()
 }
 
-/// A reader that hashes what it returns.
+/// A reader that hashes the bytes that it returns.
 struct Hashed<R> {
     inner: R,
     hasher: Sha256,

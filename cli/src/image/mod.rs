@@ -23,7 +23,7 @@ use crate::workload::Workload;
 
 /// Hex digits of an ID in listings, and the shortest prefix that selects an image.
 const SHORT_ID_LEN: usize = 12;
-/// What remains of a line after the other columns.
+/// The width that the other columns leave.
 const MAX_NAME_WIDTH: usize = 46;
 /// Bounds the text from an image or a registry in an error message.
 const MAX_ERROR_LEN: usize = 600;

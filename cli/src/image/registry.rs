@@ -104,16 +104,12 @@ impl Registry {
         use OciDistributionError::{AuthenticationFailure, RegistryError, RequestError, UnauthorizedError};
         use OciErrorCode::{ManifestUnknown, NameUnknown, NotFound};
         let host = self.reference.registry();
+        let is_missing = |code: &OciErrorCode| matches!(code, ManifestUnknown | NameUnknown | NotFound);
         match error {
             AuthenticationFailure(_) | UnauthorizedError { .. } => {
                 anyhow!("{host} denied access; check the name, or run `docker login {host}`")
             }
-            RegistryError { envelope, .. }
-                if envelope
-                    .errors
-                    .iter()
-                    .any(|error| matches!(error.code, ManifestUnknown | NameUnknown | NotFound)) =>
-            {
+            RegistryError { envelope, .. } if envelope.errors.iter().any(|error| is_missing(&error.code)) => {
                 anyhow!("{host} has no such image; check the name and the tag")
             }
             // The URL of a redirect may contain a signature.
@@ -166,12 +162,8 @@ impl Read for Download<'_> {
 
 /// Returns a client that trusts the system's roots, or those in `SSL_CERT_FILE`. Loopback bypasses proxies, as in Go.
 fn client(protocol: ClientProtocol) -> anyhow::Result<Client> {
-    let variable = |name: &str| {
-        [name.to_owned(), name.to_lowercase()]
-            .iter()
-            .filter_map(|name| std::env::var(name).ok())
-            .find(|it| !it.is_empty())
-    };
+    let non_empty = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    let variable = |name: &str| non_empty(name).or_else(|| non_empty(&name.to_lowercase()));
     let config = ClientConfig {
         protocol,
         connect_timeout: Some(CONNECT_TIMEOUT),
@@ -197,20 +189,18 @@ fn is_loopback(registry: &str) -> bool {
 /// Reads Docker's `config.json`, or asks the credential helper that it names.
 fn credentials(registry: &str) -> RegistryAuth {
     use CredentialRetrievalError::{ConfigNotFound, ConfigReadError, HelperFailure, NoCredentialConfigured};
-    let problem =
-        match docker_credential::get_credential(if registry == "docker.io" { DOCKER_HUB_KEY } else { registry }) {
-            Ok(DockerCredential::UsernamePassword(user, password)) => return RegistryAuth::Basic(user, password),
-            Ok(DockerCredential::IdentityToken(token)) => {
-                return RegistryAuth::Basic(IDENTITY_TOKEN_USER.into(), token);
-            }
-            Err(ConfigNotFound | ConfigReadError | NoCredentialConfigured) => return RegistryAuth::Anonymous,
-            Err(HelperFailure { stdout, .. }) if stdout.contains("credentials not found") => {
-                return RegistryAuth::Anonymous;
-            }
-            // The helper's output may contain secrets.
-            Err(HelperFailure { helper, .. }) => format!("{helper} failed"),
-            Err(error) => error.to_string().to_lowercase(),
-        };
+    let key = if registry == "docker.io" { DOCKER_HUB_KEY } else { registry };
+    let problem = match docker_credential::get_credential(key) {
+        Ok(DockerCredential::UsernamePassword(user, password)) => return RegistryAuth::Basic(user, password),
+        Ok(DockerCredential::IdentityToken(token)) => return RegistryAuth::Basic(IDENTITY_TOKEN_USER.into(), token),
+        Err(ConfigNotFound | ConfigReadError | NoCredentialConfigured) => return RegistryAuth::Anonymous,
+        Err(HelperFailure { stdout, .. }) if stdout.contains("credentials not found") => {
+            return RegistryAuth::Anonymous;
+        }
+        // The helper's output may contain secrets.
+        Err(HelperFailure { helper, .. }) => format!("{helper} failed"),
+        Err(error) => error.to_string().to_lowercase(),
+    };
     output::note(&format!("nova: warning: pulling from {registry} without credentials: {problem}"));
     RegistryAuth::Anonymous
 }

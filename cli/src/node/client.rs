@@ -1,18 +1,18 @@
 //! Queries and signals the node's daemons.
 
-use std::io::{BufRead, BufReader, ErrorKind, Write};
+use std::io::ErrorKind;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nova_agent::admin::client::{ClientError, send_request};
+use nova_agent::admin::client::send_request;
 use nova_agent::admin::{AdminRequest, AdminResponse, NodeStatus};
-use nova_daemon::admin::AdminResponse as SupervisorResponse;
-use serde_json::Value;
+use nova_agent::host::start_time;
+use serde_json::{Value, json};
 
 use crate::home::Home;
 use crate::host;
@@ -25,8 +25,8 @@ pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Instance {
     /// The workload that it is dedicated to.
     pub(crate) workload: Option<String>,
-    pub(crate) audit_log: PathBuf,
-    pub(crate) admin_socket: PathBuf,
+    audit_log: PathBuf,
+    admin_socket: PathBuf,
 }
 
 impl Instance {
@@ -38,9 +38,9 @@ impl Instance {
         Self { workload, audit_log: dir.join("audit.jsonl"), admin_socket: dir.join("admin.sock") }
     }
 
-    /// Sends an admin request, such as `{"op": "ready"}`, and returns its result.
-    pub(crate) fn query(&self, request: &Value) -> anyhow::Result<Value> {
-        query(&self.admin_socket, request)
+    /// Sends an admin request such as `ready`. Returns `None` if it fails.
+    pub(crate) fn query(&self, op: &str) -> Option<Value> {
+        query(&self.admin_socket, op)
     }
 
     pub(crate) fn is_listening(&self) -> bool {
@@ -48,17 +48,20 @@ impl Instance {
     }
 }
 
-/// Sends a request to the admin socket of a network or syscall supervisor, and returns its result.
-pub(crate) fn query(socket: &Path, request: &Value) -> anyhow::Result<Value> {
-    let mut stream = UnixStream::connect(socket).context("the supervisor is not running: run `nova doctor`")?;
-    stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
-    stream.write_all(format!("{request}\n").as_bytes())?;
-    let mut line = String::new();
-    BufReader::new(stream).read_line(&mut line)?;
-    match serde_json::from_str(&line).context("the supervisor closed the connection without responding")? {
-        SupervisorResponse::Result(value) => Ok(value),
-        SupervisorResponse::Error(error) => bail!("{}: {}", error.message, error.remedy),
-    }
+/// Sends a request without arguments to a network or syscall supervisor. Returns `None` if it fails.
+pub(crate) fn query(socket: &Path, op: &str) -> Option<Value> {
+    nova_daemon::admin::send_request(socket, format!("{}\n", json!({"op": op})).as_bytes()).ok()?.ok()
+}
+
+/// Returns the admin socket of the syscall supervisor.
+pub(crate) fn syscall_socket(home: &Home) -> PathBuf {
+    home.join("node/syscalls/admin.sock")
+}
+
+/// Returns the paths of all network and syscall audit logs.
+pub(crate) fn audit_logs(home: &Home) -> Vec<PathBuf> {
+    let network = instances(home).into_iter().map(|instance| instance.audit_log);
+    network.chain([home.join("node/syscalls/audit.jsonl")]).collect()
 }
 
 /// Returns the shared supervisor, followed by the dedicated ones that have left a directory.
@@ -76,14 +79,14 @@ pub(super) fn live_instances(home: &Home, status: &NodeStatus) -> Vec<(Instance,
         (Instance::new(home, Some(supervisor.dedicated.clone()).filter(|name| !name.is_empty())), supervisor.pid)
     });
     let becomes_live = |(instance, pid): &(Instance, u32)| {
-        let is_live = || if instance.is_listening() { Some(true) } else { (!is_running(*pid)).then_some(false) };
+        let is_live = || if instance.is_listening() { Some(true) } else { start_time(*pid).is_none().then_some(false) };
         matches!(poll(RESPONSE_TIMEOUT, || Ok(is_live())), Ok(Some(true)))
     };
     instances.filter(becomes_live).collect()
 }
 
-pub(crate) fn request(home: &Home, request: &AdminRequest) -> Result<AdminResponse, ClientError> {
-    send_request(&home.join("run"), request)
+pub(crate) fn request(home: &Home, request: &AdminRequest) -> anyhow::Result<AdminResponse> {
+    Ok(send_request(&home.join("run"), request)?)
 }
 
 /// Returns the agent's status, without starting the node.
@@ -96,11 +99,6 @@ pub(crate) fn signal(pid: u32, signal: Signal) {
     if pid != 0 {
         let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
     }
-}
-
-pub(super) fn is_running(pid: u32) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(") ").is_some_and(|(_, fields)| !fields.starts_with('Z'))
 }
 
 /// Calls `probe` until it returns a value, at first every 2 ms and then less often. Returns `None` after `timeout`.

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use nix::unistd::geteuid;
+use nova_agent::host::is_rootless;
 use nova_model::spec::{HealthSpec, PodSpec, PortSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -58,7 +59,7 @@ impl Allocation {
 
 /// Returns the directory of the SVIDs and credentials that only `workload`'s supervisor may read, or the shared one's.
 pub(super) fn secrets_dir(home: &Home, dedicated: Option<&str>) -> PathBuf {
-    home.join("node/secrets").join(dedicated.map_or("_shared", |workload| workload))
+    home.join("node/secrets").join(dedicated.unwrap_or("_shared"))
 }
 
 pub(super) fn host_name(workload: &str) -> String {
@@ -171,9 +172,8 @@ pub(crate) fn agent_command(home: &Home) -> anyhow::Result<Command> {
 
 /// Returns whether each VMM gets its own user. That takes the real root, and a state directory that others can reach.
 fn has_vmm_users(home: &Home) -> bool {
-    let maps_all_ids = fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| map.contains(&u32::MAX.to_string()));
     let is_traversable = |dir| fs::metadata(dir).is_ok_and(|metadata| metadata.mode() & 0o001 != 0);
-    geteuid().is_root() && maps_all_ids && home.dir().ancestors().all(is_traversable)
+    geteuid().is_root() && !is_rootless() && home.dir().ancestors().all(is_traversable)
 }
 
 /// Renders the supervisors' hosts file: the workloads, then the host's own entries.

@@ -33,8 +33,11 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use nix::sys::signal::Signal;
 use nova_agent::admin::NodeStatus;
+use nova_agent::host::start_time;
 
-pub(crate) use self::client::{Instance, instances, poll, query, remove_tree, request, signal, status};
+pub(crate) use self::client::{
+    Instance, audit_logs, instances, poll, query, remove_tree, request, signal, status, syscall_socket,
+};
 pub(crate) use self::config::{
     KEY_ID, TRUST_DOMAIN, address, agent_command, dns_servers, pod, syscall_supervisor_command,
 };
@@ -71,7 +74,7 @@ pub(crate) fn ensure_running(home: &Home) -> anyhow::Result<NodeStatus> {
             problem.clone_from(&supervisor.reason);
         }
         let is_synced = status.slots.iter().any(|slot| slot.live && slot.dedicated.is_empty());
-        Ok((is_synced && UnixStream::connect(home.join("node/syscalls/admin.sock")).is_ok()).then_some(status))
+        Ok((is_synced && UnixStream::connect(syscall_socket(home)).is_ok()).then_some(status))
     })?;
     started.with_context(|| format!("failed to start the node: {problem}\n{}", log_tail(home, log_start)))
 }
@@ -122,8 +125,7 @@ pub(crate) fn refresh(home: &Home, lock: &StateLock) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until all of `pids` have exited.
-pub(crate) fn wait_for_exit(pids: &[u32]) -> anyhow::Result<()> {
-    let exited = poll(START_TIMEOUT, || Ok((!pids.iter().any(|pid| client::is_running(*pid))).then_some(())))?;
-    exited.with_context(|| format!("timed out waiting for the processes {pids:?} to exit"))
+pub(crate) fn wait_for_exit(pid: u32) -> anyhow::Result<()> {
+    let exited = poll(START_TIMEOUT, || Ok(start_time(pid).is_none().then_some(())))?;
+    exited.with_context(|| format!("timed out waiting for process {pid} to exit"))
 }

@@ -1,8 +1,7 @@
 //! Derives the daemons' inputs from the workload records, and waits until they are in force.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
@@ -22,6 +21,7 @@ use crate::output::now_ms;
 use crate::rules::{self, SecretValues};
 use crate::workload::Workload;
 
+const BUNDLE_RECORD: &str = "node/bundle.json";
 const BUNDLE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 const BUNDLE_RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 
@@ -42,7 +42,7 @@ pub(crate) struct Compiled {
 
 /// Compiles the rules and placements of `workloads` without publishing them.
 pub(crate) fn compile(workloads: &[Workload]) -> anyhow::Result<Compiled> {
-    let (rules, placements) = (rules::render(workloads)?, config::placements(workloads)?);
+    let (rules, placements) = (rules::render(workloads), config::placements(workloads)?);
     let data = compile_texts(
         SourceText { file: "rules.yaml", text: &rules },
         SourceText { file: "placements.yaml", text: &placements },
@@ -59,13 +59,13 @@ pub(crate) fn compile(workloads: &[Workload]) -> anyhow::Result<Compiled> {
 
 /// Brings the node in line with the workload records, renewing whatever is due. When this returns, every running
 /// supervisor enforces the new rules.
-pub(crate) fn apply(home: &Home, _lock: &StateLock) -> anyhow::Result<()> {
+pub(crate) fn apply(home: &Home, lock: &StateLock) -> anyhow::Result<()> {
     let workloads = Workload::list(home)?;
     let Compiled { rules, placements, data } = compile(&workloads)?;
     let mut has_changed = write_identities(home, &workloads)?;
     has_changed |= write_private(&home.join("node/policy/hosts"), config::hosts(&workloads).as_bytes())?;
     write_private(&home.join("node/rules.yaml"), rules.as_bytes())?;
-    let (revision, is_new) = write_bundle(home, &data)?;
+    let (revision, is_new) = write_bundle(home, lock, &data)?;
 
     // Rules and identities come first, so that a new guest never runs without them.
     let status = client::status(home).ok();
@@ -119,10 +119,10 @@ fn write_identities(home: &Home, workloads: &[Workload]) -> anyhow::Result<bool>
 
 /// Signs a bundle if the data changed or the current one is due for renewal. Returns the current revision, and
 /// whether it is new.
-fn write_bundle(home: &Home, data: &NodeData) -> anyhow::Result<(String, bool)> {
-    let (path, state_path) = (home.join("node/policy/bundle.tar.gz"), home.join("node/bundle.json"));
+fn write_bundle(home: &Home, lock: &StateLock, data: &NodeData) -> anyhow::Result<(String, bool)> {
+    let path = home.join("node/policy/bundle.tar.gz");
     let data_hash = hex::encode(Sha256::digest(serde_json::to_vec(data)?));
-    let last: Published = read_json(&state_path).unwrap_or_default();
+    let last: Published = home.read_json(BUNDLE_RECORD).unwrap_or_default();
     if last.data_hash == data_hash && pki::is_fresh(&path, BUNDLE_RENEWAL_INTERVAL) {
         return Ok((format!("{NODE_ID}@{}", last.serial), false));
     }
@@ -130,21 +130,17 @@ fn write_bundle(home: &Home, data: &NodeData) -> anyhow::Result<(String, bool)> 
     let (now, expires_in) = (now_ms() / 1000, BUNDLE_LIFETIME.as_secs());
     let bundle = build_bundle(data, &PublishOptions { key: &key, key_id: KEY_ID, serial, now, expires_in })?;
     // After a crash between these writes, the next call signs again with a higher serial.
-    write_private(&state_path, &serde_json::to_vec(&Published { serial, data_hash: String::new() })?)?;
+    home.write_json(lock, BUNDLE_RECORD, &Published { serial, data_hash: String::new() })?;
     write_private(&path, &bundle)?;
-    write_private(&state_path, &serde_json::to_vec(&Published { serial, data_hash })?)?;
+    home.write_json(lock, BUNDLE_RECORD, &Published { serial, data_hash })?;
     Ok((format!("{NODE_ID}@{serial}"), true))
 }
 
-fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
-    serde_json::from_slice(&fs::read(path).ok()?).ok()
-}
-
 fn wait_for_revision(instance: &Instance, revision: &str) -> anyhow::Result<()> {
-    let is_active = || match instance.query(&serde_json::json!({"op": "policy"})) {
-        Ok(policy) => policy["revision"] == revision,
+    let is_active = || match instance.query("policy") {
+        Some(policy) => policy["revision"] == revision,
         // A supervisor that has exited loads the current bundle before it serves again.
-        Err(_) => !instance.is_listening(),
+        None => !instance.is_listening(),
     };
     client::poll(client::RESPONSE_TIMEOUT, || Ok(is_active().then_some(())))?
         .context("the supervisor did not activate the new rules: run `nova doctor`")

@@ -1,13 +1,14 @@
 //! Reads the node's audit logs, backwards for history and forwards to follow them.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, Read};
 use std::ops::ControlFlow;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 
 use anyhow::Context;
 use nova_daemon::audit::{decompress, rotations};
+use nova_daemon::files::unless_missing;
 
 use crate::home::Home;
 use crate::node;
@@ -28,14 +29,8 @@ struct Cursor {
     offset: u64,
 }
 
-/// Returns the paths of all network and syscall logs.
-pub(super) fn paths(home: &Home) -> Vec<PathBuf> {
-    let network = node::instances(home).into_iter().map(|instance| instance.audit_log);
-    network.chain([home.join("node/syscalls/audit.jsonl")]).collect()
-}
-
 pub(super) fn open_all(home: &Home) -> anyhow::Result<Vec<Log>> {
-    paths(home).into_iter().map(Log::open).collect()
+    node::audit_logs(home).into_iter().map(Log::open).collect()
 }
 
 impl Log {
@@ -130,13 +125,6 @@ fn scan_backwards(
 fn read_range(file: &File, start: u64, end: u64) -> io::Result<Vec<u8>> {
     let mut block = vec![0; usize::try_from(end - start).map_err(io::Error::other)?];
     file.read_exact_at(&mut block, start).map(|()| block)
-}
-
-fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 /// Returns the value of a string field without parsing the line. Only for fields whose values have no escapes.

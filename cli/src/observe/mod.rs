@@ -18,6 +18,7 @@ use self::log::{Log, raw_field};
 pub(crate) use self::summary::print_summary;
 pub(crate) use self::why::{WhyArgs, why};
 use crate::home::Home;
+use crate::node;
 use crate::output::{self, WIDTH, escape};
 
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
@@ -58,7 +59,7 @@ pub(crate) fn observe(home: &Home, args: &ObserveArgs) -> anyhow::Result<()> {
         thread::sleep(FOLLOW_INTERVAL);
         // A dedicated supervisor brings its own log.
         let added: Vec<_> =
-            log::paths(home).into_iter().filter(|path| logs.iter().all(|log| log.path() != path)).collect();
+            node::audit_logs(home).into_iter().filter(|path| logs.iter().all(|log| log.path() != path)).collect();
         logs.extend(added.into_iter().map(Log::from_start));
         logs.iter_mut().try_for_each(|log| log.poll(|line| events.extend(args.select(line))))?;
     }

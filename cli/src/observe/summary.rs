@@ -4,7 +4,6 @@ use std::ops::ControlFlow;
 use std::time::{Duration, UNIX_EPOCH};
 
 use nova_engine::input::Input;
-use serde_json::json;
 
 use super::event::Event;
 use super::log::{self, Log, raw_field};
@@ -35,7 +34,7 @@ fn wait_for_records(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     let dedicated = workload.is_dedicated.then_some(&workload.name);
     let instance = node::instances(home).into_iter().find(|instance| instance.workload.as_ref() == dedicated);
     // A supervisor that does not respond has exited, and has flushed its log if it could.
-    let query = |op: &str| instance.as_ref().and_then(|instance| instance.query(&json!({"op": op})).ok());
+    let query = |op: &str| instance.as_ref()?.query(op);
     node::poll(CLOSE_TIMEOUT, || {
         let open = query("connections").unwrap_or_default();
         let mut open = open.as_array().into_iter().flatten();

@@ -29,7 +29,7 @@ pub(crate) struct WhyArgs {
     json: bool,
 }
 
-/// What would happen if the call were repeated.
+/// The expected result of repeating a call.
 #[derive(Default)]
 struct Outlook {
     forecast: Option<Forecast>,
@@ -150,7 +150,7 @@ fn callee_failure(home: &Home, logs: &[Log], event: &Event, input: &Input) -> an
         _ => return Ok(None),
     };
     let callee = Workload::find(home, &name)?;
-    let state = node::status(home).ok().map(|status| State::of(home, &status, &callee));
+    let state = node::status(home).ok().map(|status| State::new(home, &status, &callee));
     if !matches!(state, Some(State::Running { .. })) {
         return Ok(Some(("endpoint_not_ready".to_owned(), format!("{name} is not running"))));
     }

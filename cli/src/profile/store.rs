@@ -9,15 +9,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
 use nova_bundle::{SigningKey, VerifyKeys};
+use nova_daemon::files::unless_missing;
 use nova_profile::{Profile, Proposal, ProposalOptions};
 use nova_proto::ids::{ImageDigest, WorkloadId};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::home::{Home, StateLock, write_private};
 use crate::node;
@@ -27,6 +27,9 @@ use crate::workload::Workload;
 const ANY_WORKLOAD: &str = "any";
 const NAMES_FILE: &str = "profiles/names.json";
 const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The contents of [`NAMES_FILE`].
+type ProfiledNames = BTreeMap<String, ImageDigest>;
 
 /// The syscalls that one pod has made under `--record`.
 pub(super) struct Recording {
@@ -89,10 +92,7 @@ pub(super) fn images(home: &Home, recordings: &[Recording]) -> anyhow::Result<BT
 /// Returns the approved profile of `image`. A damaged one is an error, so that the image never runs unsupervised.
 pub(super) fn active(home: &Home, image: &ImageDigest) -> anyhow::Result<Option<Profile>> {
     let read = || {
-        let text = match fs::read(profile_path(home, image)) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            text => text?,
-        };
+        let Some(text) = unless_missing(fs::read(profile_path(home, image)))? else { return Ok(None) };
         let keys = VerifyKeys::from_json(&fs::read_to_string(home.join("node/policy/keys.json"))?)?;
         let profile = nova_profile::verify(&text, &keys)?.profile;
         anyhow::ensure!(profile.image == *image, "it is for another image");
@@ -107,25 +107,16 @@ pub(super) fn save(home: &Home, _lock: &StateLock, profile: &Profile) -> anyhow:
 }
 
 /// Remembers that the current names of `image` have a profile, for [`predecessor`].
-pub(super) fn save_names(home: &Home, _lock: &StateLock, image: &ImageDigest) -> anyhow::Result<()> {
-    let mut names = profiled_names(home)?;
+pub(super) fn save_names(home: &Home, lock: &StateLock, image: &ImageDigest) -> anyhow::Result<()> {
+    let mut names: ProfiledNames = home.read_json(NAMES_FILE)?;
     names.extend(names_of(home, image)?.map(|name| (name, image.clone())));
-    write_private(&home.join(NAMES_FILE), &serde_json::to_vec_pretty(&names)?).map(drop)
+    home.write_json(lock, NAMES_FILE, &names)
 }
 
 /// Returns an image that still has a profile, and that one of the names of `image` used to refer to.
 pub(super) fn predecessor(home: &Home, image: &ImageDigest) -> anyhow::Result<Option<ImageDigest>> {
-    let mut names = profiled_names(home)?;
+    let mut names: ProfiledNames = home.read_json(NAMES_FILE)?;
     Ok(names_of(home, image)?.filter_map(|name| names.remove(&name)).find(|old| profile_path(home, old).exists()))
-}
-
-fn profiled_names(home: &Home) -> anyhow::Result<BTreeMap<String, ImageDigest>> {
-    let path = home.join(NAMES_FILE);
-    let read = || match fs::read(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeMap::new()),
-        text => anyhow::Ok(serde_json::from_slice(&text?)?),
-    };
-    read().with_context(|| format!("failed to read {}; repair or delete the file", path.display()))
 }
 
 pub(super) fn names_of(home: &Home, image: &ImageDigest) -> anyhow::Result<impl Iterator<Item = String>> {
@@ -140,8 +131,7 @@ pub(super) fn install(home: &Home, _lock: &StateLock, profile: &Profile, workloa
 
 /// Makes the syscall supervisor read its files now. It may still be starting.
 pub(super) fn reload(home: &Home) -> anyhow::Result<()> {
-    let socket = home.join("node/syscalls/admin.sock");
-    let response = node::poll(SUPERVISOR_TIMEOUT, || Ok(node::query(&socket, &json!({"op": "reload"})).ok()))?;
+    let response = node::poll(SUPERVISOR_TIMEOUT, || Ok(node::query(&node::syscall_socket(home), "reload")))?;
     response.map(drop).context("the syscall supervisor is not responding: run `nova doctor`")
 }
 
@@ -160,10 +150,8 @@ fn write_signed(home: &Home, path: &Path, profile: &Profile) -> anyhow::Result<(
 
 /// Lists the files of `dir` that have `extension`, with their names without it.
 fn files(dir: &Path, extension: &str) -> anyhow::Result<Vec<(String, PathBuf)>> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.with_context(|| format!("failed to list {}", dir.display()))?,
-    };
+    let entries = unless_missing(fs::read_dir(dir)).with_context(|| format!("failed to list {}", dir.display()))?;
+    let Some(entries) = entries else { return Ok(Vec::new()) };
     let paths = entries.flatten().map(|entry| entry.path()).filter(|path| path.extension() == Some(extension.as_ref()));
     Ok(paths.filter_map(|path| Some((path.file_stem()?.to_str()?.to_owned(), path))).collect())
 }

@@ -116,7 +116,7 @@ impl RuleArgs {
 
 /// `nova export`.
 pub(crate) fn export(home: &Home, args: &ExportArgs) -> anyhow::Result<()> {
-    let yaml = if args.workloads { workloads_file(home)? } else { render(&Workload::list(home)?)? };
+    let yaml = if args.workloads { workloads_file(home)? } else { render(&Workload::list(home)?) };
     if args.json { output::print_json(&serde_saphyr::from_str::<Value>(&yaml)?) } else { output::print(&yaml) }
 }
 
@@ -147,11 +147,8 @@ pub(crate) fn with_grant(workload: &Workload, grant: &Grant, all: &[Workload]) -
 
 /// Returns the names and wildcards whose TLS is intercepted for `workload`.
 pub(crate) fn intercepted_hosts(workload: &Workload) -> BTreeSet<String> {
-    plan::effective_grants(workload)
-        .iter()
-        .filter(|grant| grant.intercepts())
-        .map(|grant| grant.to.to_string())
-        .collect()
+    let grants = plan::effective_grants(workload);
+    grants.iter().filter(|grant| grant.intercepts()).map(|grant| grant.to.to_string()).collect()
 }
 
 fn preset(name: &str) -> anyhow::Result<Vec<Grant>> {
@@ -215,7 +212,7 @@ fn check(workload: &Workload) -> anyhow::Result<()> {
         bail!("{plain} conflicts with {secure}: a port serves either HTTP or HTTPS, so use one scheme");
     }
     let no_files = |_: &str| Err(std::io::ErrorKind::NotFound.into());
-    let parsed = nova_policy::rules::parse("", &render(slice::from_ref(workload))?, false, &no_files);
+    let parsed = nova_policy::rules::parse("", &render(slice::from_ref(workload)), false, &no_files);
     match parsed.err().and_then(|report| report.problems.into_iter().next()) {
         Some(problem) => bail!(problem.message),
         None => Ok(()),

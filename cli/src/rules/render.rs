@@ -26,10 +26,10 @@ pub(super) struct Rule {
 }
 
 /// Returns the rules file for `workloads`. It covers their grants, secrets and published ports.
-pub(crate) fn render(workloads: &[Workload]) -> anyhow::Result<String> {
+pub(crate) fn render(workloads: &[Workload]) -> String {
     let secrets = workloads.iter().flat_map(|workload| &workload.secrets);
     let rules = workloads.iter().flat_map(|workload| rules_of(workload, workloads));
-    Ok(section("credentials", secrets.map(credential).collect()) + &section("rules", list_rules(rules)))
+    section("credentials", secrets.map(credential).collect()) + &section("rules", list_rules(rules))
 }
 
 /// Formats rules as the items of a YAML list.

@@ -40,7 +40,7 @@ fn compile(app: Workload) -> NodeData {
     let exposed =
         [(8000, "http"), (5432, "tcp")].map(|(port, protocol)| ExposedPort { port, protocol: protocol.into() });
     let api = Workload { name: "api".into(), exposed: exposed.into(), ..Workload::default() };
-    let text = render(&[app, api]).unwrap();
+    let text = render(&[app, api]);
     assert!(text.lines().all(|line| line.len() <= output::WIDTH), "{text}");
     let (rules, workloads) = (SourceText { file: "r", text: &text }, SourceText { file: "w", text: WORKLOADS });
     let compiled = compile_texts(rules, workloads, &CompileOptions::default(), &|_| Ok(Vec::new()));

@@ -84,13 +84,9 @@ fn discard(home: &Home, workload: &Workload) {
 }
 
 pub(crate) fn warn_if_emulated(status: &NodeStatus, workload: &Workload) {
-    if !is_container(workload) && status.accel.as_deref() == Some("tcg") {
+    if !workload.is_container() && status.accel.as_deref() == Some("tcg") {
         output::note("nova: warning: no KVM; emulation is slow and is not a security boundary");
     }
-}
-
-pub(crate) fn is_container(workload: &Workload) -> bool {
-    workload.guest.sandbox.as_deref() == Some("container")
 }
 
 impl Draft {
@@ -174,7 +170,7 @@ fn validate(workload: &Workload) -> anyhow::Result<()> {
 /// Pulls the image, starts the node and publishes the workload, which then boots. The file is its
 /// [claim](lifecycle::claim).
 pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) -> anyhow::Result<(Workload, File)> {
-    if !is_container(&workload) {
+    if !workload.is_container() {
         MicrovmTools::find().context("cannot run microVMs (--isolation container is a weaker alternative)")?;
         if workload.guest.mounts.iter().any(|mount| mount.host_path.is_some()) {
             host::require("virtiofsd")?;
@@ -185,7 +181,7 @@ pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) 
     expose_image_ports(&mut workload, &image);
     let status = node::ensure_running(home)?;
     ensure!(
-        is_container(&workload) || status.guests.starts_with("microvm"),
+        workload.is_container() || status.guests.starts_with("microvm"),
         "the node was started before microVMs were available: run `nova node stop` and try again"
     );
     lifecycle::collect_garbage(home)?;
@@ -220,9 +216,7 @@ pub(crate) fn create(home: &Home, Draft { mut workload, secrets, pull }: Draft) 
 
 pub(crate) fn expose_image_ports(workload: &mut Workload, image: &Image) {
     for port in image.config.exposed_ports.iter().filter_map(|port| args::parse_exposed(port).ok()) {
-        if workload.exposed.iter().all(|exposed| exposed.port != port.port) {
-            workload.exposed.push(port);
-        }
+        workload.expose(port);
     }
 }
 

@@ -5,9 +5,9 @@ use std::process::ExitCode;
 use anyhow::{Context, ensure};
 use nova_proto::container::{MAX_PAYLOAD_LEN, Process};
 
-use super::logs::is_active;
 use super::session::Session;
 use crate::home::Home;
+use crate::lifecycle::is_active;
 use crate::workload::Workload;
 
 #[derive(clap::Args)]

@@ -45,17 +45,12 @@ fn parse_tail(text: &str) -> Result<usize, &'static str> {
 
 pub(crate) fn logs(home: &Home, args: &LogsArgs) -> anyhow::Result<()> {
     let workload = Workload::find(home, &args.name)?;
-    match print_log(&home.container_dir(&workload.pod_uid), args, || is_active(home, &workload)) {
+    match print_log(&home.container_dir(&workload.pod_uid), args, || lifecycle::is_active(home, &workload)) {
         Err(error) if error.downcast_ref().is_some_and(|error: &io::Error| error.kind() == ErrorKind::BrokenPipe) => {
             Ok(())
         }
         result => result.with_context(|| format!("failed to print the log of {}", args.name)),
     }
-}
-
-/// Returns whether the workload is running or about to run.
-pub(crate) fn is_active(home: &Home, workload: &Workload) -> anyhow::Result<bool> {
-    Ok(workload.path(home).exists() && !lifecycle::state(home, workload)?.is_finished())
 }
 
 fn print_log(dir: &Path, args: &LogsArgs, is_active: impl Fn() -> anyhow::Result<bool>) -> anyhow::Result<()> {

@@ -6,6 +6,6 @@ mod session;
 mod stdio;
 
 pub(crate) use exec::{ExecArgs, exec};
-pub(crate) use logs::{LineReader, LogsArgs, is_active, logs};
+pub(crate) use logs::{LineReader, LogsArgs, logs};
 pub(crate) use session::attach;
 pub(crate) use stdio::{check_terminal, write_output};

@@ -34,6 +34,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const EXIT_KILLED: u8 = 137;
 /// Exit code of a process that was killed by `SIGPIPE`.
 const EXIT_BROKEN_PIPE: u8 = 141;
+const FORWARDED_SIGNALS: [Signal; 6] = [SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2];
 
 type Reader = MessageReader<ReadHalf<UnixStream>>;
 type Writer = WriteHalf<UnixStream>;
@@ -153,7 +154,8 @@ impl Session<'_> {
             let is_stderr = matches!(message, Message::Stderr(_));
             match message {
                 Message::Stdout(data) | Message::Stderr(data) => {
-                    if let Err(error) = unblock(move || write_output(is_stderr, &data)).await {
+                    let written = spawn_blocking(move || write_output(is_stderr, &data)).await;
+                    if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
                         outcome.write_error = Some(error);
                         self.send_signal(SIGKILL, control).await;
                         let discard = async { while !matches!(reader.next().await, Ok(Message::Exit(_)) | Err(_)) {} };
@@ -246,11 +248,7 @@ struct Signals(Vec<(Signal, unix::Signal)>);
 impl Signals {
     fn install() -> io::Result<Self> {
         let install = |signal| Ok((signal, unix::signal(SignalKind::from_raw(signal as i32))?));
-        [SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2]
-            .into_iter()
-            .map(install)
-            .collect::<io::Result<_>>()
-            .map(Self)
+        FORWARDED_SIGNALS.into_iter().map(install).collect::<io::Result<_>>().map(Self)
     }
 
     async fn next(&mut self) -> Signal {
@@ -261,8 +259,4 @@ impl Signals {
         })
         .await
     }
-}
-
-async fn unblock(operation: impl FnOnce() -> io::Result<()> + Send + 'static) -> io::Result<()> {
-    spawn_blocking(operation).await?
 }

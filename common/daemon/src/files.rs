@@ -61,6 +61,14 @@ pub fn read_bounded(source: impl Read, max_bytes: u64) -> Result<Vec<u8>, FileEr
     if size as u64 > max_bytes { Err(FileError::TooLarge(max_bytes)) } else { Ok(content) }
 }
 
+/// Turns the error for a file that does not exist into `None`.
+pub fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
 /// Checks with `eaccess` that the process can currently write to a file, or create files in a directory.
 pub fn check_writable(path: &Path) -> io::Result<()> {
     let search = if path.is_dir() { AccessFlags::X_OK } else { AccessFlags::empty() };

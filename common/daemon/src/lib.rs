@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`config`] | Typed TOML configuration, with all errors and their locations reported together |
 //! | [`files`], [`file_watch`] | Bounded reads of files written by other processes, and change detection |
+//! | [`mount_table`] | The kernel's mount table |
 //! | [`spelling`] | Suggestions for misspelled names |
 //! | [`audit`] | An audit log that survives rotation and reports when it is not writable |
 //! | [`admin`], [`terminal`] | The admin socket, its command-line client, and table output |
@@ -20,13 +21,14 @@
 //! | [`pod_socket`], [`broker`] | Symlink-safe access to an app's socket in its pod directory, directly or through the broker |
 //! | [`guest`], [`pressure`] | Connections to and from guests; accept backoff under resource exhaustion |
 //!
-//! See the `minimal` example for a complete daemon. [`files`], [`report`], [`spelling`] and [`error_chain`] are
-//! available without the `runtime` feature.
+//! See the `minimal` example for a complete daemon. [`files`], [`mount_table`], [`report`], [`spelling`] and
+//! [`error_chain`] are available without the `runtime` feature.
 
 #![warn(missing_docs)]
 
 pub mod error_chain;
 pub mod files;
+pub mod mount_table;
 pub mod report;
 pub mod spelling;
 

@@ -68,6 +68,13 @@ pub fn cell(text: impl AsRef<str>) -> String {
     text.replace('\n', "; ").replace(char::is_control, "\u{fffd}")
 }
 
+/// Escapes all but printable ASCII, so that text from a guest or an image cannot control the terminal or imitate
+/// another name.
+pub fn escape(text: &str) -> String {
+    let escape_char = |c: char| if matches!(c, ' '..='~') { c.to_string() } else { c.escape_default().to_string() };
+    text.chars().map(escape_char).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -80,7 +80,7 @@ pub struct HealthcheckSpec {
 /// A mount in a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Mount {
-    /// What is mounted.
+    /// The contents of the mount.
     pub source: MountSource,
     /// Absolute path in the container.
     pub target: PathBuf,

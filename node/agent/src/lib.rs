@@ -19,6 +19,7 @@
 //! | `guest`, `mux` | Guests, the OCI images that they run, and the emulated vsock muxer |
 //! | `console` | The monitor: a container's standard streams, log and status |
 //! | `launch`, `children` | Sandboxing of child processes, and adopting them after a restart |
+//! | `host` | Programs, kernels and processes of this host |
 //! | `supervisors` | Supervisors managed by the agent |
 //! | `delivery` | Selection of the container Unix socket that supervisors deliver to |
 //! | `syscalls` | Admission and configuration for syscall supervision |
@@ -43,6 +44,7 @@ pub mod failure;
 mod generation;
 pub mod guest;
 pub mod history;
+pub mod host;
 mod isolation;
 pub mod launch;
 pub mod load;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use nova_daemon::files::parent_dir;
 use nova_daemon::unix::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
@@ -95,10 +96,6 @@ pub(crate) fn peer_is_one_of(stream: &UnixStream, uids: &[u32]) -> bool {
 fn check_dir(path: &Path, is_secure: impl Fn(&fs::Metadata) -> bool) -> Result<(), SocketError> {
     let meta = fs::metadata(path).map_err(io_error("read", path))?;
     if is_secure(&meta) { Ok(()) } else { Err(SocketError::InsecureDir(path.to_path_buf())) }
-}
-
-fn parent_dir(path: &Path) -> &Path {
-    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// Canonicalizes `path` and verifies that only root or the agent's user can modify any of its components.

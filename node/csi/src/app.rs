@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nova_daemon::component::ComponentRegistry;
+use nova_daemon::mount_table::MountTable;
 use nova_daemon::process::ShutdownSignal;
 
 use crate::broker::{Broker, BrokerOptions, ClientIds};
 use crate::metrics::DriverMetrics;
-use crate::mounts::MountTable;
 use crate::plugin::CsiPlugin;
 use crate::pod_locks::PodLocks;
 use crate::provisioner::{ProvisionError, VolumeProvisioner};

@@ -11,13 +11,14 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use nova_daemon::mount_table::{Mount, MountTable};
 use nova_daemon::pod_socket;
 use nova_proto::ids::PodUid;
 use rustix::io::Errno;
 use rustix::mount::MountFlags;
 use thiserror::Error;
 
-use crate::mounts::{self, Mount, MountTable};
+use crate::mounts;
 
 /// Mount source shown in the mount table.
 const MOUNT_SOURCE: &str = "nova-uds";
@@ -152,6 +153,7 @@ mod tests {
     fn mount(flags: &str, options: &str) -> Mount {
         Mount {
             device: "0:50".to_owned(),
+            root: "/".into(),
             mount_point: "/run/aether/uds/a".into(),
             flags: flags.to_owned(),
             is_shared: false,

@@ -4,11 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
+use nova_daemon::mount_table::{Mount, MountTable};
 use nova_proto::ids::PodUid;
 use thiserror::Error;
 
 use crate::broker::Broker;
-use crate::mounts::{self, Mount, MountTable};
+use crate::mounts;
 use crate::provisioner::{ProvisionError, VolumeProvisioner, io_error};
 use crate::volume::{Target, Volume};
 

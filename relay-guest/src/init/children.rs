@@ -11,7 +11,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill, killpg};
-use nix::unistd::{Pid, geteuid};
+use nix::unistd::Pid;
 use rustix::process::{WaitOptions, wait};
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
@@ -270,7 +270,7 @@ fn app_command(config: &GuestConfig) -> Vec<OsString> {
     if !config.syscalls {
         return command.collect();
     }
-    let forwarder = config.relay_uid.unwrap_or_else(|| geteuid().as_raw()).to_string();
+    let forwarder = config.forwarder_uid().to_string();
     let shim =
         [config.shim.clone().into_os_string(), "exec".into(), "--forwarder-uid".into(), forwarder.into(), "--".into()];
     shim.into_iter().chain(command).collect()

@@ -6,13 +6,15 @@
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, mkdirat, openat, openat2, readlinkat, renameat, unlinkat};
 use rustix::io::Errno;
+
+use crate::files::proc_fd_path;
 
 /// Maximum size of a file that is read, in bytes.
 const MAX_FILE_SIZE: u64 = 4 << 20;
@@ -50,7 +52,7 @@ impl RootDir {
 
     /// Returns the absolute path of `file` inside the root, without symlinks.
     pub(super) fn path_of(&self, file: &File) -> io::Result<PathBuf> {
-        let (root, path) = (fs::read_link(fd_path(&self.fd))?, fs::read_link(fd_path(file))?);
+        let (root, path) = (fs::read_link(proc_fd_path(&self.fd))?, fs::read_link(proc_fd_path(file))?);
         Ok(Path::new("/").join(path.strip_prefix(root).map_err(io::Error::other)?))
     }
 
@@ -62,7 +64,7 @@ impl RootDir {
             return Err(io::Error::other(format!("not a regular file of at most {MAX_FILE_SIZE} bytes")));
         }
         // `O_NONBLOCK`, because the container may hold a lease on the file.
-        let file = rustix::fs::open(fd_path(&found), OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?;
+        let file = rustix::fs::open(proc_fd_path(&found), OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?;
         let mut bytes = Vec::new();
         File::from(file).take(MAX_FILE_SIZE).read_to_end(&mut bytes)?;
         Ok(bytes)
@@ -114,11 +116,6 @@ impl RootDir {
         }
         self.open(path)
     }
-}
-
-/// Returns a path that refers to the open file.
-pub(super) fn fd_path(file: impl AsFd) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()).into()
 }
 
 fn split(path: &Path) -> io::Result<(&Path, &OsStr)> {

@@ -8,7 +8,6 @@ use std::os::unix::net::UnixListener as StdUnixListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_proto::framed::Channel;
 use nova_proto::hello::HelloKind;
 use tokio::net::{TcpListener, TcpSocket, UnixListener};
 use tokio::task::JoinSet;
@@ -94,12 +93,12 @@ async fn serve_connection(
     unflushed: FlushGuard,
 ) {
     match slots.open(purpose.kind, &purpose.target).await {
-        Ok((stream, _guard)) => {
+        Ok((link, _guard)) => {
             if let Stream::Tcp(tcp) = &app {
                 // Both ends forward data as they read it, so Nagle's algorithm would only add latency.
                 let _ = tcp.set_nodelay(true);
             }
-            copy(app, Channel::new(stream, slots.framed()), unflushed).await;
+            copy(app, link, unflushed).await;
         }
         Err(error) => {
             tracing::debug!(%error, "closed app connection: supervisor is unreachable");

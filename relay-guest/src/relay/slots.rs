@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use nova_proto::framed::Channel;
 use nova_proto::hello::{Hello, HelloKind};
 use nova_proto::ids::BootToken;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -103,19 +104,16 @@ impl SupervisorSlots {
         Self { link, token, framed, slots: ports.iter().map(slot).collect(), round_robin: AtomicUsize::new(0) }
     }
 
-    pub(crate) fn framed(&self) -> bool {
-        self.framed
-    }
-
     pub(crate) fn count(&self) -> usize {
         self.slots.len()
     }
 
     /// Connects to an instance and sends the hello, preferring live instances with few connections. The connection
     /// counts toward the instance's load until the guard is dropped.
-    pub(crate) async fn open(&self, kind: HelloKind, target: &str) -> io::Result<(Stream, LoadGuard)> {
+    pub(crate) async fn open(&self, kind: HelloKind, target: &str) -> io::Result<(Channel<Stream>, LoadGuard)> {
         let hello = self.hello(kind, target)?;
-        self.race(&self.by_preference(), &hello).await
+        let (stream, guard) = self.race(&self.by_preference(), &hello).await?;
+        Ok((Channel::new(stream, self.framed), guard))
     }
 
     fn by_preference(&self) -> Vec<&Slot> {

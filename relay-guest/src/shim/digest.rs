@@ -11,13 +11,15 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::fs::{StatVfsMountFlags, fstatvfs};
 use sha2::{Digest, Sha256};
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::spawn_blocking;
+
+use crate::lock;
 
 /// Maximum number of files hashed concurrently. Only execs of uncached files wait for a reader.
 const MAX_READERS: usize = 2;
@@ -150,10 +152,6 @@ impl FileKey {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs().cast_signed());
         now.saturating_sub(self.changed.0) > MIN_AGE_SECS
     }
-}
-
-fn lock<T>(map: &Mutex<T>) -> MutexGuard<'_, T> {
-    map.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Hashes at most the file's reported size. Files in `/proc` report zero, and reading some of them never ends.

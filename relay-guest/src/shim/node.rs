@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use nova_proto::framed::Channel;
 use nova_proto::hello::HelloKind;
 use nova_proto::syscalls::{LOADER_SUPPORTED, PendingCall, SyscallRequest, SyscallResponse};
 use tokio::io::{AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split};
@@ -165,7 +166,7 @@ impl NodeClient {
         }
     }
 
-    async fn serve_connection(&self, stream: Stream) {
+    async fn serve_connection(&self, stream: Channel<Stream>) {
         let (reader, writer) = split(stream);
         self.reset_connection_state();
         let mark_established = async {
@@ -183,7 +184,7 @@ impl NodeClient {
     }
 
     /// Dispatches responses until the connection closes or a message fails to decode.
-    async fn read_responses(&self, mut reader: ReadHalf<Stream>) {
+    async fn read_responses(&self, mut reader: ReadHalf<Channel<Stream>>) {
         while let Ok(message) = read_message(&mut reader).await {
             let Ok(response) = SyscallResponse::decode(&message) else {
                 tracing::warn!("received a malformed response from the node");
@@ -204,7 +205,7 @@ impl NodeClient {
         }
     }
 
-    async fn write_requests(&self, mut writer: WriteHalf<Stream>) {
+    async fn write_requests(&self, mut writer: WriteHalf<Channel<Stream>>) {
         loop {
             while let Some(message) = self.next_message() {
                 if writer.write_all(&message).await.is_err() {
@@ -259,7 +260,7 @@ impl NodeClient {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        crate::lock(&self.state)
     }
 }
 

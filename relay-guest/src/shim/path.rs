@@ -4,7 +4,7 @@
 //! their target does not depend on the caller.
 
 use std::ffi::CString;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
 use rustix::fs::{
     AtFlags, CWD, FileType, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Stat, StatxFlags, fstat, fstatfs, open,
@@ -13,6 +13,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use super::permission::{is_exec_denied, status, status_field};
+use crate::files::proc_fd_path;
 
 /// Maximum number of symlinks in one lookup, matching the kernel's limit.
 const MAX_SYMLINKS: usize = 40;
@@ -101,7 +102,7 @@ impl ThreadFsView {
 
     /// Returns whether the thread lacks search or execute permission on `file`.
     pub(super) fn is_exec_denied(&self, file: &OwnedFd) -> bool {
-        is_exec_denied(&self.thread, file, &proc_fd_path(file))
+        is_exec_denied(&self.thread, file)
     }
 
     /// Opens `name` in `dir`, provided that the thread may search the directory.
@@ -151,11 +152,6 @@ impl ThreadFsView {
     }
 }
 
-/// Returns the `/proc/self/fd` path of `file`.
-pub(super) fn proc_fd_path(file: &OwnedFd) -> String {
-    format!("/proc/self/fd/{}", file.as_raw_fd())
-}
-
 fn open_at(dir: &OwnedFd, name: impl rustix::path::Arg, extra_flags: OFlags) -> Result<OwnedFd, Errno> {
     openat(dir, name, OFlags::PATH | OFlags::CLOEXEC | extra_flags, Mode::empty())
 }
@@ -184,6 +180,7 @@ fn is_same_inode(a: &OwnedFd, b: &OwnedFd) -> Result<bool, Errno> {
 mod tests {
     use std::fs;
     use std::io::Write;
+    use std::os::fd::AsRawFd;
     use std::os::unix::fs::symlink;
 
     use super::*;

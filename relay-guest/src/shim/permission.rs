@@ -14,15 +14,16 @@ use rustix::fs::{Mode, OFlags, PROC_SUPER_MAGIC, Stat, fstat, fstatfs, getxattr,
 use rustix::thread::CapabilitySet;
 use tokio::net::UnixStream;
 
+use crate::files::proc_fd_path;
+
 /// The execute bits for owner, group and others.
 const ALL_EXECUTE: u32 = 0o111;
 
-/// Returns whether the thread lacks search or execute permission on `file`. `thread` is its procfs directory and `link`
-/// is a path to `file`.
-pub(super) fn is_exec_denied(thread: &OwnedFd, file: &OwnedFd, link: &str) -> bool {
+/// Returns whether the thread lacks search or execute permission on `file`. `thread` is its procfs directory.
+pub(super) fn is_exec_denied(thread: &OwnedFd, file: &OwnedFd) -> bool {
     let Some(stat) = fstat(file).ok().filter(|stat| stat.st_mode & ALL_EXECUTE != ALL_EXECUTE) else { return false };
     // ACLs and procfs can grant more access than the mode shows.
-    let has_acl = getxattr(link, "system.posix_acl_access", &mut [0_u8; 0]).is_ok();
+    let has_acl = getxattr(proc_fd_path(file), "system.posix_acl_access", &mut [0_u8; 0]).is_ok();
     let is_procfs = fstatfs(file).is_ok_and(|system| system.f_type == PROC_SUPER_MAGIC);
     !has_acl && !is_procfs && status(thread).and_then(|status| mode_allows(&status, &stat)) == Some(false)
 }

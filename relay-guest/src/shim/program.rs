@@ -13,8 +13,9 @@ use rustix::io::Errno;
 
 use super::elf;
 use super::memory::ThreadMemory;
-use super::path::{AT_FDCWD, ThreadFsView, proc_fd_path};
+use super::path::{AT_FDCWD, ThreadFsView};
 use super::sys::notify::Notification;
+use crate::files::proc_fd_path;
 
 /// Number of bytes that the kernel reads to identify a file's format.
 const BINPRM_BUF_SIZE: usize = 256;

@@ -39,7 +39,7 @@ use crate::authz::Permit;
 use crate::cause::log_cause;
 use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage, HandshakeKind};
-use crate::limits::circuit_breaker::DialAttempt;
+use crate::limits::circuit_breaker::{DestinationPermit, DialAttempt};
 use crate::limits::links::LinkPermit;
 use crate::net::addressing::Addressing;
 use crate::net::dns::Resolver;
@@ -226,10 +226,7 @@ impl Dialer {
             Some(parent) => self.resolve_proxy(parent, (host, port), target, caller, sources).await?,
         };
         loop {
-            let acquire = attempt.acquire_permit(caller.spec().limits.destination_connections());
-            let capacity = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
-            let capacity =
-                capacity.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, DESTINATION_LIMIT))?;
+            let capacity = reserve_destination(attempt, caller).await?;
             let connected = race(&mut addresses, async |addr| self.connect(caller, sources, addr).await).await;
             let (tcp, addr) = if parent.is_some() { connected.map_err(parent::unreachable)? } else { connected? };
             attempt.record_success();
@@ -293,6 +290,13 @@ impl Dialer {
         let (from, to) = route.ok_or(UpstreamDialError::new(Reason::ResolveFailed))?;
         outbound::connect(from, to).await.map_err(|error| UpstreamDialError::from_connect_error(&error, addr))
     }
+}
+
+/// Waits until the caller's connection limit for the destination admits another one.
+async fn reserve_destination(attempt: &DialAttempt, caller: &Endpoint) -> Result<DestinationPermit, UpstreamDialError> {
+    let acquire = attempt.acquire_permit(caller.spec().limits.destination_connections());
+    let capacity = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
+    capacity.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, DESTINATION_LIMIT))
 }
 
 /// Runs `dial` under [`DIAL_TIMEOUT`] and notes its outcome in `record`. `dial` may report a canonical DNS name.

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::{CAPACITY_TIMEOUT, DESTINATION_LIMIT, Dialer, UpstreamDialError, destination};
+use super::{Dialer, UpstreamDialError, destination, reserve_destination};
 use crate::audit::Record;
 use crate::authz::Permit;
 use crate::endpoint::Endpoint;
@@ -44,10 +44,7 @@ impl Dialer {
         // No handshake shows which family works, so prefer the one that usually does.
         addresses.sort_by_key(SocketAddr::is_ipv6);
         let mut attempt = caller.circuit_breakers.begin_attempt(&format!("{} {host}:{port}", permit.rule())).await?;
-        let acquire = attempt.acquire_permit(caller.spec().limits.destination_connections());
-        let capacity = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
-        let capacity =
-            capacity.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, DESTINATION_LIMIT))?;
+        let capacity = reserve_destination(&attempt, caller).await?;
         let mut failure = UpstreamDialError::new(Reason::ResolveFailed);
         for addr in addresses {
             let Some(from) = sources.for_destination(addr.ip()) else { continue };

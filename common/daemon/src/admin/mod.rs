@@ -13,5 +13,6 @@ mod socket;
 
 pub use client::{AdminClient, RenderFn};
 pub use protocol::{AdminError, AdminResponse, ErrorCode};
+pub use query::send_request;
 pub use server::{MAX_CLIENTS, MAX_REQUEST_LEN, REQUEST_TIMEOUT, RequestHandler, serve};
 pub use socket::{AdminSocket, AdminSocketError};

@@ -88,8 +88,8 @@ fn instance_name(socket: &Path) -> String {
     }
 }
 
-/// Sends a request and waits for the response, slightly longer than the server's own timeout.
-fn send_request(socket: &Path, encoded: &[u8]) -> Result<Result<Value, AdminError>, CliError> {
+/// Sends one line of JSON and waits for the response, slightly longer than the server's own timeout.
+pub fn send_request(socket: &Path, encoded: &[u8]) -> Result<Result<Value, AdminError>, CliError> {
     let display_path = socket.display();
     let stream = UnixStream::connect(socket).map_err(|error| {
         let remedy = "check that the daemon is running, that --socket matches its [admin] section, and that you are \

@@ -9,6 +9,8 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde::{Deserialize, Serialize};
 use tokio::io::unix::AsyncFd;
 
+use crate::host::start_time;
+
 /// A process started by this agent or a previous one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessRecord {
@@ -70,18 +72,6 @@ pub(super) fn parse_marker(marker: &Path) -> Option<ProcessRecord> {
     let mut fields = marker.file_name()?.to_str()?.splitn(3, ' ');
     let (name, pid, started) = (fields.next()?.to_owned(), fields.next()?.parse().ok()?, fields.next()?.to_owned());
     Some(ProcessRecord { name, pid, started, log: PathBuf::new() })
-}
-
-/// Returns the kernel's boot ID and the process's start time in clock ticks since boot.
-fn start_time(pid: u32) -> Option<String> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The command name is in parentheses and may contain any character.
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-    // Fields 3 (state) and 22 (starttime) in proc(5). Zombies do not count as running.
-    let state = fields.next().filter(|state| !matches!(*state, "Z" | "X"));
-    let ticks = state.and_then(|_| fields.nth(18))?;
-    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    Some(format!("{} {ticks}", boot.trim()))
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::{fmt, fs};
 
+use nova_daemon::files::unless_missing;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -80,10 +81,7 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> RecordStore<T> {
 
 /// Reads all records. An unreadable one is logged and replaced by the default value.
 fn read_all<T: Default + DeserializeOwned>(dir: &Path) -> io::Result<BTreeMap<String, T>> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
-        entries => entries?,
-    };
+    let Some(entries) = unless_missing(fs::read_dir(dir))? else { return Ok(BTreeMap::new()) };
     let mut records = BTreeMap::new();
     for path in entries.flatten().map(|entry| entry.path()) {
         let name = path.file_name().and_then(|name| name.to_str()).and_then(|name| name.strip_suffix(EXTENSION));

@@ -7,6 +7,7 @@ use clap::{Args, ValueEnum};
 use nova_images::{ImageSpec, Machine};
 
 use crate::guest::{Accel, MicrovmOptions, VsockBackend};
+use crate::host;
 
 /// The vsock backend of microVMs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -96,13 +97,8 @@ impl VmOptions {
         if let Some(kernel) = &self.kernel {
             return Ok(kernel.clone());
         }
-        let files = std::fs::read_dir("/boot").into_iter().flatten().flatten().map(|entry| entry.path());
-        let mut found: Vec<PathBuf> = files.filter(|path| is_cloud_kernel(path)).collect();
-        found.sort_by_cached_key(|path| {
-            let name = path.to_string_lossy();
-            name.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).collect::<Vec<u32>>()
-        });
-        found.pop().context("no guest kernel in /boot: install linux-image-6.12-cloud-amd64, or pass --kernel")
+        host::newest_kernel(Path::new("/boot"))
+            .context("no guest kernel in /boot: install linux-image-6.12-cloud-amd64, or pass --kernel")
     }
 
     /// Returns the configured module directory, or derives it from the kernel's file name.
@@ -124,16 +120,9 @@ impl VmOptions {
         }
         let path = std::env::var_os("PATH").unwrap_or_default();
         let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cargo/bin"));
-        let mut dirs = std::env::split_paths(&path).chain(home);
-        let found = dirs.find_map(|dir| Some(dir.join("vhost-device-vsock")).filter(|path| path.exists()));
-        found.context(
+        host::find_in(std::env::split_paths(&path).chain(home), "vhost-device-vsock").context(
             "vhost-device-vsock not found: run `cargo install vhost-device-vsock --version 0.3.0 --locked`, \
              or set --vhost-device-vsock",
         )
     }
-}
-
-fn is_cloud_kernel(path: &Path) -> bool {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    name.starts_with("vmlinuz-") && name.contains("-cloud-")
 }

@@ -9,6 +9,7 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use nova_daemon::files::unless_missing;
 use nova_proto::container::{MAX_PAYLOAD_LEN, Message};
 
 const CURRENT: &str = "output.log";
@@ -98,10 +99,7 @@ impl LogReader {
 
     /// Opens the oldest file that is newer than the one being read.
     fn successor(&self) -> io::Result<Option<File>> {
-        let open = |name| match File::open(self.dir.join(name)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            file => file.map(Some),
-        };
+        let open = |name| unless_missing(File::open(self.dir.join(name)));
         let own_inode = self.file.as_ref().map(|own| own.file.metadata()).transpose()?.map(|own| own.ino());
         let mut successor = None;
         // Newest first, so that a concurrent rotation yields a file twice instead of hiding one.

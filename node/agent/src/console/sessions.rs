@@ -108,6 +108,6 @@ impl Client {
 /// Shortens the text of a guest's error and escapes all but printable ASCII, because it is shown as nova's own output.
 pub(super) fn sanitize(message: Message) -> Message {
     let Message::Error(text) = message else { return message };
-    let escape = |c: char| if matches!(c, ' '..='~') { c.to_string() } else { c.escape_default().to_string() };
-    Message::Error(text.trim_end().chars().take(MAX_ERROR_LEN).map(escape).collect())
+    let text: String = text.trim_end().chars().take(MAX_ERROR_LEN).collect();
+    Message::Error(nova_daemon::terminal::escape(&text))
 }

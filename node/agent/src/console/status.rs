@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
+use nova_daemon::files::unless_missing;
 use serde::{Deserialize, Serialize};
 
 /// The state of a container's current or latest boot. Times are Unix milliseconds.
@@ -24,10 +25,8 @@ impl ContainerStatus {
 
     /// Reads the status in a container's directory. A container that has not started has the default status.
     pub fn read(dir: &Path) -> io::Result<Self> {
-        match std::fs::read(dir.join(Self::FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
-            text => Ok(serde_json::from_slice(&text?)?),
-        }
+        let Some(text) = unless_missing(std::fs::read(dir.join(Self::FILE)))? else { return Ok(Self::default()) };
+        Ok(serde_json::from_slice(&text)?)
     }
 
     /// Like [`Self::read`], but reports a damaged file in `error`. Its container has started, and its fate is unknown.
@@ -38,10 +37,7 @@ impl ContainerStatus {
 
     /// Removes the status before a new boot.
     pub(crate) fn reset(dir: &Path) -> io::Result<()> {
-        match std::fs::remove_file(dir.join(Self::FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            result => result,
-        }
+        unless_missing(std::fs::remove_file(dir.join(Self::FILE))).map(drop)
     }
 
     /// Replaces the status atomically. On a full disk it overwrites the file instead, which needs no new block. An exit

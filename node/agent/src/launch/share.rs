@@ -9,9 +9,7 @@
 //! a path that a later share would not cover.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::{fs, io};
@@ -19,6 +17,7 @@ use std::{fs, io};
 use anyhow::Context;
 use nix::libc::{MOUNT_ATTR_NODEV, MOUNT_ATTR_NOSUID, MOUNT_ATTR_RDONLY};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nova_daemon::mount_table::MountTable;
 use rustix::fs::{CWD, FileType, Mode, OFlags, ResolveFlags, fstat, openat2};
 use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
@@ -58,19 +57,10 @@ pub struct Share {
     pub protected: Vec<PathBuf>,
 }
 
-/// A line of `/proc/self/mountinfo`.
-struct MountEntry {
-    device: String,
-    /// The directory of the file system that is mounted.
-    root: PathBuf,
-    target: PathBuf,
-    fs_type: String,
-}
-
 impl Share {
     /// Returns the private directory or kernel file system that contains the source, if any.
     pub(crate) fn forbidden_ancestor(&self) -> io::Result<Option<PathBuf>> {
-        let (source, mounts) = (self.source.canonicalize()?, read_mounts()?);
+        let (source, mounts) = (self.source.canonicalize()?, MountTable::read()?);
         let mut hidden = private_paths(&self.private, &mounts).into_iter().chain(kernel_paths(&mounts));
         Ok(hidden.find(|path| source.starts_with(path)))
     }
@@ -97,7 +87,7 @@ pub(super) fn open_views(shares: &[&Share]) -> anyhow::Result<Vec<OwnedFd>> {
     if shares.is_empty() {
         return Ok(Vec::new());
     }
-    let mounts = read_mounts().context("failed to read the mount table")?;
+    let mounts = MountTable::read().context("failed to read the mount table")?;
     let given: Vec<PathBuf> = shares.iter().flat_map(|share| share.private.clone()).collect();
     let mut hidden = private_paths(&given, &mounts);
     let protected: Vec<PathBuf> = shares.iter().flat_map(|share| share.protected.clone()).collect();
@@ -133,15 +123,15 @@ pub(super) fn open_views(shares: &[&Share]) -> anyhow::Result<Vec<OwnedFd>> {
 }
 
 /// Returns every real path at which one of `dirs` or a part of it is visible, including other mounts of its file system.
-fn private_paths(dirs: &[PathBuf], mounts: &[MountEntry]) -> BTreeSet<PathBuf> {
+fn private_paths(dirs: &[PathBuf], mounts: &MountTable) -> BTreeSet<PathBuf> {
     let mut paths = BTreeSet::new();
     for path in dirs.iter().filter_map(|path| path.canonicalize().ok()) {
-        if let Some(home) = containing_mount(mounts, &path) {
-            let in_fs = home.root.join(path.strip_prefix(&home.target).unwrap_or(&path));
+        if let Some(home) = mounts.containing(&path) {
+            let in_fs = home.root.join(path.strip_prefix(&home.mount_point).unwrap_or(&path));
             for other in mounts.iter().filter(|other| other.device == home.device) {
-                let whole = in_fs.strip_prefix(&other.root).map(|rest| other.target.join(rest));
+                let whole = in_fs.strip_prefix(&other.root).map(|rest| other.mount_point.join(rest));
                 paths.extend(whole.ok().filter(|alias| is_same_file(alias, &path)));
-                paths.extend(other.root.starts_with(&in_fs).then(|| other.target.clone()));
+                paths.extend(other.root.starts_with(&in_fs).then(|| other.mount_point.clone()));
             }
         }
         paths.insert(path);
@@ -149,8 +139,9 @@ fn private_paths(dirs: &[PathBuf], mounts: &[MountEntry]) -> BTreeSet<PathBuf> {
     paths.iter().map(|path| path.components().collect()).collect()
 }
 
-fn kernel_paths(mounts: &[MountEntry]) -> impl Iterator<Item = PathBuf> {
-    mounts.iter().filter(|mount| mount.is_kernel()).map(|mount| mount.target.clone())
+fn kernel_paths(mounts: &MountTable) -> impl Iterator<Item = PathBuf> {
+    let kernel_mounts = mounts.iter().filter(|mount| KERNEL_FILE_SYSTEMS.contains(&mount.fs_type.as_str()));
+    kernel_mounts.map(|mount| mount.mount_point.clone())
 }
 
 /// Mounts a view at the directory `target`. A file becomes its only entry, [`FILE_NAME`].
@@ -216,50 +207,11 @@ fn is_same_file(a: &Path, b: &Path) -> bool {
     identity(a).is_some() && identity(a) == identity(b)
 }
 
-fn containing_mount<'a>(mounts: &'a [MountEntry], path: &Path) -> Option<&'a MountEntry> {
-    mounts.iter().filter(|mount| path.starts_with(&mount.target)).max_by_key(|mount| mount.target.as_os_str().len())
-}
-
-fn read_mounts() -> io::Result<Vec<MountEntry>> {
-    Ok(fs::read("/proc/self/mountinfo")?.split(|byte| *byte == b'\n').filter_map(MountEntry::parse).collect())
-}
-
-impl MountEntry {
-    /// Parses a line in the format of proc_pid_mountinfo(5).
-    fn parse(line: &[u8]) -> Option<Self> {
-        let text = |field: &[u8]| String::from_utf8_lossy(field).into_owned();
-        let mut fields = line.split(|byte| *byte == b' ').skip(2);
-        let (device, root, target) = (text(fields.next()?), unescape(fields.next()?), unescape(fields.next()?));
-        Some(Self { device, root, target, fs_type: text(fields.skip_while(|field| *field != b"-").nth(1)?) })
-    }
-
-    fn is_kernel(&self) -> bool {
-        KERNEL_FILE_SYSTEMS.contains(&self.fs_type.as_str())
-    }
-}
-
-/// Decodes octal escapes such as `\040`. Every backslash starts one.
-fn unescape(field: &[u8]) -> PathBuf {
-    let mut parts = field.split(|byte| *byte == b'\\');
-    let mut path = parts.next().unwrap_or_default().to_vec();
-    for (digits, rest) in parts.filter_map(<[u8]>::split_first_chunk::<3>) {
-        path.push(digits.iter().fold(0, |value: u8, digit| value << 3 | digit & 7));
-        path.extend(rest);
-    }
-    OsString::from_vec(path).into()
-}
-
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
-
-    #[test]
-    fn parses_escaped_mount_point() {
-        let entry = MountEntry::parse(br"36 35 98:0 /a /my\040dir\134x rw shared:1 - proc none rw").unwrap();
-        assert!(entry.is_kernel() && entry.target == Path::new(r"/my dir\x") && entry.root == Path::new("/a"));
-    }
 
     #[test]
     fn rejects_source_in_private_dir_or_procfs() {

@@ -14,6 +14,7 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use nova_daemon::files::parent_dir;
 use nova_daemon::report::Report;
 use nova_model::{Backend, Endpoint, Workload};
 use nova_proto::ids::{ImageDigest, WorkloadId};
@@ -227,8 +228,7 @@ fn endpoint_entry(
 
 /// Atomically replaces a file. Only `reader` can read the result, because it contains boot tokens.
 fn replace_file(path: &Path, text: &str, reader: Option<(u32, u32)>) -> io::Result<()> {
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let mut file = tempfile::Builder::new().prefix(".endpoints").tempfile_in(dir)?;
+    let mut file = tempfile::Builder::new().prefix(".endpoints").tempfile_in(parent_dir(path))?;
     file.write_all(text.as_bytes())?;
     file.as_file().set_permissions(Permissions::from_mode(0o400))?;
     if let Some((uid, gid)) = reader {

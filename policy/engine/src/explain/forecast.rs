@@ -22,7 +22,7 @@ pub struct Forecast {
     pub reason: String,
     /// ID of the rule that matches, if any.
     pub rule: String,
-    /// What stands in the way, in terms of the rule language.
+    /// The obstacle, in terms of the rule language.
     pub hint: String,
 }
 

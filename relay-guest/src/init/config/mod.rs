@@ -205,6 +205,11 @@ impl GuestConfig {
         Duration::from_secs(self.ready_timeout_s.into())
     }
 
+    /// Returns the UID that the syscall forwarder runs as.
+    pub(crate) fn forwarder_uid(&self) -> u32 {
+        self.relay_uid.unwrap_or_else(|| geteuid().as_raw())
+    }
+
     /// Returns the sockets to create in `egress_dir`: the proxy socket, then one per dependency.
     pub fn egress_sockets(&self) -> Vec<EgressSocket> {
         if self.egress_dir.is_none() {

@@ -137,7 +137,7 @@ async fn prepare<E: Display>(
     cgroup::prepare(runtime.config.is_guest_init, children.services()).map_err(failed_to("set up cgroups"))?;
     let trust = ContainerTrust::prepare(runtime.config, Path::new(rootfs::ROOT)).await.map_err(ProcessError::new)?;
     if runtime.config.syscalls {
-        let forwarder_uid = runtime.config.relay_uid.unwrap_or_else(|| nix::unistd::geteuid().as_raw());
+        let forwarder_uid = runtime.config.forwarder_uid();
         spawn_blocking(move || rootfs::seal_programs(forwarder_uid))
             .await
             .map_err(failed_to("seal the programs"))??;

@@ -24,9 +24,9 @@ use super::error::{EXIT_NOT_STARTED, ProcessError, failed_to};
 use super::process::{RunningProcess, StreamEnd};
 use super::rootfs::{STATE_DIR, clone_mounts};
 use super::spec;
+use crate::files::proc_fd_path;
 use crate::init::children::Exits;
 use crate::init::config::GuestConfig;
-use crate::init::root_dir::fd_path;
 use crate::relay::handover::recv_with_fds;
 use crate::sys::register;
 
@@ -155,7 +155,7 @@ fn pipe() -> io::Result<(OwnedFd, OwnedFd)> {
 /// otherwise change the owner of a standard stream.
 fn null() -> io::Result<Stdio> {
     let mount = clone_mounts(&File::open("/dev/null")?, MountAttrFlags::MOUNT_ATTR_RDONLY)?;
-    Ok(File::options().read(true).write(true).open(fd_path(&mount))?.into())
+    Ok(File::options().read(true).write(true).open(proc_fd_path(&mount))?.into())
 }
 
 /// Receives the terminal's master, which the runtime has sent before it exited.

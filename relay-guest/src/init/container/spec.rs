@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use nix::sys::resource::{Resource, getrlimit};
-use nix::unistd::geteuid;
 use nova_proto::container::{ContainerConfig, Process, WindowSize};
 use serde_json::{Value, json};
 
@@ -144,7 +143,7 @@ fn kernel_mounts(config: &GuestConfig) -> Vec<Value> {
 
 /// Returns the command line, wrapped in `nova-shim exec` if syscall supervision is enabled.
 fn command(config: &GuestConfig, process: &Process) -> Vec<String> {
-    let forwarder = config.relay_uid.unwrap_or_else(|| geteuid().as_raw()).to_string();
+    let forwarder = config.forwarder_uid().to_string();
     let shim = [SHIM, "exec", "--forwarder-uid", &forwarder, "--forwarder-outside", "--"].map(str::to_owned);
     shim.into_iter().filter(|_| config.syscalls).chain(process.args.iter().cloned()).collect()
 }

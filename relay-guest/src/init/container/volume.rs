@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, XattrFlags, lgetxattr, lsetxattr, syncfs, utimensat};
 
-use crate::init::root_dir::{RootDir, fd_path};
+use crate::files::proc_fd_path;
+use crate::init::root_dir::RootDir;
 
 /// The extended attribute that holds a file's capabilities.
 const CAPABILITY_XATTR: &str = "security.capability";
@@ -31,7 +32,9 @@ pub(super) fn prepare(storage: &Path, image: &RootDir, target: &Path) -> io::Res
     }
     match image.open(target) {
         // The trailing dot follows the link in `/proc`.
-        Ok(source) if source.metadata()?.is_dir() => copy(&fd_path(&source).join("."), &partial, &mut HashMap::new())?,
+        Ok(source) if source.metadata()?.is_dir() => {
+            copy(&proc_fd_path(&source).join("."), &partial, &mut HashMap::new())?
+        }
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => fs::create_dir(&partial)?,
     }

@@ -9,11 +9,11 @@ use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use nova_proto::trust::SYSTEM_BUNDLE_PATHS;
+
 use super::dir::TrustDir;
 use super::subscription::CaSubscription;
-use super::{
-    ROOTS_VARIABLE, SYSTEM_BUNDLE_PATHS, TrustFiles, TrustRefresher, certificates, log_update_error, read_certificates,
-};
+use super::{ROOTS_VARIABLE, TrustFiles, TrustRefresher, certificates, log_update_error, read_certificates};
 use crate::init::config::GuestConfig;
 use crate::init::root_dir::RootDir;
 

@@ -25,6 +25,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nova_proto::trust::SYSTEM_BUNDLE_PATHS;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use tokio::time::{Instant, timeout_at};
@@ -34,15 +35,6 @@ use self::dir::TrustDir;
 use self::subscription::{CaSubscription, CaUpdate};
 use super::config::GuestConfig;
 
-/// Usual locations of an image's CA bundle. The first that exists is used.
-const SYSTEM_BUNDLE_PATHS: [&str; 6] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/pki/tls/cacert.pem",
-    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 /// Maximum number of bytes read from the image's CA bundle. The trust directory's tmpfs is sized for the files derived
 /// from it.
 const MAX_ROOTS_SIZE: u64 = 4 << 20;

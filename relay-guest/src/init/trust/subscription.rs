@@ -5,7 +5,6 @@
 use std::io;
 use std::time::Duration;
 
-use nova_proto::framed::Channel;
 use nova_proto::hello::HelloKind;
 use nova_proto::trust::{self, INSTALLED, NOT_INSTALLED};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
@@ -84,8 +83,7 @@ async fn receive_updates(
     updates_tx: &mpsc::Sender<CaUpdate>,
     received_update: &mut bool,
 ) -> io::Result<()> {
-    let (stream, _counted) = slots.open(HelloKind::Trust, "").await?;
-    let mut stream = Channel::new(stream, slots.framed());
+    let (mut stream, _counted) = slots.open(HelloKind::Trust, "").await?;
     let mut head = timeout(UPDATE_TIMEOUT, stream.read_u32()).await??;
     loop {
         let pem = timeout(UPDATE_TIMEOUT, read_pem(&mut stream, head)).await??;

@@ -2,17 +2,15 @@
 
 use std::io;
 use std::net::Ipv4Addr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use nova_proto::framed::Channel;
-use nova_proto::hello::HelloKind;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::names::{NameTable, is_synthetic};
+use crate::lock;
 use crate::relay::budget::ConnectionBudget;
-use crate::relay::slots::{LoadGuard, SupervisorSlots};
-use crate::relay::stream::Stream;
+use crate::relay::slots::SupervisorSlots;
 use crate::relay::tun::Tun;
 
 pub(super) struct Context {
@@ -31,16 +29,6 @@ impl Context {
             Some(address.to_string().into())
         }
     }
-
-    /// Connects to the supervisor.
-    pub(super) async fn open(&self, kind: HelloKind, target: &str) -> io::Result<(Channel<Stream>, LoadGuard)> {
-        let (stream, guard) = self.slots.open(kind, target).await?;
-        Ok((Channel::new(stream, self.slots.framed()), guard))
-    }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Reads a datagram or DNS message that is prefixed with its length.

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tokio::time::{Interval, interval};
 
-use self::context::{Context, lock};
+use self::context::Context;
 use self::tcp::TcpFlows;
 use self::udp::UdpFlows;
 use super::budget::ConnectionBudget;
@@ -33,6 +33,7 @@ use super::outbound::listen_tcp;
 use super::packet::{AddressPair, Segment};
 use super::slots::SupervisorSlots;
 use super::tun::Tun;
+use crate::lock;
 
 /// The name server that the guest's `resolv.conf` should list.
 pub const RESOLVER: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 253);

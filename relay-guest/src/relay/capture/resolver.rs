@@ -10,8 +10,9 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::context::{Context, lock, push_message, read_message, write_and_flush};
+use super::context::{Context, push_message, read_message, write_and_flush};
 use super::dns::{self, Resolution, Transport};
+use crate::lock;
 use crate::relay::packet::{self, AddressPair};
 
 pub(super) const PORT: u16 = 53;
@@ -70,7 +71,7 @@ fn resolve(context: &Context, query: &[u8], transport: Transport) -> Option<Reso
 /// Returns the supervisor's response to `query`.
 async fn forward(context: &Context, query: &[u8]) -> Option<Vec<u8>> {
     let exchange = async {
-        let (mut link, _guard) = context.open(HelloKind::Dns, "").await?;
+        let (mut link, _guard) = context.slots.open(HelloKind::Dns, "").await?;
         write_message(&mut link, query).await?;
         read_message(&mut link).await
     };

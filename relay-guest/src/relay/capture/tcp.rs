@@ -14,9 +14,10 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use super::context::{Context, lock, write_and_flush};
+use super::context::{Context, write_and_flush};
 use super::nat::{Action, NatTable, Rejection};
 use super::resolver;
+use crate::lock;
 use crate::relay::copy::copy;
 use crate::relay::outbound::ACCEPT_RETRY_DELAY;
 use crate::relay::packet::Segment;
@@ -133,7 +134,7 @@ async fn open_tunnel(context: &Context, host: &str, port: u16) -> Result<(Channe
     };
     let host_len = u8::try_from(host.len()).map_err(|_| Rejection::HostUnreachable)?;
     let request = [&SOCKS_PREFIX[..], &[host_len], host.as_bytes(), &port.to_be_bytes()].concat();
-    let (mut link, guard) = context.open(HelloKind::Proxy, "").await.map_err(unreachable)?;
+    let (mut link, guard) = context.slots.open(HelloKind::Proxy, "").await.map_err(unreachable)?;
     write_and_flush(&mut link, &request).await.map_err(unreachable)?;
     let mut reply = [0; SOCKS_REPLY_LEN];
     link.read_exact(&mut reply).await.map_err(unreachable)?;

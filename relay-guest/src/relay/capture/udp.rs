@@ -14,7 +14,8 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::context::{Context, lock, push_message, read_message, write_and_flush};
+use super::context::{Context, push_message, read_message, write_and_flush};
+use crate::lock;
 use crate::relay::budget::FlushGuard;
 use crate::relay::packet::{self, AddressPair};
 
@@ -171,7 +172,8 @@ impl Flow {
         let host = context.host_of(*destination.ip()).ok_or(io::ErrorKind::HostUnreachable)?;
         let open = async {
             let permit = context.budget.outbound().await;
-            let (mut link, guard) = context.open(HelloKind::Udp, &format!("{host}:{}", destination.port())).await?;
+            let (mut link, guard) =
+                context.slots.open(HelloKind::Udp, &format!("{host}:{}", destination.port())).await?;
             match HelloStatus::from_byte(link.read_u8().await?) {
                 Some(HelloStatus::Ok) => Ok((link, guard, permit)),
                 _ => Err(io::Error::from(io::ErrorKind::ConnectionRefused)),

@@ -96,7 +96,7 @@ impl PingRelay {
         }
         match self.slots.open(HelloKind::Icmp, "").await {
             // All pings share this connection, so it does not count toward the instance's load.
-            Ok((stream, _)) => self.link = Some(IcmpChannel::new(Channel::new(stream, self.slots.framed()))),
+            Ok((stream, _)) => self.link = Some(IcmpChannel::new(stream)),
             Err(error) => tracing::debug!(%error, "dropped ping: supervisor is unreachable"),
         }
         self.last_attempt = Some(Instant::now());

@@ -64,7 +64,7 @@ fn exchanges_datagrams_with_one_peer() {
     let node = Node::start_with(udp_options());
     let ip = node.ip(80);
     let _dns = start_dns(&node, move |query| resolve_all(query, &ip));
-    let (server, stranger) = (bind(&node.addr(80, 8125)), bind(&node.addr(80, 8127)));
+    let (server, other_peer) = (bind(&node.addr(80, 8125)), bind(&node.addr(80, 8127)));
     let mut flow = try_open(&node, POD_X, "stats.udp.test:8125").unwrap();
     // Too large for IPv4.
     send(&mut flow, &vec![0; 65_535]);
@@ -74,7 +74,7 @@ fn exchanges_datagrams_with_one_peer() {
         let (received, client) = receive_at(&server);
         assert!(received == datagram, "{len}");
         assert_eq!(client.ip().to_string(), node.ip(11));
-        stranger.send_to(b"forged", client).unwrap();
+        other_peer.send_to(b"forged", client).unwrap();
         server.send_to(&datagram[..len / 2], client).unwrap();
         assert!(receive(&mut flow) == datagram[..len / 2], "{len}");
     }

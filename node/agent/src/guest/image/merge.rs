@@ -33,7 +33,7 @@ pub(super) fn process(image: &ImageConfig, guest: &Launch, launch: &ImageLaunch)
 }
 
 pub(super) fn stop_signal(image: &ImageConfig, launch: &ImageLaunch) -> Result<u8, GuestError> {
-    let name = image.stop_signal.as_deref().filter(|name| !name.is_empty()).unwrap_or("TERM");
+    let name = image.stop_signal.as_deref().unwrap_or("TERM");
     launch.stop_signal.or(parse_signal(name).ok()).ok_or_else(|| {
         GuestError::Placement(format!("the image's STOPSIGNAL {name:?} is not a signal: set guest.stop_signal"))
     })

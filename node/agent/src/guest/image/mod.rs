@@ -198,7 +198,7 @@ pub(super) fn find_program(name: &str, configured: Option<&Path>) -> Result<Path
     let dirs = std::env::split_paths(&path).chain(SYSTEM_DIRS.map(PathBuf::from));
     let found = match configured {
         Some(path) => Some(path.to_owned()).filter(|path| path.is_file()),
-        None => dirs.map(|dir| dir.join(name)).find(|path| path.is_absolute() && path.is_file()),
+        None => crate::host::find_in(dirs, name),
     };
     found.ok_or_else(|| GuestError::MissingFile(configured.unwrap_or(Path::new(name)).to_owned()))
 }

@@ -3,18 +3,21 @@
 //! The host never mounts or parses a disk that a guest has written to.
 
 use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
-use std::{fs, io};
 
+use nova_daemon::files::unless_missing;
 use nova_images::store::{Image, ImageStore};
 use nova_model::MountSource as Requested;
 use nova_proto::container::{Mount, MountSource, Storage};
 
 use super::find_program;
 use crate::guest::{GuestError, io_error};
+use crate::host::is_rootless;
 use crate::launch::{SHARED_FILE_NAME, STORAGE_DIR, Share};
 use crate::{dirs, lock};
 
@@ -153,10 +156,7 @@ impl Devices {
     /// again.
     fn app_uid(&self) -> Option<u32> {
         let name = self.user.as_deref()?.split(':').next()?;
-        let look_up = || {
-            let passwd = read_passwd(&self.image.root)?;
-            passwd.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.split(':').nth(1)?.parse().ok())
-        };
+        let look_up = || find_uid(&read_passwd(&self.image.root)?, name);
         name.parse().ok().or_else(look_up).filter(|uid| (1..u32::MAX).contains(uid))
     }
 
@@ -210,26 +210,25 @@ fn create_disk(dir: &Path, path: &Path) -> Result<(), GuestError> {
 }
 
 /// Reads the start of an image's `/etc/passwd`.
-fn read_passwd(image: &Path) -> Option<String> {
+fn read_passwd(image: &Path) -> Option<Vec<u8>> {
     let mut unsquashfs = Command::new(find_program("unsquashfs", None).ok()?);
     unsquashfs.arg("-cat").arg(image).arg("etc/passwd").stdout(std::process::Stdio::piped());
     let mut child = unsquashfs.spawn().ok()?;
-    let passwd = child.stdout.take().and_then(|output| io::read_to_string(io::Read::take(output, 1 << 20)).ok());
+    let mut passwd = Vec::new();
+    let read = child.stdout.take().and_then(|output| output.take(1 << 20).read_to_end(&mut passwd).ok());
     let _ = child.kill();
     let _ = child.wait();
-    passwd
+    read.map(|_| passwd)
 }
 
-/// Returns whether the agent is root only in a user namespace.
-fn is_rootless() -> bool {
-    fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| !map.contains(&u32::MAX.to_string()))
+/// Looks up a user in a passwd(5) file, whose comment fields may have any encoding.
+fn find_uid(passwd: &[u8], name: &str) -> Option<u32> {
+    let passwd = String::from_utf8_lossy(passwd);
+    passwd.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.split(':').nth(1)?.parse().ok())
 }
 
 pub(super) fn remove_tree(dir: &Path) -> Result<(), GuestError> {
-    match fs::remove_dir_all(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result.map_err(io_error("remove", dir)),
-    }
+    unless_missing(fs::remove_dir_all(dir)).map(drop).map_err(io_error("remove", dir))
 }
 
 /// The pod that holds each volume disk.
@@ -265,6 +264,13 @@ impl Drop for VolumeClaim {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn finds_uid_in_latin1_passwd() {
+        let passwd = b"apple:x:5:5:Jos\xe9:/:/bin/sh\napp:x:1000:1000::/:/bin/sh\n";
+        assert_eq!(find_uid(passwd, "app"), Some(1000));
+        assert_eq!(find_uid(passwd, "ap"), None);
+    }
 
     #[test]
     fn volume_has_one_holder() {

@@ -1,0 +1,36 @@
+//! Queries about this host, shared with the `nova` command.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Returns the first file named `program` in `dirs`. Relative directories are ignored.
+pub fn find_in(dirs: impl IntoIterator<Item = PathBuf>, program: &str) -> Option<PathBuf> {
+    dirs.into_iter().map(|dir| dir.join(program)).find(|path| path.is_absolute() && path.is_file())
+}
+
+/// Returns the cloud kernel with the highest version in `dir`.
+pub fn newest_kernel(dir: &Path) -> Option<PathBuf> {
+    let names = fs::read_dir(dir).ok()?.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    let version = |name: &String| -> Vec<u32> {
+        name.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).collect()
+    };
+    let newest = names.filter(|name| name.starts_with("vmlinuz-") && name.contains("-cloud-")).max_by_key(version)?;
+    Some(dir.join(newest))
+}
+
+/// Returns whether this process is in a user namespace that maps only some IDs, whose root is not the host's.
+pub fn is_rootless() -> bool {
+    fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| !map.contains(&u32::MAX.to_string()))
+}
+
+/// Returns the kernel's boot ID and the process's start time in clock ticks since boot, or `None` if it has exited.
+pub fn start_time(pid: u32) -> Option<String> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // The command name is in parentheses and may contain any character.
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
+    // Fields 3 (state) and 22 (starttime) in proc(5). Zombies do not count as running.
+    let state = fields.next().filter(|state| !matches!(*state, "Z" | "X"));
+    let ticks = state.and_then(|_| fields.nth(18))?;
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(format!("{} {ticks}", boot.trim()))
+}
