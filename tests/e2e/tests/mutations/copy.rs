@@ -70,6 +70,12 @@ fn changed_files(mutations: &[Mutation]) -> anyhow::Result<BTreeMap<PathBuf, Str
     for (file, switches) in switches {
         changed.insert(file.to_owned(), with_switches(&sources[file].text, switches)?);
     }
+    // `nova` and its daemons start with a cleared environment, which would leave their guards enabled.
+    let keep = format!(".env_clear().envs(::std::env::vars_os().filter(|(name, _)| name == {MUTATION_ENV:?}))");
+    for (file, text) in files("")?.into_iter().filter(|(file, _)| file.starts_with("cli")) {
+        let text = changed.entry(file).or_insert(text);
+        *text = text.replace(".env_clear()", &keep);
+    }
     Ok(changed)
 }
 
