@@ -25,7 +25,7 @@ use crate::control::DataPlane;
 use crate::credentials::Credentials;
 use crate::dial;
 use crate::endpoint::Endpoint;
-use crate::endpoint::port::{PortStage, is_incompatible_replacement};
+use crate::endpoint::port::{OpenPort, PortStage, is_incompatible_replacement};
 use crate::net::addressing::Addressing;
 use crate::net::guest::{AppConnector, HealthError};
 use crate::net::listen;
@@ -37,7 +37,7 @@ use crate::tls::Certificates;
 
 /// Upper bound on a health check. The control service applies its own timeout as well.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
-type PortKey = (usize, String);
+type PortKey = (usize, u16);
 
 /// The [`DataPlane`] implementation that the control service drives.
 pub(super) struct NodeDataPlane {
@@ -53,8 +53,7 @@ pub(super) struct NodeDataPlane {
     pair: InstancePair,
     runtime: tokio::runtime::Handle,
     vsock_registry: Arc<VsockRegistry>,
-    /// One sender for each time that the port started listening, kept while its connections remain open.
-    open_ports: Mutex<HashMap<PortKey, Vec<watch::Sender<PortStage>>>>,
+    open_ports: Mutex<HashMap<PortKey, ListeningPort>>,
     /// Keyed by `endpoint_key`.
     draining_ports: Arc<Mutex<HashMap<usize, Vec<DrainingPort>>>>,
 }
@@ -122,6 +121,10 @@ impl NodeDataPlane {
         Ok(())
     }
 
+    fn missing_certificate<'a>(&self, port: &'a Port) -> Option<&'a str> {
+        port.tls.certificate.as_deref().filter(|name| self.certificates.get(name).is_none())
+    }
+
     /// Lets a port's connections finish, and aborts any that remain after the drain timeout.
     fn drain_port(&self, endpoint: &Arc<Endpoint>, port: &Port, stage_tx: watch::Sender<PortStage>) {
         stage_tx.send_replace(PortStage::Draining);
@@ -149,7 +152,7 @@ impl NodeDataPlane {
 
 impl DataPlane for NodeDataPlane {
     fn bind(&self, endpoint: &Arc<Endpoint>, port: &Port) -> io::Result<Vec<OwnedFd>> {
-        if let Some(name) = port.tls.certificate.as_deref().filter(|name| self.certificates.get(name).is_none()) {
+        if let Some(name) = self.missing_certificate(port) {
             return Err(io::Error::other(format!("supervisor.toml has no [[certificates]] entry named {name:?}")));
         }
         let spec = endpoint.spec();
@@ -167,24 +170,41 @@ impl DataPlane for NodeDataPlane {
         let sockets: Vec<_> =
             sockets.into_iter().map(|socket| listen::listen(Socket::from(socket))).collect::<io::Result<_>>()?;
         let (stage_tx, stage) = watch::channel(PortStage::Open);
-        let mut open = lock(&self.open_ports);
-        let senders = open.entry(port_key(endpoint, port)).or_default();
-        senders.retain(|stage_tx| !stage_tx.is_closed());
-        senders.push(stage_tx);
+        let (current_tx, current) = watch::channel(OpenPort::new(Arc::new(port.clone()), stage));
+        let (key, mut open) = (port_key(endpoint, port), lock(&self.open_ports));
+        let mut stages = open.remove(&key).map(|previous| previous.stages).unwrap_or_default();
+        stages.retain(|stage_tx| !stage_tx.is_closed());
+        stages.push(stage_tx);
+        open.insert(key, ListeningPort { current_tx, stages });
         drop(open);
-        self.workers.listen(endpoint, port, sockets, &stage);
+        self.workers.listen(endpoint, sockets, &current);
         Ok(())
     }
 
     fn hand_over_port(&self, endpoint: &Arc<Endpoint>, port: &Port) {
-        for stage_tx in lock(&self.open_ports).get(&port_key(endpoint, port)).into_iter().flatten() {
+        for stage_tx in lock(&self.open_ports).get(&port_key(endpoint, port)).iter().flat_map(|open| &open.stages) {
             stage_tx.send_replace(PortStage::HandedOver);
         }
     }
 
+    fn update_port(&self, endpoint: &Arc<Endpoint>, old: &Port, new: &Port) -> bool {
+        if old.listen != new.listen || self.missing_certificate(new).is_some() {
+            return false;
+        }
+        let mut open_ports = lock(&self.open_ports);
+        let Some(open) = open_ports.get_mut(&port_key(endpoint, old)) else { return false };
+        let (stage_tx, stage) = watch::channel(PortStage::Open);
+        // Replace the port before draining the old one, because accept loops stop when their current port drains.
+        open.current_tx.send_replace(OpenPort::new(Arc::new(new.clone()), stage));
+        let old_stages = std::mem::replace(&mut open.stages, vec![stage_tx]);
+        drop(open_ports);
+        old_stages.into_iter().for_each(|stage_tx| self.drain_port(endpoint, old, stage_tx));
+        true
+    }
+
     fn close_port(&self, endpoint: &Arc<Endpoint>, port: &Port) {
-        let senders = lock(&self.open_ports).remove(&port_key(endpoint, port)).unwrap_or_default();
-        senders.into_iter().for_each(|stage_tx| self.drain_port(endpoint, port, stage_tx));
+        let Some(open) = lock(&self.open_ports).remove(&port_key(endpoint, port)) else { return };
+        open.stages.into_iter().for_each(|stage_tx| self.drain_port(endpoint, port, stage_tx));
     }
 
     fn supersede(&self, endpoint: &Arc<Endpoint>, port: &Port) {
@@ -221,14 +241,22 @@ impl DataPlane for NodeDataPlane {
     }
 }
 
-/// A removed port that still has open connections.
+/// A port that is listening, or that was handed over to the other instance.
+struct ListeningPort {
+    /// The port that the accept loops assign to new connections.
+    current_tx: watch::Sender<OpenPort>,
+    /// One sender for each time that the port started listening, kept while its connections remain open.
+    stages: Vec<watch::Sender<PortStage>>,
+}
+
+/// A removed or changed port that still has open connections.
 struct DrainingPort {
     spec: Port,
     stage_tx: Arc<watch::Sender<PortStage>>,
 }
 
 fn port_key(endpoint: &Arc<Endpoint>, port: &Port) -> PortKey {
-    (endpoint_key(endpoint), port.name.to_string())
+    (endpoint_key(endpoint), port.port)
 }
 
 fn endpoint_key(endpoint: &Arc<Endpoint>) -> usize {

@@ -146,7 +146,7 @@ impl Component for AppSocketMonitor {
 }
 
 /// Warns if `net.ipv4.tcp_migrate_req` is off, so that a closing listener resets unaccepted connections instead of
-/// moving them to another. This affects a single instance too, because a changed port gets new listeners.
+/// moving them to another.
 pub(super) struct TcpMigrationCheck;
 
 impl Component for TcpMigrationCheck {
@@ -156,8 +156,8 @@ impl Component for TcpMigrationCheck {
 
     fn warnings(&self, _now: SystemTime) -> Vec<String> {
         let is_off = fs::read_to_string(TCP_MIGRATE_REQ_PATH).is_ok_and(|value| value.trim() == "0");
-        let warning = "net.ipv4.tcp_migrate_req is 0: connections that are not yet accepted are reset when a port \
-             changes or an instance exits; set it to 1 in this network namespace";
+        let warning = "net.ipv4.tcp_migrate_req is 0: connections that are not yet accepted are reset when an \
+             instance stops listening; set it to 1 in this network namespace";
         is_off.then(|| warning.to_owned()).into_iter().collect()
     }
 }

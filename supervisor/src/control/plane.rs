@@ -53,6 +53,12 @@ pub trait DataPlane: Send + Sync + 'static {
     /// connections continue, except that HTTP connections are shut down gracefully.
     fn hand_over_port(&self, endpoint: &Arc<Endpoint>, port: &Port);
 
+    /// Applies `new` to a listening port with the same number. The listeners stay open, so that no client is refused or
+    /// reset. Connections accepted under `old` drain as in [`DataPlane::close_port`].
+    ///
+    /// Returns false, and changes nothing, if the listeners cannot serve `new`.
+    fn update_port(&self, endpoint: &Arc<Endpoint>, old: &Port, new: &Port) -> bool;
+
     /// Stops listening on a port that an update removed. Its connections drain like those of an endpoint: in-flight
     /// requests may finish until the endpoint's drain timeout.
     fn close_port(&self, endpoint: &Arc<Endpoint>, port: &Port);

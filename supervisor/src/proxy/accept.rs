@@ -56,7 +56,7 @@ pub trait Service: 'static {
 /// The state of one port's accept loop.
 struct PortListener {
     endpoint: Arc<Endpoint>,
-    open: OpenPort,
+    current: watch::Receiver<OpenPort>,
     backoff: AcceptBackoff,
     /// Keeps a drain from completing while the listen backlog may hold uncounted connections.
     accepting: AcceptorGuard,
@@ -133,20 +133,14 @@ impl Workers {
     }
 
     /// Accepts on `sockets`, one per thread, until the endpoint or port drains or the port is handed over to the other
-    /// instance.
-    pub fn listen(
-        &self,
-        endpoint: &Arc<Endpoint>,
-        port: &nova_model::Port,
-        sockets: Vec<StdTcpListener>,
-        stage: &watch::Receiver<PortStage>,
-    ) {
-        let spec = Arc::new(port.clone());
+    /// instance. Each connection is served under the value of `current` at the time of accept.
+    pub fn listen(&self, endpoint: &Arc<Endpoint>, sockets: Vec<StdTcpListener>, current: &watch::Receiver<OpenPort>) {
+        let spec = Arc::clone(&current.borrow().spec);
         // There is one socket per thread for each of the endpoint's addresses.
         for (thread, socket) in self.threads.iter().cycle().zip(sockets) {
             let port = PortListener {
                 endpoint: Arc::clone(endpoint),
-                open: OpenPort::new(Arc::clone(&spec), stage.clone()),
+                current: current.clone(),
                 backoff: self.pressure.accept_loop(),
                 accepting: endpoint.register_acceptor(),
             };
@@ -231,7 +225,9 @@ fn start_job<S: Service>(service: &Rc<S>, job: Job) {
     match job {
         Job::Listen { port, socket } => match TcpListener::from_std(socket) {
             Ok(listener) => drop(tokio::task::spawn_local(accept_loop(Rc::clone(service), port, listener))),
-            Err(error) => tracing::error!(%error, port = %port.open.spec.name, "failed to register listener"),
+            Err(error) => {
+                tracing::error!(%error, port = %port.current.borrow().spec.name, "failed to register listener")
+            }
         },
         Job::Guest(GuestConnection { admission, delay, pending, stream, socket }) => {
             if let Ok(stream) = UnixStream::new(stream) {
@@ -246,9 +242,10 @@ fn start_job<S: Service>(service: &Rc<S>, job: Job) {
 }
 
 async fn accept_loop<S: Service>(service: Rc<S>, port: PortListener, listener: TcpListener) {
-    let PortListener { endpoint, open, mut backoff, accepting } = port;
+    let PortListener { endpoint, current, mut backoff, accepting } = port;
     let serve = |pending: AcceptPermit, (stream, peer_addr)| {
-        let task = Rc::clone(&service).serve_inbound(Arc::clone(&endpoint), open.clone(), stream, peer_addr);
+        let open = current.borrow().clone();
+        let task = Rc::clone(&service).serve_inbound(Arc::clone(&endpoint), open, stream, peer_addr);
         tokio::task::spawn_local(pending.run(task));
     };
     let mut stage = endpoint.watch_stage();
@@ -259,7 +256,7 @@ async fn accept_loop<S: Service>(service: Rc<S>, port: PortListener, listener: T
             biased;
             // Checked before accepting, so that a continuous stream of clients cannot keep the port open.
             _ = draining => break,
-            () = open.wait_for(PortStage::HandedOver) => break,
+            () = until_port_stops(&current) => break,
             pending = accept_next(&listener, &endpoint, &mut backoff, &mut held) => pending,
         };
         if let Some(accepted) = held.take() {
@@ -279,6 +276,14 @@ async fn accept_loop<S: Service>(service: Rc<S>, port: PortListener, listener: T
     // Close the listener first: once the drain completes, `SO_REUSEPORT` must not be able to select it.
     drop(listener);
     drop(accepting);
+}
+
+/// Resolves once the port stops accepting. An update that drains the port and replaces it does not count.
+async fn until_port_stops(current: &watch::Receiver<OpenPort>) {
+    while current.borrow().stage() == PortStage::Open {
+        let open = current.borrow().clone();
+        open.wait_for(PortStage::HandedOver).await;
+    }
 }
 
 /// Accepts a connection from the backlog without blocking.

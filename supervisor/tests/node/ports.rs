@@ -1,6 +1,8 @@
 //! Port updates. Removing or changing a port closes its connections while the endpoint keeps serving.
 
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
+use std::net::SocketAddrV4;
 use std::time::{Duration, Instant};
 
 use nova_testkit::h2::H2Conn;
@@ -86,6 +88,10 @@ fn closes_plaintext_when_port_becomes_mtls() {
     assert!(!matches!(changed.read(&mut [0; 8]), Ok(1..)));
     assert!(!matches!(removed.read(&mut [0; 8]), Ok(1..)));
     node.wait_idle(&["service-a"]);
+    let mut plaintext = node.connect_tcp(PLAIN).unwrap();
+    plaintext.write_all(GET.as_bytes()).unwrap();
+    assert!(read_response(&mut plaintext).map_or(true, |response| response.status != 200));
+    assert_eq!(node.connect_mtls(Some(&node.svid("x")), PLAIN).unwrap().round_trip(GET).status, 200);
 }
 
 #[test]
@@ -166,8 +172,8 @@ fn forwards_headers_only_from_trusted_proxy() {
     }
 }
 
-#[test]
-fn switches_to_new_target_port() {
+/// Starts a node whose app responds with the port that it was called on.
+fn start_target_echo() -> Node {
     let node = start_node(8000);
     node.guest(POD_A).serve(|mut link, _| {
         let body = link.target.clone();
@@ -175,6 +181,12 @@ fn switches_to_new_target_port() {
             link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()));
         }
     });
+    node
+}
+
+#[test]
+fn switches_to_new_target_port() {
+    let node = start_target_echo();
     let x = node.svid("x");
     let target_port = || node.connect_mtls(Some(&x), HTTPS_PORT).unwrap().round_trip(GET).text();
     assert_eq!(target_port(), "18080");
@@ -184,4 +196,47 @@ fn switches_to_new_target_port() {
     for _ in 0..10 {
         assert_eq!(target_port(), "18081");
     }
+}
+
+/// A new listener would refuse clients until it listens, and closing the old one would reset its backlog.
+#[test]
+fn keeps_listeners_when_port_changes() {
+    let node = start_target_echo();
+    let listeners = || listener_inodes(&node.addr(21, PLAIN));
+    let before = listeners();
+    assert!(!before.is_empty());
+    for target in 18090..18094 {
+        let wait_for_target = || {
+            wait_until("the new app responds", || {
+                let mut client = node.connect_tcp(PLAIN).unwrap();
+                client.write_all(GET.as_bytes()).unwrap();
+                read_response(&mut client).unwrap().text() == target.to_string()
+            });
+        };
+        std::thread::scope(|scope| {
+            (0..4).for_each(|_| drop(scope.spawn(wait_for_target)));
+            node.edit_endpoint("service-a", json!({"ports": {"plain": {"target_port": target}}}));
+        });
+        assert_eq!(listeners(), before);
+    }
+    node.edit_endpoint("service-a", json!({"ports": {"plain": null}}));
+    wait_until("the listeners are closed", || listeners().is_empty());
+}
+
+/// Returns the inodes of the sockets that listen on an IPv4 `address`. See `proc_net_tcp(5)` for the format.
+fn listener_inodes(address: &str) -> BTreeSet<String> {
+    let address: SocketAddrV4 = address.parse().unwrap();
+    let local = format!("{:08X}:{:04X}", u32::from_ne_bytes(address.ip().octets()), address.port());
+    let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
+    let rows = table.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
+    rows.filter(|row| row[1] == local && row[3] == "0A").map(|row| row[9].to_owned()).collect()
+}
+
+#[test]
+fn closes_port_changed_to_unknown_certificate() {
+    let node = start_node(8000);
+    node.edit_endpoint("service-a", json!({"ports": {"plain": {"mode": "tls", "certificate": "missing"}}}));
+    wait_until("the port is closed", || node.connect_tcp(PLAIN).is_err());
+    let endpoints = || node.admin(&json!({"op": "endpoints"})).unwrap().to_string();
+    wait_until("the error is reported", || endpoints().contains("no [[certificates]] entry"));
 }

@@ -70,7 +70,8 @@ fn serve(instance: &Workers) -> Arc<Endpoint> {
     endpoint.advance(EndpointStage::Serving);
     let socket = |_| listen::bind(IP, PORT).and_then(listen::listen).unwrap();
     let (_open, stage) = watch::channel(PortStage::Open);
-    instance.listen(&endpoint, &port(), (0..instance.count()).map(socket).collect(), &stage);
+    let (_, current) = watch::channel(OpenPort::new(Arc::new(port()), stage));
+    instance.listen(&endpoint, (0..instance.count()).map(socket).collect(), &current);
     endpoint
 }
 

@@ -112,6 +112,10 @@ impl DataPlane for FakeDataPlane {
         self.events.push(format!("leave {} {}", endpoint_label(endpoint), port.port));
     }
 
+    fn update_port(&self, _: &Arc<Endpoint>, _: &Port, _: &Port) -> bool {
+        true
+    }
+
     fn close_port(&self, endpoint: &Arc<Endpoint>, port: &Port) {
         self.events.push(format!("close {} {}", endpoint_label(endpoint), port.port));
     }

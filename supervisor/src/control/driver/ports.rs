@@ -24,24 +24,34 @@ struct PortEntry {
 }
 
 impl Ports {
-    /// Closes ports that are not in `wanted` and binds new ones.
+    /// Updates changed ports, closes those that are not in `wanted` and binds new ones.
     pub(super) fn bind(
         &mut self,
         plane: &dyn DataPlane,
         endpoint: &Arc<Endpoint>,
         wanted: &[Port],
     ) -> Result<(), OpenError> {
-        self.0.retain(|entry| {
-            let keep = wanted.contains(&entry.spec);
-            if !keep && entry.has_listened {
+        let added: Vec<_> = wanted.iter().filter(|spec| !self.contains(spec)).collect();
+        self.0.retain_mut(|entry| {
+            if wanted.contains(&entry.spec) {
+                return true;
+            }
+            if let Some(spec) = wanted.iter().find(|spec| spec.port == entry.spec.port)
+                && entry.is_listening
+                && plane.update_port(endpoint, &entry.spec, spec)
+            {
+                entry.spec = spec.clone();
+                return true;
+            }
+            if entry.has_listened {
                 plane.close_port(endpoint, &entry.spec);
             }
-            keep
+            false
         });
-        for spec in wanted {
-            if !self.0.iter().any(|entry| entry.spec == *spec) {
-                // Do this before anything can fail, so that no client stays connected that the new spec would deny.
-                plane.supersede(endpoint, spec);
+        for spec in added {
+            // Do this before anything can fail, so that no client stays connected that the new spec would deny.
+            plane.supersede(endpoint, spec);
+            if !self.contains(spec) {
                 self.0.push(PortEntry { spec: spec.clone(), bound: None, is_listening: false, has_listened: false });
             }
         }
@@ -50,6 +60,10 @@ impl Ports {
             entry.bound = Some(bound);
         }
         Ok(())
+    }
+
+    fn contains(&self, spec: &Port) -> bool {
+        self.0.iter().any(|entry| entry.spec == *spec)
     }
 
     /// Closes all ports. Their connections have already ended with the endpoint.
