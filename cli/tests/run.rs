@@ -120,7 +120,7 @@ fn calls_between_workloads_use_mtls() {
 
     let node = host.nova_home().join("node");
     let log = |path: &str| fs::read_to_string(node.join(path)).unwrap();
-    for (path, caller) in [("shared/audit.jsonl", "own"), ("dedicated/own/own/audit.jsonl", "client")] {
+    for (path, caller) in [("shared/audit.jsonl", "own"), ("dedicated/own.local/own/audit.jsonl", "client")] {
         let is_from_caller =
             |line: &str| line.contains("\"ingress\"") && line.contains(&format!("/t/local/w/{caller}"));
         wait_until_within(TIMEOUT, "the callee audits the caller's SVID", || log(path).lines().any(is_from_caller));
@@ -207,11 +207,17 @@ fn recovers_from_killed_processes() {
 fn renews_bundle_and_svids() {
     let Some(host) = Host::enter(&renews_bundle_and_svids) else { return };
     host.nova(&format!("{RUN} -d --name web -p 8080:80 {} {SERVER}", image(&host)));
-    for file in ["policy/bundle.tar.gz", "secrets/_shared/svids/web.local.crt"] {
-        let path = host.nova_home().join("node").join(file);
-        let old = fs::read(&path).unwrap();
-        fs::File::open(&path).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
-        wait_until_within(TIMEOUT, &format!("{file} is renewed"), || fs::read(&path).unwrap() != old);
+    let path = |file| host.nova_home().join("node").join(file);
+    let renewed = [path("policy/bundle.tar.gz"), path("secrets/_shared/svids/web.local.crt")];
+    let old = renewed.each_ref().map(|path| fs::read(path).unwrap());
+    let mut ledger: serde_json::Value = serde_json::from_slice(&fs::read(path("bundle.json")).unwrap()).unwrap();
+    for record in ledger["bundles"].as_object_mut().unwrap().values_mut() {
+        record["fresh"]["end"] = record["fresh"]["start"].clone();
+    }
+    fs::write(path("bundle.json"), ledger.to_string()).unwrap();
+    fs::File::open(&renewed[1]).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    for (path, old) in renewed.iter().zip(old) {
+        wait_until_within(TIMEOUT, &format!("{} is renewed", path.display()), || fs::read(path).unwrap() != old);
     }
     wait_until_served(8080, "web");
 }

@@ -4,7 +4,7 @@ import rego.v1
 
 # The authorization policy for every node. It never changes: `nova-policy` compiles rules into data.
 #
-# It uses only indexed lookups by (workload, peer) and prefix and segment comparisons, because
+# It uses only indexed lookups by workload, peer and group, and prefix and segment comparisons, because
 # engines disagree on globs and regular expressions. Rules are never negated and the only default is
 # deny: an error makes a rule undefined, and undefined must never grant access. `decision` is always
 # an object.
@@ -13,19 +13,64 @@ default decision := {"allow": false, "audit": false, "rule_id": "", "credential"
 
 # ---- Candidates: the rules for this (workload, peer) pair, regardless of the request
 
-# UDP rules have their own tables, so a rule for one protocol can never allow the other.
-tables := data.nova.egress[input.source] if object.get(input, "protocol", "") == ""
+# The local workload, as "tenant/name". Its rules are stored under that key and under the IDs of its
+# groups, and all of them belong to its own tenant.
+local := input.source if input.direction == "egress"
 
-tables := data.nova.egress[input.source].udp if input.protocol == "udp"
+local := input.target if input.direction == "ingress"
+
+subjects := array.concat([local], object.get(data.nova.workloads[local], "groups", []))
+
+tenant := data.nova.workloads[local].tenant
+
+egress := [table | input.direction == "egress"; some subject in subjects; table := data.nova.egress[subject]]
+
+udp := [udp_table | some table in egress; udp_table := table.udp]
+
+# UDP rules have their own tables, so a rule for one protocol can never allow the other.
+tables := egress if object.get(input, "protocol", "") == ""
+
+tables := udp if input.protocol == "udp"
+
+ingress := [table |
+	input.direction == "ingress"
+	some subject in subjects
+	table := data.nova.ingress[subject][input.port]
+]
 
 candidates contains rule if {
 	input.direction == "egress"
-	some rule in tables.exact[destination]
+	some table in tables
+	some rule in table.exact[destination]
+}
+
+# The ports of the destination that the tenant's selectors match. A short name refers to the caller's
+# own tenant.
+callee_ports := ports if {
+	contains(input.dest_host, ".") == false
+	ports := data.nova.peers[tenant].callees[tenant][input.dest_host]
+}
+
+callee_ports := ports if {
+	labels := split(input.dest_host, ".")
+	count(labels) == 3
+	labels[2] == "nova"
+	ports := data.nova.peers[tenant].callees[labels[1]][labels[0]]
 }
 
 candidates contains rule if {
 	input.direction == "egress"
-	some entry in tables.suffix
+	some port in callee_ports
+	port.port == input.dest_port
+	some table in tables
+	some group in port.groups
+	some rule in table.groups[group]
+}
+
+candidates contains rule if {
+	input.direction == "egress"
+	some table in tables
+	some entry in table.suffix
 	entry.port == input.dest_port
 	endswith(input.dest_host, entry.suffix)
 	some rule in entry.rules
@@ -33,7 +78,8 @@ candidates contains rule if {
 
 candidates contains rule if {
 	input.direction == "egress"
-	some entry in tables.cidr
+	some table in tables
+	some entry in table.cidr
 	entry.port == input.dest_port
 	destination_is_address
 	net.cidr_contains(entry.cidr, input.dest_host)
@@ -44,16 +90,23 @@ candidates contains rule if {
 candidates contains rule if {
 	input.direction == "egress"
 	destination_is_address
-	some entry in data.nova.egress[input.source].icmp
+	some table in egress
+	some entry in table.icmp
 	net.cidr_contains(entry.cidr, input.dest_host)
 	some rule in entry.rules
 	rule.icmp.types[input.icmp]
 }
 
 # A DNS lookup has no port. Every rule that names the host allows it.
-lookup_tables contains data.nova.egress[input.source] if input.protocol == "dns"
+lookup_tables := array.concat(egress, udp) if input.protocol == "dns"
 
-lookup_tables contains data.nova.egress[input.source].udp if input.protocol == "dns"
+candidates contains rule if {
+	input.direction == "egress"
+	some table in lookup_tables
+	some port in callee_ports
+	some group in port.groups
+	some rule in table.groups[group]
+}
 
 candidates contains rule if {
 	input.direction == "egress"
@@ -76,7 +129,17 @@ candidates contains rule if {
 candidates contains rule if {
 	input.direction == "ingress"
 	input.peer_ca in {"", "spiffe"}
-	some rule in data.nova.ingress[input.target][input.port].peer[input.peer]
+	some table in ingress
+	some rule in table.peer[input.peer]
+	source_ok(rule)
+}
+
+candidates contains rule if {
+	input.direction == "ingress"
+	input.peer_ca in {"", "spiffe"}
+	some group in data.nova.peers[tenant].callers[input.peer]
+	some table in ingress
+	some rule in table.groups[group]
 	source_ok(rule)
 }
 
@@ -84,13 +147,15 @@ candidates contains rule if {
 # CA or of the local trust domain.
 candidates contains rule if {
 	input.direction == "ingress"
-	some rule in data.nova.ingress[input.target][input.port].external[input.peer_ca].exact[input.peer]
+	some table in ingress
+	some rule in table.external[input.peer_ca].exact[input.peer]
 	source_ok(rule)
 }
 
 candidates contains rule if {
 	input.direction == "ingress"
-	some entry in data.nova.ingress[input.target][input.port].external[input.peer_ca].prefix
+	some table in ingress
+	some entry in table.external[input.peer_ca].prefix
 	startswith(input.peer, entry.prefix)
 	some rule in entry.rules
 	source_ok(rule)
@@ -99,14 +164,16 @@ candidates contains rule if {
 candidates contains rule if {
 	input.direction == "ingress"
 	some name in input.peer_dns
-	some rule in data.nova.ingress[input.target][input.port].external[input.peer_ca].dns[name]
+	some table in ingress
+	some rule in table.external[input.peer_ca].dns[name]
 	source_ok(rule)
 }
 
 candidates contains rule if {
 	input.direction == "ingress"
 	some name in input.peer_dns
-	some entry in data.nova.ingress[input.target][input.port].external[input.peer_ca].dns_suffix
+	some table in ingress
+	some entry in table.external[input.peer_ca].dns_suffix
 	endswith(name, entry.suffix)
 	some rule in entry.rules
 	source_ok(rule)
@@ -114,13 +181,16 @@ candidates contains rule if {
 
 candidates contains rule if {
 	input.direction == "ingress"
-	some rule in data.nova.ingress[input.target][input.port].external[input.peer_ca].cn[input.peer_cn]
+	some table in ingress
+	some rule in table.external[input.peer_ca].cn[input.peer_cn]
 	source_ok(rule)
 }
 
 candidates contains rule if {
 	input.direction == "ingress"
-	some entry in data.nova.ingress[input.target][input.port].cidr
+	anonymous
+	some table in ingress
+	some entry in table.cidr
 	net.cidr_contains(entry.cidr, input.src_ip)
 	some rule in entry.rules
 }
@@ -129,7 +199,9 @@ candidates contains rule if {
 candidates contains rule if {
 	input.direction == "ingress"
 	input.phase == "connect"
-	some rules in data.nova.ingress[input.target][input.port].jwt
+	anonymous
+	some table in ingress
+	some rules in table.jwt
 	some rule in rules
 	source_ok(rule)
 }
@@ -137,10 +209,19 @@ candidates contains rule if {
 candidates contains rule if {
 	input.direction == "ingress"
 	input.phase == "request"
-	some rule in data.nova.ingress[input.target][input.port].jwt[input.jwt.issuer]
+	anonymous
+	some table in ingress
+	some rule in table.jwt[input.jwt.issuer]
 	source_ok(rule)
 	subject_ok(rule)
 	claims_ok(rule)
+}
+
+# Rules for addresses and tokens apply only to clients without a certificate. A port can become mtls
+# before the bundle changes, and they would then admit any valid certificate.
+anonymous if {
+	object.get(input, "peer_ca", "") in {"", "spiffe"}
+	object.get(input, "peer", "") == ""
 }
 
 source_ok(rule) if object.get(rule, "src", "") == ""
@@ -265,7 +346,7 @@ segment_ok("*", actual) if {
 	contains(actual, "%3B") == false
 }
 
-# ---- Decision: the lowest rank wins, and ranks are unique within a bundle
+# ---- Decision: the lowest rank wins, and ranks are unique within a tenant
 
 # A rule that needs a feature this supervisor lacks grants nothing, but remains a candidate.
 supported(rule) if count(object.get(rule, "needs", [])) == 0

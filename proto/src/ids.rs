@@ -130,6 +130,43 @@ name_type!(
     SpiffeId, "SPIFFE ID", is_spiffe_id, "spiffe://<trust domain>/<path>, no empty or dot segment"
 );
 
+/// A workload's fleet-wide identifier, written `tenant/name`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct WorkloadKey {
+    /// The tenant that owns the workload.
+    pub tenant: TenantId,
+    /// The workload's name within that tenant.
+    pub name: WorkloadId,
+}
+
+impl fmt::Display for WorkloadKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.tenant, self.name)
+    }
+}
+
+impl std::str::FromStr for WorkloadKey {
+    type Err = InvalidIdError;
+    fn from_str(text: &str) -> Result<Self, InvalidIdError> {
+        let (tenant, name) = text.split_once('/').ok_or_else(|| invalid_id("workload", text, "TENANT/NAME"))?;
+        Ok(Self { tenant: tenant.parse()?, name: name.parse()? })
+    }
+}
+
+impl TryFrom<String> for WorkloadKey {
+    type Error = InvalidIdError;
+    fn try_from(text: String) -> Result<Self, InvalidIdError> {
+        text.parse()
+    }
+}
+
+impl From<WorkloadKey> for String {
+    fn from(key: WorkloadKey) -> String {
+        key.to_string()
+    }
+}
+
 impl SpiffeId {
     /// Returns the trust domain, without the `spiffe://` scheme.
     pub fn trust_domain(&self) -> &str {

@@ -115,6 +115,10 @@ pub enum Reason {
     UpstreamClosed,
     /// The upstream cancelled the request before responding.
     UpstreamCancelled,
+    /// The callee's supervisor denied the call.
+    CalleeDenied,
+    /// The callee's supervisor could not pass the call to its app.
+    CalleeUnavailable,
     /// The supervisor is not permitted to open ping sockets.
     PingUnavailable,
     /// The guest's app refused the connection.
@@ -158,6 +162,7 @@ impl Reason {
             | Self::PolicyRevoked
             | Self::NameForbidden
             | Self::AddressForbidden => PublicReason::Denied,
+            Self::CalleeDenied => PublicReason::CalleeDenied,
             Self::CredentialEchoed => PublicReason::Withheld,
             Self::AppTlsToWorkload => PublicReason::UseHttp,
             Self::TokenMissing => PublicReason::MissingToken,
@@ -187,7 +192,7 @@ impl Reason {
             Self::UpstreamTimeout | Self::IdleTimeout => PublicReason::UpstreamTimeout,
             Self::BodyTimeout => PublicReason::RequestTimeout,
             Self::BodyTooLarge => PublicReason::TooLarge,
-            Self::GuestRefused | Self::GuestUnreachable => PublicReason::Unavailable,
+            Self::GuestRefused | Self::GuestUnreachable | Self::CalleeUnavailable => PublicReason::Unavailable,
             Self::BadHello
             | Self::WrongToken
             | Self::WrongPeer
@@ -217,6 +222,8 @@ pub enum PublicReason {
     Ok,
     /// 403: denied by policy.
     Denied,
+    /// 403: denied by the policy of the callee's node.
+    CalleeDenied,
     /// 403: the app used TLS to call a workload.
     UseHttp,
     /// 401: a bearer token is required.
@@ -257,7 +264,7 @@ impl PublicReason {
         match self {
             Self::Ok => 200,
             Self::MissingToken | Self::InvalidToken => 401,
-            Self::Denied | Self::UseHttp => 403,
+            Self::Denied | Self::CalleeDenied | Self::UseHttp => 403,
             Self::Malformed
             | Self::EscapedSlash
             | Self::EscapedPercent
@@ -278,7 +285,7 @@ impl PublicReason {
             Self::Ok => 0,
             Self::Malformed | Self::EscapedSlash | Self::EscapedPercent | Self::EmptySegment | Self::NoDestination => 3,
             Self::UpstreamTimeout | Self::RequestTimeout => 4,
-            Self::Denied | Self::UseHttp => 7,
+            Self::Denied | Self::CalleeDenied | Self::UseHttp => 7,
             Self::TooLarge => 8,
             Self::Unsupported | Self::Withheld => 13,
             Self::MissingToken | Self::InvalidToken => 16,
@@ -315,6 +322,10 @@ impl PublicReason {
         match self {
             Self::Ok => "",
             Self::Denied => "no rule grants this call; ask the policy owner for a rule and include the decision id",
+            Self::CalleeDenied => {
+                "no rule on the callee's node grants this call; ask the callee's policy owner for a rule and include \
+                 the decision id"
+            }
             Self::MissingToken => "send a bearer token from an issuer that this service trusts",
             Self::InvalidToken => "the bearer token is not valid here; get a fresh one for this audience",
             Self::UseHttp => {

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::decider::SyscallDecider;
-use crate::denials::DenialTotal;
+use crate::denials::{DenialKey, DenialTotal};
 use crate::endpoints::AppIdentity;
 use crate::event::{AuditEvent, SyscallOutcome};
 use crate::guests::{GuestHandler, GuestRegistry};
@@ -103,6 +103,7 @@ pub(crate) struct Denials {
 pub(crate) struct Denial {
     pub(crate) last: String,
     pub(crate) workload: String,
+    pub(crate) tenant: String,
     pub(crate) call: String,
     pub(crate) program: String,
     pub(crate) reason: String,
@@ -115,6 +116,7 @@ pub(crate) struct Denial {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Replay {
     pub(crate) workload: String,
+    pub(crate) tenant: String,
     pub(crate) call: String,
     pub(crate) program: String,
     pub(crate) then: ReplayOutcome,
@@ -168,7 +170,7 @@ impl AdminState {
     fn denials(&self) -> Denials {
         let mut totals = self.guests.denials().newest_first();
         totals.truncate(MAX_DENIALS);
-        let mut newest: BTreeMap<String, &AppIdentity> = BTreeMap::new();
+        let mut newest = BTreeMap::new();
         for ((workload, .., reason), total) in &totals {
             // Denials caused by an outage of this daemon do not belong in a profile.
             if !OUTAGE_REASONS.contains(&reason.as_str()) {
@@ -176,9 +178,18 @@ impl AdminState {
             }
         }
         let propose = newest.into_values().filter_map(|app| self.propose_command(app)).collect();
-        let denial = |((workload, call, program, reason), DenialTotal { last_seen, id, count, .. })| {
+        let denial = |((workload, call, program, reason), DenialTotal { last_seen, id, count, .. }): (DenialKey, _)| {
             let last = format_time(last_seen);
-            Denial { last, workload, call, program, reason, count, id }
+            Denial {
+                last,
+                workload: workload.name.into(),
+                tenant: workload.tenant.into(),
+                call,
+                program,
+                reason,
+                count,
+                id,
+            }
         };
         Denials { propose, denials: totals.into_iter().map(denial).collect() }
     }
@@ -220,6 +231,7 @@ impl AdminState {
         let now = self.decider.evaluate(&app, &call);
         Ok(Replay {
             workload: app.workload.to_string(),
+            tenant: app.tenant.to_string(),
             program: event.program().to_owned(),
             call: event.call.clone(),
             then: ReplayOutcome { verdict: event.verdict, reason: event.reason, profile: event.profile },

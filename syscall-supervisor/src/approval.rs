@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use nova_proto::ids::WorkloadKey;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -30,6 +31,7 @@ pub(crate) struct HeldCall {
     pub(crate) id: u64,
     pub(crate) since: String,
     pub(crate) workload: String,
+    pub(crate) tenant: String,
     #[serde(flatten)]
     pub(crate) event: AuditEvent,
 }
@@ -56,7 +58,7 @@ impl ApprovalQueue {
     }
 
     /// Waits for an operator's verdict. A timeout counts as a denial.
-    pub(crate) async fn wait_for_approval(&self, workload: &str, event: AuditEvent) -> bool {
+    pub(crate) async fn wait_for_approval(&self, workload: WorkloadKey, event: AuditEvent) -> bool {
         let (tx, rx) = oneshot::channel();
         let _guard = QueueGuard { queue: self, id: self.enqueue(workload, event, tx) };
         matches!(timeout(self.hold_timeout.unwrap_or_default(), rx).await, Ok(Ok(true)))
@@ -73,12 +75,13 @@ impl ApprovalQueue {
         entry.is_some_and(|(_, tx)| tx.send(allow).is_ok())
     }
 
-    fn enqueue(&self, workload: &str, event: AuditEvent, tx: oneshot::Sender<bool>) -> u64 {
+    fn enqueue(&self, workload: WorkloadKey, event: AuditEvent, tx: oneshot::Sender<bool>) -> u64 {
         let mut state = self.state();
         state.last_id += 1;
         let id = state.last_id;
         let since = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-        state.calls.insert(id, (HeldCall { id, since, workload: workload.to_owned(), event }, tx));
+        let (tenant, workload) = (workload.tenant.into(), workload.name.into());
+        state.calls.insert(id, (HeldCall { id, since, workload, tenant, event }, tx));
         id
     }
 

@@ -127,7 +127,7 @@ impl SyscallDecider {
         outcome: SyscallOutcome,
     ) -> SyscallOutcome {
         let event = AuditEvent::new("syscall", &outcome).with_call(call);
-        if !self.approvals.wait_for_approval(app.workload.as_str(), event).await {
+        if !self.approvals.wait_for_approval(app.key(), event).await {
             return outcome;
         }
         // The log may have become unwritable while the syscall was held.

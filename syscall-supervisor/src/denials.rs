@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::SystemTime;
 
+use nova_proto::ids::WorkloadKey;
+
 use crate::endpoints::AppIdentity;
 use crate::event::{AuditEvent, Verdict};
 use crate::journal::{EventStats, Journal};
@@ -13,7 +15,7 @@ const MAX_GROUPS_PER_WORKLOAD: usize = 256;
 const MAX_REMOVED_WORKLOADS: usize = 1000;
 
 /// The grouping key: workload, syscall, program and reason.
-pub(crate) type DenialKey = (String, String, String, String);
+pub(crate) type DenialKey = (WorkloadKey, String, String, String);
 
 /// The total for one group of denials.
 #[derive(Clone)]
@@ -30,18 +32,18 @@ pub(crate) struct DenialTotal {
 #[derive(Clone, Default)]
 pub(crate) struct DenialTotals {
     totals: BTreeMap<DenialKey, DenialTotal>,
-    removed_workloads: VecDeque<String>,
+    removed_workloads: VecDeque<WorkloadKey>,
 }
 
 impl DenialTotals {
     /// Adds the denials in a guest's journal.
     pub(crate) fn add(&mut self, app: &AppIdentity, journal: &Journal) {
-        let workload = app.workload.as_str();
+        let workload = &app.key();
         let denied = journal.filter_map_events(|stats| {
             let EventStats { event, id, count, last_seen, .. } = stats;
             let AuditEvent { kind, call, verdict, reason, .. } = event;
             let call = if call.is_empty() { kind } else { call };
-            let key = || (workload.to_owned(), call.clone(), event.program().to_owned(), reason.clone());
+            let key = || (workload.clone(), call.clone(), event.program().to_owned(), reason.clone());
             let total = || DenialTotal { app: app.clone(), last_seen: *last_seen, id: id.clone(), count: *count };
             (verdict == Verdict::Deny.as_str()).then(|| (key(), total()))
         });
@@ -56,8 +58,8 @@ impl DenialTotals {
     /// Like [`DenialTotals::add`], for a guest that has been removed.
     pub(crate) fn add_removed(&mut self, app: &AppIdentity, journal: &Journal) {
         self.add(app, journal);
-        self.removed_workloads.retain(|workload| workload != app.workload.as_str());
-        self.removed_workloads.push_back(app.workload.to_string());
+        self.removed_workloads.retain(|workload| *workload != app.key());
+        self.removed_workloads.push_back(app.key());
         if self.removed_workloads.len() > MAX_REMOVED_WORKLOADS {
             let evicted = self.removed_workloads.pop_front();
             self.totals.retain(|(workload, ..), _| Some(workload) != evicted.as_ref());
@@ -65,7 +67,7 @@ impl DenialTotals {
     }
 
     /// Returns the workloads that have had a guest removed.
-    pub(crate) fn removed_workloads(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn removed_workloads(&self) -> impl Iterator<Item = &WorkloadKey> {
         self.removed_workloads.iter()
     }
 
@@ -76,7 +78,7 @@ impl DenialTotals {
         totals
     }
 
-    fn evict_oldest(&mut self, workload: &str) {
+    fn evict_oldest(&mut self, workload: &WorkloadKey) {
         let groups = self.totals.iter().filter(|((owner, ..), _)| owner == workload);
         let mut groups: Vec<_> = groups.map(|(key, total)| (total.last_seen, key.clone())).collect();
         groups.sort();

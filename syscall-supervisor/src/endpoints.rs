@@ -6,7 +6,7 @@ use std::path::Path;
 
 use nova_daemon::{file_watch, report};
 use nova_model::{Backend, Guest, Placement};
-use nova_proto::ids::{ImageDigest, PodUid, TenantId, WorkloadId};
+use nova_proto::ids::{ImageDigest, PodUid, TenantId, WorkloadId, WorkloadKey};
 use serde::{Deserialize, Serialize};
 
 /// Maximum file size, enough for more than 20,000 endpoints.
@@ -33,6 +33,12 @@ pub struct AppIdentity {
     /// The image digest. If the endpoints file omits it, no profile matches.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<ImageDigest>,
+}
+
+impl AppIdentity {
+    pub(crate) fn key(&self) -> WorkloadKey {
+        WorkloadKey { tenant: self.tenant.clone(), name: self.workload.clone() }
+    }
 }
 
 /// The parts of an endpoint that this daemon needs.

@@ -28,7 +28,7 @@ pub(crate) fn profiles(response: &Value) -> FormatResult {
             Some(active) => [active.serial.to_string(), active.since, active.approvals.join(", "), active.sha256],
             None => ["none".to_owned(), String::new(), String::new(), String::new()],
         };
-        let (workload, connected) = (app.workload.to_string(), yes_no(connected));
+        let (workload, connected) = (format!("{}.{}", app.workload, app.tenant), yes_no(connected));
         [workload, pod_uid, connected, serial, since, approvals, short_hash(&image), short_hash(&sha256)]
     };
     let header = ["workload", "pod", "connected", "serial", "since", "approved by", "image", "profile"];
@@ -38,8 +38,8 @@ pub(crate) fn profiles(response: &Value) -> FormatResult {
 
 pub(crate) fn denials(response: &Value) -> FormatResult {
     let Denials { denials, propose } = Denials::deserialize(response)?;
-    let row = |Denial { last, workload, call, program, reason, count, id }: Denial| {
-        [last, workload, call, program, reason, count.to_string(), id]
+    let row = |Denial { last, workload, tenant, call, program, reason, count, id }: Denial| {
+        [last, format!("{workload}.{tenant}"), call, program, reason, count.to_string(), id]
     };
     let header = ["last", "workload", "call", "program", "reason", "count", "id"];
     let mut text = table(header, denials.into_iter().map(row).collect(), "no denials");
@@ -54,8 +54,15 @@ pub(crate) fn denials(response: &Value) -> FormatResult {
 }
 
 pub(crate) fn waiting(response: &Value) -> FormatResult {
-    let row = |HeldCall { id, since, workload, event }: HeldCall| {
-        [id.to_string(), since, workload, event.call.clone(), event.program().to_owned(), event.reason]
+    let row = |HeldCall { id, since, workload, tenant, event }: HeldCall| {
+        [
+            id.to_string(),
+            since,
+            format!("{workload}.{tenant}"),
+            event.call.clone(),
+            event.program().to_owned(),
+            event.reason,
+        ]
     };
     let header = ["id", "since", "workload", "call", "program", "reason"];
     let rows = Vec::<HeldCall>::deserialize(response)?.into_iter().map(row).collect();
@@ -67,11 +74,11 @@ pub(crate) fn verdict(response: &Value) -> FormatResult {
 }
 
 pub(crate) fn replay(response: &Value) -> FormatResult {
-    let Replay { workload, call, program, then, now } = Replay::deserialize(response)?;
+    let Replay { workload, tenant, call, program, then, now } = Replay::deserialize(response)?;
     let row = |when: &str, outcome: ReplayOutcome| {
         [when.to_owned(), outcome.verdict, outcome.reason, short_hash(&outcome.profile)]
     };
-    let heading = format!("{}: {} {}\n", cell(workload), cell(call), cell(program));
+    let heading = format!("{}: {} {}\n", cell(format!("{workload}.{tenant}")), cell(call), cell(program));
     Ok(heading + &table(["when", "verdict", "reason", "profile"], vec![row("then", then), row("now", now)], ""))
 }
 

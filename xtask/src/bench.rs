@@ -41,17 +41,25 @@ enum Benchmark {
     Syscalls,
     /// Latency next to a hostile workload, against a budget (needs root)
     Isolation,
+    /// Recovery from the loss of a node or a replica, against a budget
+    Failover,
     /// Start-up time, memory and capture cost of `nova run` (needs root)
     Start,
+    /// Cost of a rule change and a pod move, for up to 10,000 workloads
+    Policy,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    if matches!(args.benchmark, Benchmark::Isolation) {
-        return isolation(args);
+    match args.benchmark {
+        Benchmark::Isolation => isolation(args),
+        Benchmark::Failover => failover(args),
+        Benchmark::Start => start(args),
+        Benchmark::Policy => policy(args),
+        Benchmark::Ingress | Benchmark::Egress | Benchmark::Syscalls => lab(args),
     }
-    if matches!(args.benchmark, Benchmark::Start) {
-        return start(args);
-    }
+}
+
+fn lab(args: &Args) -> anyhow::Result<ExitCode> {
     let tools = if matches!(args.benchmark, Benchmark::Syscalls) { ToolSet::Microvm } else { ToolSet::Bench };
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, tools])?;
     let mut build = paths::cargo();
@@ -73,10 +81,9 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let mut bench = Command::new(bins.join("nova-lab"));
     bench.arg("bench");
     match args.benchmark {
-        Benchmark::Isolation | Benchmark::Start => unreachable!("handled above"),
         Benchmark::Ingress => bench.arg("ingress"),
         Benchmark::Egress => bench.arg("egress").arg("--envoy").arg(pinned::ENVOY.program()?),
-        Benchmark::Syscalls => bench.arg("syscalls").envs(Stage::default().env()?),
+        _ => bench.arg("syscalls").envs(Stage::default().env()?),
     };
     bench.args(["--seconds", &args.seconds.to_string(), "--rounds", &args.rounds.to_string()]).arg("--bins").arg(&bins);
     match &args.case {
@@ -92,9 +99,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs `cli/examples/bench_start.rs`, and replaces the last section of the report with its output.
+/// Runs `cli/examples/bench_start.rs`, and updates the report.
 fn start(args: &Args) -> anyhow::Result<ExitCode> {
-    const HEADING: &str = "\n## `cargo xtask bench start`\n";
     ensure!(args.case.is_none(), "`start` has no cases");
     ensure!(nix::unistd::geteuid().is_root(), "`start` needs root");
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Microvm, ToolSet::Nova])?;
@@ -102,30 +108,58 @@ fn start(args: &Args) -> anyhow::Result<ExitCode> {
     report::command("building a release (takes minutes the first time)", paths::cargo().args(build))?;
     let mut bench = Command::new(paths::target_dir()?.join("release/examples/bench_start"));
     bench.args(["--seconds", &args.seconds.to_string(), "--rounds", &args.rounds.to_string()]);
-    let output =
-        bench.args(args.json.then_some("--json")).envs(Stage::default().env()?).stderr(Stdio::inherit()).output()?;
+    record("start", bench.envs(Stage::default().env()?), args)
+}
+
+/// Runs `policy/compiler/examples/bench_policy.rs`, and updates the report. A case is a list of fleet sizes.
+fn policy(args: &Args) -> anyhow::Result<ExitCode> {
+    ensure!(
+        (args.seconds, args.rounds) == (DEFAULT_SECONDS, DEFAULT_ROUNDS),
+        "`policy` supports only --case and --json"
+    );
+    let build = ["build", "--release", "-p", "nova-policy", "--example", "bench_policy"];
+    report::command("building a release (takes minutes the first time)", paths::cargo().args(build))?;
+    let mut bench = Command::new(paths::target_dir()?.join("release/examples/bench_policy"));
+    record("policy", bench.args(args.case.iter().flat_map(|sizes| ["--sizes", sizes])), args)
+}
+
+/// Runs `bench` and prints its output. After a complete run, that also replaces the section `name` of the report.
+fn record(name: &str, bench: &mut Command, args: &Args) -> anyhow::Result<ExitCode> {
+    let output = bench.args(args.json.then_some("--json")).stderr(Stdio::inherit()).output()?;
     ensure!(output.status.success(), "benchmark failed");
     let section = String::from_utf8(output.stdout)?;
     print!("{section}");
-    if !args.json {
-        let path = paths::root().join("docs/benchmarks.md");
+    if !args.json && args.case.is_none() {
+        let (path, heading) = (paths::root().join("docs/benchmarks.md"), format!("\n## `cargo xtask bench {name}`\n"));
         let report = std::fs::read_to_string(&path)?;
-        std::fs::write(path, format!("{}{HEADING}\n{section}", report.split(HEADING).next().unwrap_or_default()))?;
+        let (before, old) = report.split_once(&heading).unwrap_or((&report, ""));
+        let after = old.find("\n## ").map_or("", |next| &old[next..]);
+        std::fs::write(path, format!("{before}{heading}\n{section}{after}"))?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Runs the test scenarios that call `nova_testkit::latency::report`, one at a time and with their budgets enforced.
 fn isolation(args: &Args) -> anyhow::Result<ExitCode> {
+    ensure!(nix::unistd::geteuid().is_root(), "`isolation` needs root");
+    let scenarios = ["hostile::", "serves_neighbour", "drain::idle_connections", "drain::zero", "scale::"];
+    enforce_budgets(args, "--test=node", &scenarios)
+}
+
+fn failover(args: &Args) -> anyhow::Result<ExitCode> {
+    setup::install(&[ToolSet::Namespaces, ToolSet::Interop])?;
+    enforce_budgets(args, "--test=integration", &["cluster::recovers", "cluster::avoids"])
+}
+
+/// Runs test scenarios that call `nova_testkit::latency::report`, one at a time and with their budgets enforced.
+fn enforce_budgets(args: &Args, target: &str, scenarios: &[&str]) -> anyhow::Result<ExitCode> {
     ensure!(
         !args.json && (args.seconds, args.rounds) == (DEFAULT_SECONDS, DEFAULT_ROUNDS),
-        "`isolation` supports only --case"
+        "this benchmark supports only --case"
     );
-    ensure!(nix::unistd::geteuid().is_root(), "`isolation` needs root");
-    let all = vec!["hostile::", "serves_neighbour", "drain::idle_connections", "drain::zero", "scale::"];
     let mut cargo = paths::cargo();
-    cargo.args(["test", "--workspace", lint::WASM, "--test=node", "--no-fail-fast"]).env("NOVA_BENCH", "1");
+    cargo.args(["test", "--workspace", lint::WASM, target, "--no-fail-fast"]);
+    cargo.envs(Stage::default().env()?).env("NOVA_BENCH", "1");
     cargo.args(["--", "--include-ignored", "--nocapture", "--test-threads=1"]);
-    let status = cargo.args(args.case.as_deref().map_or(all, |case| vec![case])).status()?;
+    let status = cargo.args(args.case.as_deref().map_or(scenarios.to_vec(), |case| vec![case])).status()?;
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::{Check, Outcome, Scope, problem};
 use crate::home::Home;
 use crate::node::{self, Instance};
+use crate::workload::TENANT;
 
 /// How long to wait for a node that may still be starting.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -29,7 +30,7 @@ pub(super) fn check(home: &Home) -> Vec<Check> {
     };
     let mut checks = vec![Check::new("node", Scope::All, agent(&status))];
     for instance in node::instances(home) {
-        let workload = instance.workload.clone().unwrap_or_default();
+        let workload = instance.workload.as_ref().map(|name| format!("{TENANT}/{name}")).unwrap_or_default();
         let Some(managed) = status.supervisors.iter().find(|managed| managed.dedicated == workload) else { continue };
         let (name, scope) = match &instance.workload {
             None => ("supervisor".to_owned(), Scope::All),

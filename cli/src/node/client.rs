@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 use crate::home::Home;
 use crate::host;
+use crate::workload::TENANT;
 
 /// Time allowed for a daemon to respond or to load a file, on a heavily loaded host.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,7 +33,7 @@ pub(crate) struct Instance {
 impl Instance {
     fn new(home: &Home, workload: Option<String>) -> Self {
         let dir = match &workload {
-            Some(workload) => home.join("node/dedicated").join(workload).join("own"),
+            Some(workload) => home.join("node/dedicated").join(format!("{workload}.{TENANT}/own")),
             None => home.join("node/shared"),
         };
         Self { workload, audit_log: dir.join("audit.jsonl"), admin_socket: dir.join("admin.sock") }
@@ -67,7 +68,8 @@ pub(crate) fn audit_logs(home: &Home) -> Vec<PathBuf> {
 /// Returns the shared supervisor, followed by the dedicated ones that have left a directory.
 pub(crate) fn instances(home: &Home) -> Vec<Instance> {
     let entries = fs::read_dir(home.join("node/dedicated")).into_iter().flatten().flatten();
-    let dedicated = entries.filter_map(|entry| entry.file_name().into_string().ok()).map(Some);
+    let dedicated =
+        entries.filter_map(|entry| Some(entry.file_name().to_str()?.split_once('.')?.0.to_owned())).map(Some);
     [None].into_iter().chain(dedicated).map(|workload| Instance::new(home, workload)).collect()
 }
 
@@ -76,7 +78,7 @@ pub(crate) fn instances(home: &Home) -> Vec<Instance> {
 pub(super) fn live_instances(home: &Home, status: &NodeStatus) -> Vec<(Instance, u32)> {
     let running = status.supervisors.iter().filter(|supervisor| supervisor.pid != 0);
     let instances = running.map(|supervisor| {
-        (Instance::new(home, Some(supervisor.dedicated.clone()).filter(|name| !name.is_empty())), supervisor.pid)
+        (Instance::new(home, supervisor.dedicated.split_once('/').map(|(_, name)| name.to_owned())), supervisor.pid)
     });
     let becomes_live = |(instance, pid): &(Instance, u32)| {
         let is_live = || if instance.is_listening() { Some(true) } else { start_time(*pid).is_none().then_some(false) };

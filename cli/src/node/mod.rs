@@ -15,7 +15,7 @@
 //! | `.` | Signing keys, configuration, rules and placements | No supervisor |
 //! | `policy/` | Bundle, verification keys, hosts file | All supervisors |
 //! | `secrets/NAME/` | SVIDs and credentials | One network supervisor |
-//! | `shared/`, `dedicated/NAME/own/` | Audit log, admin socket, bundle store | One network supervisor |
+//! | `shared/`, `dedicated/NAME.TENANT/own/` | Audit log, admin socket, bundle store | One network supervisor |
 //! | `syscalls/`, `syscall-inputs/` | Audit log and admin socket; profiles and endpoints | The syscall supervisor |
 //! | `recordings/` | Syscalls of `--record` runs | The syscall supervisor |
 

@@ -72,7 +72,7 @@ pub(super) fn svid_files(workload: &str) -> [String; 2] {
 }
 
 /// Returns whether `path` was written within `max_age`. A time in the future means that the clock was set back.
-pub(super) fn is_fresh(path: &Path, max_age: Duration) -> bool {
+fn is_fresh(path: &Path, max_age: Duration) -> bool {
     let modified = fs::metadata(path).and_then(|metadata| metadata.modified());
     modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age < max_age))
 }

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
+use std::{fs, slice};
 
 use anyhow::{Context, anyhow};
 use nix::sys::signal::Signal;
 use nova_bundle::SigningKey;
 use nova_engine::data::NodeData;
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
-use nova_policy::publish::{PublishOptions, build_bundle};
-use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
+use nova_policy::controller::{BundleId, Ledger, NodeId, Signer, StoredBundle, StoredBundles};
+use nova_policy::publish::EngineKind;
 
 use super::client::{self, Instance};
 use super::config::{self, KEY_ID, NODE_ID};
@@ -21,17 +21,8 @@ use crate::output::now_ms;
 use crate::rules::{self, SecretValues};
 use crate::workload::Workload;
 
-const BUNDLE_RECORD: &str = "node/bundle.json";
+const BUNDLE_LEDGER: &str = "node/bundle.json";
 const BUNDLE_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-const BUNDLE_RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
-
-/// The latest bundle.
-#[derive(Default, Serialize, Deserialize)]
-struct Published {
-    serial: u64,
-    /// Hash of its data, or empty if it has not been written yet.
-    data_hash: String,
-}
 
 /// Validated inputs for the daemons.
 pub(crate) struct Compiled {
@@ -120,20 +111,19 @@ fn write_identities(home: &Home, workloads: &[Workload]) -> anyhow::Result<bool>
 /// Signs a bundle if the data changed or the current one is due for renewal. Returns the current revision, and
 /// whether it is new.
 fn write_bundle(home: &Home, lock: &StateLock, data: &NodeData) -> anyhow::Result<(String, bool)> {
-    let path = home.join("node/policy/bundle.tar.gz");
-    let data_hash = hex::encode(Sha256::digest(serde_json::to_vec(data)?));
-    let last: Published = home.read_json(BUNDLE_RECORD).unwrap_or_default();
-    if last.data_hash == data_hash && pki::is_fresh(&path, BUNDLE_RENEWAL_INTERVAL) {
-        return Ok((format!("{NODE_ID}@{}", last.serial), false));
-    }
-    let (key, serial) = (SigningKey::from_file(&home.join("node/key.pem"))?, now_ms().max(last.serial + 1));
-    let (now, expires_in) = (now_ms() / 1000, BUNDLE_LIFETIME.as_secs());
-    let bundle = build_bundle(data, &PublishOptions { key: &key, key_id: KEY_ID, serial, now, expires_in })?;
-    // After a crash between these writes, the next call signs again with a higher serial.
-    home.write_json(lock, BUNDLE_RECORD, &Published { serial, data_hash: String::new() })?;
+    let (path, id) = (home.join("node/policy/bundle.tar.gz"), BundleId::from(NODE_ID.parse::<NodeId>()?));
+    let stored = StoredBundles::from([(id.clone(), StoredBundle::new(&fs::read(&path).unwrap_or_default()))]);
+    let key = &SigningKey::from_file(&home.join("node/key.pem"))?;
+    let signer = Signer { key, key_id: KEY_ID, lifetime: BUNDLE_LIFETIME.as_secs(), engine: EngineKind::Rego };
+    let mut ledger: Ledger = home.read_json(BUNDLE_LEDGER).unwrap_or_default();
+    let Some((_, bundle)) = ledger.sign_due(slice::from_ref(&id), |_| data.clone(), &stored, &signer, now_ms()).pop()
+    else {
+        return Ok((format!("{NODE_ID}@{}", stored[&id].serial), false));
+    };
+    let bundle = bundle?;
+    home.write_json(lock, BUNDLE_LEDGER, &ledger)?;
     write_private(&path, &bundle)?;
-    home.write_json(lock, BUNDLE_RECORD, &Published { serial, data_hash })?;
-    Ok((format!("{NODE_ID}@{serial}"), true))
+    Ok((format!("{NODE_ID}@{}", StoredBundle::new(&bundle).serial), true))
 }
 
 fn wait_for_revision(instance: &Instance, revision: &str) -> anyhow::Result<()> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
@@ -16,8 +16,9 @@ const PLAIN_REASONS: [&str; 6] = ["rule", "connect", "listed", "recorded", "no_g
 /// Reasons that say only that one side went away.
 const HANGUP_REASONS: [&str; 4] = ["aborted", "done", "draining", "reset"];
 /// Failures of the destination or of the guest's trust in it, which affect any call to it.
-const DESTINATION_FAILURES: [&str; 10] = [
+const DESTINATION_FAILURES: [&str; 11] = [
     "address_forbidden",
+    "callee_unavailable",
     "client_rejected_ca",
     "guest_refused",
     "guest_unreachable",
@@ -80,8 +81,14 @@ impl Event {
             (Some((first, _)), Some((second, _))) => {
                 bail!("{id:?} matches several decisions: give more digits, or a full ID such as {first} or {second}")
             }
-            _ => bail!("no decision {id:?} in the audit logs: see `nova observe`"),
+            _ => Self::by_call_id(logs, id)?
+                .with_context(|| format!("no decision {id:?} in the audit logs: see `nova observe`")),
         }
+    }
+
+    /// Returns the callee's record of the call that has the decision ID `id` on the caller's side.
+    pub(super) fn by_call_id(logs: &[Log], id: &str) -> anyhow::Result<Option<Self>> {
+        Self::newest(logs, ("call_id", id), |_| true)
     }
 
     /// Returns the newest event that shows whether this pod can reach the same destination.
@@ -154,6 +161,7 @@ impl Event {
                 Outcome::Unused
             }
             ("error", "upstream_closed" | "upstream_timeout") if has_response => Outcome::Closed,
+            ("error", "callee_denied") => Outcome::Denied,
             ("error", _) | ("deny", "handshake_timeout") => Outcome::Failed,
             ("deny", _) => Outcome::Denied,
             _ => Outcome::Allowed,

@@ -7,6 +7,7 @@ mod proposal;
 mod summary;
 mod why;
 
+use std::collections::HashSet;
 use std::io::{self, Write};
 use std::ops::ControlFlow;
 use std::thread;
@@ -62,6 +63,7 @@ pub(crate) fn observe(home: &Home, args: &ObserveArgs) -> anyhow::Result<()> {
             node::audit_logs(home).into_iter().filter(|path| logs.iter().all(|log| log.path() != path)).collect();
         logs.extend(added.into_iter().map(Log::from_start));
         logs.iter_mut().try_for_each(|log| log.poll(|line| events.extend(args.select(line))))?;
+        drop_repeated_failures(&mut events);
     }
 }
 
@@ -75,6 +77,7 @@ impl ObserveArgs {
                 if events.len() >= limit { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
         }
+        drop_repeated_failures(&mut events);
         events.reverse();
         events.sort_by(|a, b| a.text("time").cmp(b.text("time")));
         Ok(events.split_off(events.len().saturating_sub(self.tail)))
@@ -83,13 +86,24 @@ impl ObserveArgs {
     fn select(&self, line: &str) -> Option<Event> {
         let is_selected = self.name.as_deref().is_none_or(|name| raw_field(line, "workload") == Some(name))
             && (!self.denied || matches!(raw_field(line, "verdict"), Some("deny" | "error")));
-        is_selected.then(|| Event::parse(line)).flatten().filter(|event| !self.denied || event.is_failure())
+        let event = is_selected.then(|| Event::parse(line))??;
+        // Among all workloads, a successful call between two of them is listed as the caller's.
+        let is_repeated = self.name.is_none() && event.0["call_id"].is_string() && event.outcome() == Outcome::Allowed;
+        (!is_repeated && (!self.denied || event.is_failure())).then_some(event)
     }
+}
+
+/// Removes the callee's record of a call whose caller reports a failure. `nova why` shows both.
+fn drop_repeated_failures(events: &mut Vec<Event>) {
+    let failures = events.iter().filter(|event| event.is_failure());
+    let ids: HashSet<String> = failures.map(|event| event.full_id().to_owned()).collect();
+    events.retain(|event| event.0["call_id"].as_str().is_none_or(|id| !ids.contains(id)));
 }
 
 fn line(event: &Event) -> String {
     let time = escape(event.text("time").get("2026-01-31T".len().."2026-01-31T12:00:00".len()).unwrap_or_default());
     let verdict = match (event.outcome(), event.text("verdict")) {
+        (Outcome::Denied, _) => "deny",
         (Outcome::Failed, _) => "error",
         (Outcome::Closed, _) => "closed",
         (Outcome::Unused, _) => "unused",

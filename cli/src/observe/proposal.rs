@@ -60,6 +60,8 @@ pub(super) fn propose(
             "no_grant" | "l7_mismatch" | "needs_opaque_grant" | "escaped_slash" | "escaped_percent" | "empty_segment",
             ..,
         ) => {}
+        // The grant may have been removed during the call. If it still exists, there is nothing to add.
+        ("callee_denied", ..) => {}
         ("name_forbidden", "name_labels" | "name_length", _) => {}
         ("sni_mismatch", "no_name", _) => grant.options.extend([SNI_OPTIONAL]),
         ("address_forbidden", "private", Some(address)) => {

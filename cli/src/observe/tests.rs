@@ -104,6 +104,37 @@ fn summary_lists_only_failed_calls() {
 }
 
 #[test]
+fn call_between_workloads_is_listed_once_and_explained_from_both_ends() {
+    let call = |number, caller: Value, callee: Value| {
+        let ingress = json!({"direction": "ingress", "workload": "db", "call_id": format!("abc-{number}")});
+        [
+            with(with(denial(number + 100, "db", "GET /"), &ingress), &callee),
+            with(denial(number, "db", "GET /"), &caller),
+        ]
+    };
+    let allowed = json!({"verdict": "allow", "reason": "rule"});
+    let refused = json!({"verdict": "error", "reason": "callee_denied", "dest_addr": "10.0.0.2:80",
+        "dest_skipped": [{"addr": "10.0.0.1:80", "action": "ejected", "reason": "upstream_refused"}]});
+    // Only the callee's record shows that the third call failed.
+    let calls = [call(1, allowed.clone(), allowed.clone()), call(2, refused, json!({})), call(3, allowed, json!({}))];
+    let logs = logs_of(calls.concat());
+    let listed = |name: Option<&str>| {
+        let args = ObserveArgs { name: name.map(Into::into), denied: false, follow: false, tail: 100, json: false };
+        args.history(&logs).unwrap().iter().map(|event| event.full_id().to_owned()).collect::<Vec<_>>()
+    };
+    assert_eq!(listed(None), ["abc-1", "abc-2", "abc-3", "abc-67"]);
+    assert_eq!(listed(Some("db")), ["abc-65", "abc-66", "abc-67"]);
+
+    let event = Event::find(&logs, "abc-2").unwrap();
+    assert!(line(&event).contains(" deny "));
+    let route = why::describe_route(&event, why::callee_record(&logs, &event).unwrap().as_ref());
+    for part in ["10.0.0.1:80 failed and was ejected (upstream_refused)", "was 10.0.0.2:80", "abc-2", "did not admit"] {
+        assert!(route.contains(part), "{route}");
+    }
+    assert_eq!(Event::find(&logs_of([calls[1][0].clone()]), "abc-2").unwrap().full_id(), "abc-66");
+}
+
+#[test]
 fn never_proposes_node_or_special_addresses() {
     let literals =
         ["169.254.169.254", "127.0.0.1", "10.77.0.2", "100.100.100.200", "198.18.0.1", "fe80::1", "localhost"];

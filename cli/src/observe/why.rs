@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use nova_engine::Policy;
-use nova_engine::explain::{Forecast, ForecastVerdict, forecast};
+use nova_engine::explain::{Forecast, ForecastVerdict, describe_addresses, forecast};
 use nova_engine::input::Input;
 use serde_json::json;
 
@@ -16,8 +16,8 @@ use crate::output::{self, escape};
 use crate::workload::Workload;
 use crate::{node, rules};
 
-/// Explanations by reason, or by reason and detail: `CODE SENTENCES`, where `{field}` is a field of the record,
-/// and `{port}` names the port of an inbound call.
+/// Explanations by reason, or by reason and either detail or direction: `CODE SENTENCES`, where `{field}` is a field
+/// of the record, and `{port}` names the port of an inbound call.
 const EXPLANATIONS: &str = include_str!("reasons.txt");
 
 #[derive(clap::Args)]
@@ -42,11 +42,12 @@ pub(crate) fn why(home: &Home, args: &WhyArgs) -> anyhow::Result<()> {
     let logs = log::open_all(home)?;
     let event = Event::find(&logs, &args.id)?;
     let (cause, outlook) = (explanation(&event, owner(home, &event)?.as_ref()), outlook(home, &logs, &event)?);
+    let callee = callee_record(&logs, &event)?;
     if args.json {
         let now = outlook.forecast.map(|now| json!({"verdict": now.verdict, "reason": now.reason, "rule": now.rule}));
         return output::print_json(&json!({
             "short_id": event.id(), "call": event.call(), "cause": cause, "now": now, "advice": outlook.text,
-            "flag": outlook.flag, "record": event.0,
+            "flag": outlook.flag, "record": event.0, "callee_record": callee.map(|callee| callee.0),
         }));
     }
     let time = escape(event.text("time").split('.').next().unwrap_or_default()).replace('T', " ");
@@ -54,9 +55,27 @@ pub(crate) fn why(home: &Home, args: &WhyArgs) -> anyhow::Result<()> {
     // A few details are sentences of advice for rule authors.
     let detail = Some(event.text("detail")).filter(|detail| !detail.contains(' ')).unwrap_or_default();
     let code = [event.reason(), detail].map(escape).join(" ");
-    let text = format!("{heading}\n  at {time} UTC ({})\n{cause}\n{}", code.trim_end(), outlook.text);
+    let route = describe_route(&event, callee.as_ref());
+    let text = format!("{heading}\n  at {time} UTC ({})\n{cause}\n{route}{}", code.trim_end(), outlook.text);
     let flag = outlook.flag.map(|flag| format!("  {}\n", escape(&flag))).unwrap_or_default();
     output::print(&format!("{}\n{flag}", output::wrap(text.trim_end())))
+}
+
+/// Returns the callee's record of an outbound call, if it is in these logs.
+pub(super) fn callee_record(logs: &[Log], event: &Event) -> anyhow::Result<Option<Event>> {
+    if event.0["dest_addr"].is_null() { Ok(None) } else { Event::by_call_id(logs, event.full_id()) }
+}
+
+/// Describes the replicas that were tried and the other end of a call between workloads, as complete lines.
+pub(super) fn describe_route(event: &Event, callee: Option<&Event>) -> String {
+    let has_choice = callee.is_some() || event.0["dest_skipped"].is_array() || event.reason().starts_with("callee_");
+    let addresses = if has_choice { describe_addresses(&event.0) } else { Vec::new() };
+    let mut lines: Vec<String> = addresses.iter().map(|line| escape(line)).collect();
+    if let Some(id) = callee.unwrap_or(event).0["call_id"].as_str() {
+        lines.push(format!("The caller's and the callee's records share the ID {}.", escape(id)));
+    }
+    lines.extend(callee.map(|callee| format!("The callee's record is {}: {}", callee.id(), explanation(callee, None))));
+    lines.iter().flat_map(|line| [line, "\n"]).collect()
 }
 
 /// Returns the workload that made the call. A later one with the same name is a different workload.
@@ -108,7 +127,7 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
         (now, attempt) = (current_forecast(home, contact, &input)?, contact);
     }
     let rule = if now.rule.is_empty() { "A rule".to_owned() } else { format!("Rule {}", now.rule) };
-    if (now.verdict == ForecastVerdict::Allow || now.reason == "connect")
+    if (now.verdict == ForecastVerdict::Allow || matches!(now.reason.as_str(), "connect" | "callee_unavailable"))
         && let Some((reason, cause)) = callee_failure(home, logs, event, &input)?
     {
         (now.verdict, now.reason) = (ForecastVerdict::Unknown, reason);
@@ -142,7 +161,7 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
 }
 
 /// Returns the reason and the cause if the call is to a workload that cannot take it. The caller's record does not show
-/// this, because the callee's supervisor accepts the connection before it dials the app.
+/// the cause, which the callee's supervisor keeps to itself.
 fn callee_failure(home: &Home, logs: &[Log], event: &Event, input: &Input) -> anyhow::Result<Option<(String, String)>> {
     let name = match input.host().map(Destination::from_host) {
         _ if event.text("direction") == "ingress" => event.text("workload").to_owned(),
@@ -173,7 +192,8 @@ fn explanation(event: &Event, owner: Option<&Workload>) -> String {
     };
     let lookup = |code: &str| EXPLANATIONS.lines().find_map(|line| line.strip_prefix(code)?.strip_prefix(' '));
     let code = if event.outcome() == Outcome::Closed { "after_response" } else { event.reason() };
-    let template = lookup(&format!("{code}/{}", event.text("detail"))).or_else(|| lookup(code));
+    let refined = |field: &str| lookup(&format!("{code}/{}", event.text(field)));
+    let template = refined("detail").or_else(|| refined("direction")).or_else(|| lookup(code));
     let template = template.unwrap_or("The supervisor reported {reason}. `nova doctor` checks the node. {fault}");
     let field = |name: &str| if name == "port" { port.clone() } else { escape(event.text(name)) };
     // Text and field names alternate. Substituted values are never scanned again.

@@ -66,7 +66,7 @@ fn decide(data: &NodeData, call: &str) -> Decision {
 }
 
 fn target<'a>(data: &'a NodeData, call: &str) -> &'a EgressTarget {
-    &data.targets["app"][&*decide(data, call).rule_id][0]
+    &data.targets[&data.full_name("app").unwrap()][&*decide(data, call).rule_id][0]
 }
 
 #[test]
@@ -197,6 +197,6 @@ fn rules_for_one_host_share_its_settings() {
 #[test]
 fn rule_ids_are_readable_and_unique() {
     let data = data(&["api:5432", "POST https://a.test/v1/chat", "a-b.test:22", "a.b.test:22", "api:5432"]);
-    let ids: Vec<&str> = data.targets["app"].keys().map(String::as_str).collect();
+    let ids: Vec<&str> = data.targets[&data.full_name("app").unwrap()].keys().map(String::as_str).collect();
     assert_eq!(ids, ["app-to-a-b-test-22", "app-to-a-b-test-22-2", "app-to-a-test-post-v1-chat", "app-to-api-5432"]);
 }

@@ -25,6 +25,7 @@ mod port;
 pub mod protocol;
 mod proxies;
 mod read;
+mod replicas;
 mod settings;
 pub mod spec;
 mod workload;
@@ -49,7 +50,10 @@ pub use self::port::{
 };
 pub use self::proxies::{MAX_TRUSTED_PROXIES, ProxyPeer, TrustedProxy, TrustedProxyError};
 pub use self::read::read_labels;
-pub use self::workload::{Workload, parse_trust_domain, parse_workload_id, spiffe_id, tenant_of};
+pub use self::replicas::Replicas;
+pub use self::workload::{
+    DedicatedWorkload, Workload, WorkloadRef, parse_trust_domain, parse_workload_id, spiffe_id, tenant_of,
+};
 pub use crate::protocol::{Mode, Protocol};
 
 use crate::spec::PodSpec;
@@ -116,7 +120,11 @@ pub fn parse_with_trust_domain(file: &str, text: &str, trust_domain: &str) -> Re
     report.into_result().map(|()| table)
 }
 
-/// Parses the valid parts of a file and reports diagnostics for the rest.
+/// Parses the valid rows of a file and reports diagnostics for the rest. If the file as a whole is invalid, the table is
+/// empty and the report is not.
+///
+/// Whether a row is kept depends on that row alone, so no row can displace another. Rows that share a pod UID, an
+/// address or a CID are reported and all kept: policy uses none of these. To run pods, use [`parse`].
 pub fn parse_all(file: &str, text: &str, trust_domain: &str) -> (Table, Report) {
     let mut report = Report::default();
     let mut table = Table { trust_domain: trust_domain.to_owned(), endpoints: Vec::new() };

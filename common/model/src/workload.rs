@@ -1,16 +1,19 @@
 //! The attributes of a workload that are visible to rules.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+use std::sync::{Arc, OnceLock};
 
-use nova_proto::ids::{InvalidIdError, SpiffeId, TenantId, WorkloadId};
+use nova_proto::ids::{InvalidIdError, SpiffeId, TenantId, WorkloadId, WorkloadKey};
 
 use super::{Port, ValueError};
 use crate::host::Host;
 
-/// The policy-relevant attributes of a pod, which are the same for all pods of one workload.
+/// The policy-relevant attributes of a pod. Labels and ports may differ between the replicas of a workload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Workload {
-    /// The policy subject, and the short name that callers use.
+    /// The name, which is unique only within the tenant. See [`Workload::key`].
     pub id: WorkloadId,
     /// The tenant that owns the workload.
     pub tenant: TenantId,
@@ -23,6 +26,11 @@ pub struct Workload {
 }
 
 impl Workload {
+    /// Returns the tenant and name, which together identify the workload.
+    pub fn key(&self) -> WorkloadKey {
+        WorkloadKey { tenant: self.tenant.clone(), name: self.id.clone() }
+    }
+
     /// Returns `<workload>.<tenant>.nova`.
     pub fn dns_name(&self) -> String {
         format!("{}.{}.nova", self.id, self.tenant)
@@ -37,6 +45,79 @@ impl Workload {
     /// Looks up a port by name.
     pub fn port(&self, name: &str) -> Option<&Port> {
         self.ports.iter().find(|port| port.name.as_str() == name)
+    }
+}
+
+/// A workload as an operator names it: `TENANT/NAME`, or `NAME` where that is unambiguous.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct WorkloadRef {
+    /// The tenant, or `None` for a bare name.
+    pub tenant: Option<TenantId>,
+    /// The workload's name.
+    pub name: WorkloadId,
+}
+
+impl WorkloadRef {
+    /// Returns whether this may refer to `key`. A bare name matches in every tenant, so callers must reject ambiguity.
+    pub fn matches(&self, key: &WorkloadKey) -> bool {
+        self.overlaps(&key.clone().into())
+    }
+
+    /// Returns whether both may refer to the same workload.
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.name == other.name && self.tenant.as_ref().zip(other.tenant.as_ref()).is_none_or(|(a, b)| a == b)
+    }
+}
+
+impl From<WorkloadKey> for WorkloadRef {
+    fn from(WorkloadKey { tenant, name }: WorkloadKey) -> Self {
+        Self { tenant: Some(tenant), name }
+    }
+}
+
+impl FromStr for WorkloadRef {
+    type Err = ValueError;
+
+    fn from_str(text: &str) -> Result<Self, ValueError> {
+        let (tenant, name) = text.split_once('/').map_or((None, text), |(tenant, name)| (Some(tenant), name));
+        Ok(Self { tenant: tenant.map(TenantId::new).transpose()?, name: parse_workload_id(name)? })
+    }
+}
+
+impl fmt::Display for WorkloadRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.tenant.iter().try_for_each(|tenant| write!(f, "{tenant}/"))?;
+        self.name.fmt(f)
+    }
+}
+
+/// The one workload of a dedicated supervisor. A bare name is bound to the first tenant that it admits, because a
+/// process that has held the keys of one tenant must never get those of another. Clones share the binding.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DedicatedWorkload {
+    /// The workload as configured.
+    pub name: WorkloadRef,
+    tenant: Arc<OnceLock<TenantId>>,
+}
+
+impl DedicatedWorkload {
+    /// Returns whether the supervisor may serve `key`.
+    pub fn admits(&self, key: &WorkloadKey) -> bool {
+        self.name.matches(key) && *self.tenant.get_or_init(|| key.tenant.clone()) == key.tenant
+    }
+}
+
+impl From<WorkloadRef> for DedicatedWorkload {
+    fn from(name: WorkloadRef) -> Self {
+        Self { name, tenant: Arc::default() }
+    }
+}
+
+impl FromStr for DedicatedWorkload {
+    type Err = ValueError;
+
+    fn from_str(text: &str) -> Result<Self, ValueError> {
+        text.parse::<WorkloadRef>().map(Self::from)
     }
 }
 

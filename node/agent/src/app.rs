@@ -28,6 +28,7 @@ use crate::net::ipam::Ipam;
 use crate::net::routes::Routes;
 use crate::placement::Placement;
 use crate::pods::{self, DesiredState, Node};
+use crate::replicas::ReplicaSource;
 use crate::supervisors::{self, DedicatedSupervisors, SupervisorLauncher, SupervisorRecord, Supervisors};
 use crate::syscalls::SyscallIntegration;
 use crate::table::EndpointTable;
@@ -86,6 +87,7 @@ async fn serve(
     placements: Option<Vec<Placement>>,
     watcher: FileWatcher,
 ) -> anyhow::Result<()> {
+    let replicas = ReplicaSource::open(options, &node.table).await?;
     let own_uid = nix::unistd::geteuid().as_raw();
     let mut uids = options.supervisor_uid.clone();
     uids.push(own_uid);
@@ -104,6 +106,7 @@ async fn serve(
         agent.pods().reconcile(placements);
     }
     let mut background = spawn_background_tasks(&agent, Arc::clone(&node), options, watcher);
+    background.extend(replicas.map(ReplicaSource::run));
     let admin_server = tokio::spawn(admin::server::serve(admin_listener, Arc::clone(&agent)));
     tracing::info!(socket = %options.control_socket.display(), "ready for supervisor connections");
     wait_for_stop(&agent, &mut signals).await;

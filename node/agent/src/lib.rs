@@ -24,6 +24,7 @@
 //! | `delivery` | Selection of the container Unix socket that supervisors deliver to |
 //! | `syscalls` | Admission and configuration for syscall supervision |
 //! | `placement`, `load` | Validated pods, and the placements file |
+//! | `replicas` | Ready addresses of all workloads, from the fleet's workload table |
 //! | `controller`, `capability`, `failure` | Controller protocol and status reporting |
 //! | `conform` | Conformance checker for node agents |
 //! | `admin`, `cli`, `app` | Admin socket, command line and startup |
@@ -53,6 +54,7 @@ pub mod mux;
 pub mod net;
 mod placement;
 pub mod pods;
+mod replicas;
 pub mod server;
 pub mod sockets;
 mod supervisors;

@@ -3,7 +3,7 @@
 use nova_daemon::report::InvalidFieldError;
 use nova_model::spec::{PodSpec, SocketPolicySpec, SpecError, Validator};
 use nova_model::{Backend, Endpoint, Launch, PortTarget, RestartPolicy, SocketSelection};
-use nova_proto::ids::{BootToken, WorkloadId};
+use nova_proto::ids::{BootToken, WorkloadKey};
 use nova_proto::uds::{self, Origin};
 use serde::{Deserialize, Serialize};
 
@@ -60,8 +60,8 @@ impl Placement {
     }
 
     /// Returns the workload whose dedicated supervisor serves this pod, or `None` for the shared supervisor.
-    pub fn dedicated_workload(&self) -> Option<&WorkloadId> {
-        self.dedicated.then_some(&self.endpoint.workload.id)
+    pub fn dedicated_workload(&self) -> Option<WorkloadKey> {
+        self.dedicated.then(|| self.endpoint.workload.key())
     }
 
     /// Returns whether the pod is an externally managed container on the host kernel.

@@ -8,6 +8,7 @@ use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use nova_daemon::unix::{UnixListener, UnixStream};
+use nova_model::WorkloadRef;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::supervisor_control_server::{SupervisorControl, SupervisorControlServer};
 use nova_proto::control::{EndpointUpdate, Hello, SupervisorAck};
@@ -89,15 +90,17 @@ async fn run_session(
     mut acks: Streaming<SupervisorAck>,
     update_tx: &mpsc::Sender<Result<EndpointUpdate, Status>>,
 ) -> Result<(), Status> {
-    let hello = read_hello(&mut acks).await?;
+    let mut hello = read_hello(&mut acks).await?;
     // The socket determines which workload a supervisor serves. Its hello is not trusted.
-    if hello.dedicated_workload != *dedicated {
+    let names = hello.dedicated_workload.parse::<WorkloadRef>().ok().zip(dedicated.parse().ok());
+    if hello.dedicated_workload != *dedicated && !names.is_some_and(|(claimed, served)| claimed.overlaps(&served)) {
         if log_throttle.should_log() {
             let requested = truncate_for_log(&hello.dedicated_workload);
             tracing::warn!(requested, served = dedicated, "rejected a supervisor on another workload's socket");
         }
         return Err(Status::permission_denied("this socket does not serve supervisors of that workload"));
     }
+    hello.dedicated_workload.clone_from(dedicated);
     // Slots are stored permanently, so arbitrary values would let a supervisor exhaust memory.
     if hello.slot > 1 {
         return Err(Status::invalid_argument("slot must be 0 or 1"));

@@ -271,3 +271,19 @@ fn rejects_second_agent_in_run_dir() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("nova-agent stop"), "{output:?}");
     assert!(phase(&agent.status(), "a").is_some(), "the first agent should be unaffected");
 }
+
+#[tokio::test]
+async fn publishes_addresses_of_other_nodes() {
+    use nova_proto::control::Hello;
+    use nova_proto::control::supervisor_ack::Kind;
+    use nova_testkit::fake_agent::{replica_entry, replicas};
+
+    let remote = |ip: &str| placement("a", ip, "").replace("tenant: t", "tenant: t\n    node: node-2");
+    let agent = Agent::start(&remote("10.64.4.21"), &["--node", "node-1"]);
+    let hello = Kind::Hello(Hello { accepts_replicas: true, ..Hello::default() });
+    let mut supervisor = crate::common::MockSupervisor::connect_with(&agent.path("control.sock"), hello).await.unwrap();
+    let Some(Op::Snapshot(snapshot)) = supervisor.next().await.op else { panic!("expected a snapshot") };
+    assert_eq!((snapshot.endpoints, snapshot.replicas), (vec![], vec![replica_entry("t/a", &["10.64.4.21"])]));
+    agent.write_placements(&(remote("10.64.4.22") + &placement("invalid", "nowhere", "")));
+    assert_eq!(supervisor.next().await.op, Some(replicas(&[("t/a", &["10.64.4.22"])])));
+}

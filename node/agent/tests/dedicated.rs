@@ -50,7 +50,7 @@ impl Fixture {
         spire.set_response(OWN_SELECTOR, own_svid());
         let socket = dir.path().join("a.sock");
         let listener = sockets::listen(&socket, 0o600, None).unwrap();
-        let instance = DedicatedInstance { workload: "service-a".parse().unwrap(), uid, gid: 0, socket };
+        let instance = DedicatedInstance { workload: "t/service-a".parse().unwrap(), uid, gid: 0, socket };
         let sources =
             SecretSources { spire: Some(spire.socket.clone()), credentials: Some(dir.path().join("credentials")) };
         tokio::spawn(dedicated::serve(listener, instance, sources, Arc::clone(&table)));
@@ -169,6 +169,39 @@ async fn forwards_only_own_svid_requests() {
     let tokens = client.fetch_jwtsvi_ds(jwt_request).await.unwrap().into_inner();
     assert_eq!(tokens.svids[0].token, "own token");
     assert_eq!(fixture.spire.requests(), [OWN_SELECTOR; 2]);
+}
+
+#[tokio::test]
+async fn denies_same_name_in_other_tenant() {
+    let fixture = Fixture::start();
+    let (spiffe_id, pod_uid) = ("spiffe://nova.test/t/u/w/service-a".into(), "namesake".into());
+    fixture.table.upsert(Endpoint { spiffe_id, pod_uid, ..endpoint("service-a", "dedicated") });
+    fixture.write_credential("u/service-a/db", "secret");
+    assert_eq!(fixture.vault_request("GET", "/v1/secret/data/nova/u/service-a/db").await.0, "403");
+    let request = svid_request(vec![selector("nova", "pod_uid:namesake")]);
+    let error = fixture.identity_client().await.subscribe_to_x509svi_ds(request).await.unwrap_err();
+    assert_eq!(error.code(), Code::PermissionDenied);
+    // The socket decides, even if the hello has only the name.
+    let mut supervisor = MockSupervisor::connect_with(&fixture.socket(), hello("service-a")).await.unwrap();
+    let Some(Op::Snapshot(snapshot)) = supervisor.next().await.op else { panic!("expected a snapshot") };
+    assert_eq!(Vec::from_iter(snapshot.endpoints.iter().map(|pod| &pod.pod_uid)), ["pod-service-a"]);
+    let mut other = MockSupervisor::connect_with(&fixture.socket(), hello("u/service-a")).await.unwrap();
+    assert_eq!(other.try_next().await.unwrap_err().code(), Code::PermissionDenied);
+}
+
+#[tokio::test]
+async fn bare_name_fails_pod_of_second_tenant() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("own.sock");
+    let first = placement("own", "10.64.3.21", "    isolation: dedicated\n");
+    let agent = Agent::start_with(dir, &[], &first, &["--dedicated", &own_instance(&socket)]);
+    MockSupervisor::connect_with(&socket, hello("own")).await.unwrap().first_endpoint().await;
+    let second = first.replace("tenant: t", "tenant: u").replace("pod_uid: own", "pod_uid: u").replace(".21", ".22");
+    agent.write_placements(&(first + &second));
+    agent.until("the pod has failed", |status| status.pods.iter().any(|pod| pod.status.reason.contains("TENANT/NAME")));
+    let mut supervisor = MockSupervisor::connect_with(&socket, hello("own")).await.unwrap();
+    let Some(Op::Snapshot(snapshot)) = supervisor.next().await.op else { panic!("expected a snapshot") };
+    assert_eq!(Vec::from_iter(snapshot.endpoints.iter().map(|pod| &pod.pod_uid)), ["own"]);
 }
 
 #[tokio::test]

@@ -23,14 +23,15 @@ fn runs_separate_supervisor_for_dedicated_pod() {
     let args = ["--keep", "--dedicated-users", &users];
     let mut node = TestNode::start(&[SHARED, DEDICATED], &[&DEDICATED_ARGS[..], &args].concat());
     let status = node.wait_until_running();
-    let (shared, dedicated) = (TestNode::supervisor_pid(&status, "shared-0"), TestNode::supervisor_pid(&status, "own"));
+    let (shared, dedicated) =
+        (TestNode::supervisor_pid(&status, "shared-0"), TestNode::supervisor_pid(&status, "own.t"));
     let (mut conn, _other) = (node.connect(22), node.connect(21));
     // Each supervisor holds its pod's listener and one connection.
     assert!(node.count_sockets(shared, 21) >= 2 && node.count_sockets(dedicated, 22) >= 2);
     assert_eq!((node.count_sockets(shared, 22), node.count_sockets(dedicated, 21)), (0, 0));
     let proc_status = std::fs::read_to_string(format!("/proc/{dedicated}/status")).unwrap();
     assert!(proc_status.contains(&format!("Uid:\t{first_uid}\t{first_uid}")), "{proc_status}");
-    assert_eq!(std::fs::metadata(node.agent.path("instances/own/own")).unwrap().uid(), first_uid);
+    assert_eq!(std::fs::metadata(node.agent.path("instances/own.t/own")).unwrap().uid(), first_uid);
     for (pod, port, exists) in
         [("own", 15_100, true), ("own", 15_001, false), ("shared", 15_001, true), ("shared", 15_100, false)]
     {
@@ -39,20 +40,20 @@ fn runs_separate_supervisor_for_dedicated_pod() {
 
     node.agent.kill();
     node.restart_agent();
-    assert_eq!(TestNode::supervisor_pid(&node.wait_until_running(), "own"), dedicated);
+    assert_eq!(TestNode::supervisor_pid(&node.wait_until_running(), "own.t"), dedicated);
     conn.echo("after agent restart");
 
     node.set_pods(&[SHARED]);
     node.agent
         .until("supervisor is removed with its pod", |status| status.pods.len() == 1 && status.supervisors.len() == 1);
-    let dir = node.agent.path("instances/own");
+    let dir = node.agent.path("instances/own.t");
     wait_until("supervisor has exited", || leftover_pids(&dir).is_empty());
 
     // The supervisor returns under a new UID, and must still be able to use its audit log and bundle store.
     node.set_pods(&[SHARED, DEDICATED]);
     node.agent.until("pod is placed again", |status| status.pods.len() == 2);
     node.wait_until_running();
-    assert_eq!(std::fs::metadata(node.agent.path("instances/own/own/audit.jsonl")).unwrap().uid(), first_uid + 1);
+    assert_eq!(std::fs::metadata(node.agent.path("instances/own.t/own/audit.jsonl")).unwrap().uid(), first_uid + 1);
     node.stop();
 }
 
@@ -70,11 +71,11 @@ fn kills_leftover_processes_before_uid_reuse() {
     node.set_pods(&[NEXT]);
     node.restart_agent();
     node.agent.until("next supervisor has started", |status| {
-        status.supervisors.iter().any(|supervisor| supervisor.name == "next")
+        status.supervisors.iter().any(|supervisor| supervisor.name == "next.t")
     });
     assert!(leftover.try_wait().unwrap().is_some(), "leftover process could obtain the next workload's keys");
     let owner = |path: &str| std::fs::metadata(node.agent.path(path)).unwrap().uid();
-    assert_eq!((owner("instances/next/own"), owner("instances/own/own")), (uid, 0));
+    assert_eq!((owner("instances/next.t/own"), owner("instances/own.t/own")), (uid, 0));
     node.stop();
 }
 
@@ -82,7 +83,7 @@ fn kills_leftover_processes_before_uid_reuse() {
 #[ignore = "root: needs root, because /tmp has an untrusted owner in a user namespace"]
 fn keeps_serving_until_adoption_succeeds() {
     let mut node = TestNode::start(&[DEDICATED], &[&DEDICATED_ARGS[..], &["--keep"]].concat());
-    let dedicated = TestNode::supervisor_pid(&node.wait_until_running(), "own");
+    let dedicated = TestNode::supervisor_pid(&node.wait_until_running(), "own.t");
     let (template, moved) = (node.agent.path("supervisor.toml"), node.agent.path("away.toml"));
     node.agent.kill();
     std::fs::rename(&template, &moved).unwrap();
@@ -92,6 +93,6 @@ fn keeps_serving_until_adoption_succeeds() {
     });
     node.connect(22).echo("still serving");
     std::fs::rename(&moved, &template).unwrap();
-    assert_eq!(TestNode::supervisor_pid(&node.wait_until_running(), "own"), dedicated);
+    assert_eq!(TestNode::supervisor_pid(&node.wait_until_running(), "own.t"), dedicated);
     node.stop();
 }

@@ -101,8 +101,24 @@ impl<'a> DetachedSignature<'a> {
 
     /// Returns `true` if this is a valid signature over `payload` by the key of `other`.
     pub fn verifies_with_key_of(&self, other: &Self, payload: &[u8]) -> bool {
+        self.verifies_with(&other.key, other.algorithm, payload)
+    }
+
+    /// Returns `true` if `key` made this signature, under whichever ID. If its public half is unknown, any signature
+    /// with its algorithm counts.
+    pub fn is_by(&self, key: &SigningKey, payload: &[u8]) -> bool {
+        key.algorithm == self.algorithm
+            && key.public.as_ref().is_none_or(|public| self.verifies_with(public, key.algorithm, payload))
+    }
+
+    /// Returns `true` if one of `keys` made this signature, under whichever ID.
+    pub fn is_by_any(&self, keys: &VerifyKeys, payload: &[u8]) -> bool {
+        keys.usable().any(|(algorithm, key)| self.verifies_with(&key, algorithm, payload))
+    }
+
+    fn verifies_with(&self, key: &DecodingKey, algorithm: Algorithm, payload: &[u8]) -> bool {
         let message = signing_input(self.header, payload);
-        jsonwebtoken::crypto::verify(self.signature, message.as_bytes(), &other.key, other.algorithm).unwrap_or(false)
+        jsonwebtoken::crypto::verify(self.signature, message.as_bytes(), key, algorithm).unwrap_or(false)
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use aws_lc_rs::digest;
 use aws_lc_rs::encoding::AsDer;
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _};
@@ -16,7 +17,6 @@ use rustls_pki_types::pem::PemObject;
 use thiserror::Error;
 
 use super::BundleError;
-use super::token::BundleToken;
 
 /// Maximum size of a key file, in bytes.
 const MAX_KEY_FILE_SIZE: u64 = 64 * 1024;
@@ -46,6 +46,11 @@ impl VerifyKeys {
         self.0.contains_key(id)
     }
 
+    /// Returns the keys that can be loaded.
+    pub(super) fn usable(&self) -> impl Iterator<Item = (Algorithm, DecodingKey)> {
+        self.0.keys().filter_map(|id| self.get(id).ok())
+    }
+
     pub(crate) fn get(&self, id: &str) -> Result<(Algorithm, DecodingKey), BundleError> {
         let (algorithm, pem) = self.0.get(id).ok_or_else(|| BundleError::UnknownKey(id.to_owned()))?;
         let (algorithm, key) = match algorithm.as_str() {
@@ -63,7 +68,7 @@ pub struct SigningKey {
     pub(super) algorithm: Algorithm,
     pub(super) key: EncodingKey,
     /// The matching public key. `None` for RSA keys, which only sign bundles and do not need it.
-    public: Option<DecodingKey>,
+    pub(super) public: Option<DecodingKey>,
 }
 
 /// An error loading or generating a key.
@@ -136,9 +141,9 @@ impl SigningKey {
         jsonwebtoken::crypto::sign(message, &self.key, self.algorithm).ok()
     }
 
-    /// Returns `true` if this key signed `token`. A key without a public half (RSA) always returns `true`.
-    pub fn has_signed(&self, token: &BundleToken) -> bool {
-        self.public.as_ref().is_none_or(|public| token.is_signed_by(public, self.algorithm))
+    /// Returns a hex digest that identifies the key without revealing it.
+    pub fn fingerprint(&self) -> String {
+        hex::encode(digest::digest(&digest::SHA256, self.key.as_bytes()))
     }
 
     /// Returns the JOSE name of the key's algorithm.

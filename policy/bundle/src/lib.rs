@@ -18,7 +18,6 @@ mod keys;
 mod layout;
 mod manifest;
 mod sign;
-mod token;
 mod tree;
 mod verify;
 
@@ -28,7 +27,6 @@ pub use inspect::{Inspection, dangerous_unverified_with, inspect};
 pub use keys::{KeyError, KeyPair, SigningKey, VerifyKeys};
 pub use manifest::{Manifest, WasmModule};
 pub use sign::{Claims, SignError, build};
-pub use token::extract_token;
 pub use verify::{CheckModules, VerifiedBundle, VerifyOptions, verify_with};
 
 /// Maximum compressed size of a bundle, in bytes.

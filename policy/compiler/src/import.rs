@@ -134,9 +134,9 @@ mod tests {
         let map = r#"{"allowed_callers": {"service-a": ["x", "spiffe://n/t/t/w/x", "new"], "new": ["service-a"]}}"#;
         let rules = generate_rules(&AllowedCallers::from_json(map).unwrap(), "t", "https").unwrap();
         let compiled = data(&rules, CASE_WORKLOADS, "node-1").unwrap();
-        let peers: Vec<_> = compiled.ingress["service-a"]["https"].peer.keys().collect();
+        let peers: Vec<_> = compiled.ingress["t/service-a"]["https"].peer.keys().collect();
         assert_eq!(peers, ["spiffe://n/t/t/w/new", "spiffe://n/t/t/w/x"]);
-        assert!(compiled.egress["service-a"].exact.contains_key("new.t.nova:443"));
+        assert!(compiled.egress["t/service-a"].exact.contains_key("new.t.nova:443"));
         assert_eq!(rules.matches("id: ").count(), 3, "{rules}");
     }
 

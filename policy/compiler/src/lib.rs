@@ -7,10 +7,12 @@
 #![warn(missing_docs)]
 
 pub mod compile;
+pub mod controller;
 pub mod import;
 pub mod publish;
 pub mod review;
 pub mod rules;
+pub mod simulate;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]

@@ -2,16 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use nova_bundle::{Claims, SignError, SigningKey};
+use nova_bundle::{BundleError, Claims, SignError, SigningKey};
 use nova_daemon::report::Report;
 use nova_engine::data::NodeData;
-use nova_engine::engine::{VECTORS_FILE, WASM_ENTRY_POINT, WASM_FILE};
+use nova_engine::engine::{LoadError, Policy, VECTORS_FILE, WASM_ENTRY_POINT, WASM_FILE};
 use nova_engine::{REGO, WASM};
 use thiserror::Error;
 
 use crate::compile::{self, CompileOptions, SourceText, test_vectors};
 use crate::rules::PemLoader;
 
+/// The largest integer that is exact in JSON parsers that use doubles. Far above any timestamp in milliseconds.
+pub const MAX_SERIAL: u64 = (1 << 53) - 1;
 /// Path of [`REGO`] within a bundle.
 const REGO_FILE: &str = "nova/authz.rego";
 
@@ -57,6 +59,12 @@ pub enum PublishError {
     /// JSON serialization failed.
     #[error("failed to serialize policy data as JSON")]
     Json(#[from] serde_json::Error),
+    /// The archive fails a check of every node.
+    #[error("no node would accept the bundle")]
+    Rejected(#[from] BundleError),
+    /// The policy does not load, or fails its self-test.
+    #[error("bundle failed its self-test and was not written")]
+    SelfTest(#[from] LoadError),
 }
 
 /// Compiles rules and workloads into a signed bundle.
@@ -74,6 +82,17 @@ pub fn publish(
 /// Builds a signed bundle from compiled data, scoped to the data's node.
 pub fn build_bundle(data: &NodeData, options: &PublishOptions<'_>) -> Result<Vec<u8>, PublishError> {
     build_bundle_with_engine(data, EngineKind::Rego, options)
+}
+
+/// Like [`build_bundle_with_engine`], but also loads and tests the bundle as a node would.
+pub fn build_tested_bundle(
+    data: &NodeData,
+    engine: EngineKind,
+    options: &PublishOptions<'_>,
+) -> Result<Vec<u8>, PublishError> {
+    let bundle = build_bundle_with_engine(data, engine, options)?;
+    Policy::load(nova_engine::dangerous_unverified(&bundle)?)?.self_test()?;
+    Ok(bundle)
 }
 
 /// Builds a signed bundle from compiled data for the given engine.

@@ -135,7 +135,7 @@ fn invalid_rules_fail_lint_and_build() {
 }
 
 #[test]
-fn build_rejects_too_expensive_bundle() {
+fn build_omits_too_expensive_rules() {
     let dir = fixture();
     let dir = dir.path();
     let rule = |rule: u32| {
@@ -145,10 +145,11 @@ fn build_rejects_too_expensive_bundle() {
     };
     let rules: Vec<String> = (0..8).map(rule).collect();
     std::fs::write(dir.join("rules.yaml"), rules.concat()).unwrap();
-    let rejected = build(dir, "large.tar.gz");
-    assert_error(&rejected, "bundle failed its self-test");
-    assert_error(&rejected, "thousands of rules");
-    assert!(!dir.join("large.tar.gz").exists());
+    let built = build(dir, "large.tar.gz");
+    assert_success(&built);
+    let warnings = String::from_utf8_lossy(&built.stderr);
+    assert!(warnings.contains("rule r2: the rules for this source and destination are too expensive"), "{warnings}");
+    assert!(!warnings.contains("rule r1:"), "{warnings}");
 }
 
 #[test]
@@ -183,24 +184,6 @@ fn signs_directory() {
     assert_success(&verify(dir, "s.tar.gz", "--scope n"));
     let inspected = run(dir, &["bundle", "inspect", "s.tar.gz"]);
     assert_eq!(json(&inspected)["scope"], "n", "{inspected:?}");
-}
-
-#[test]
-fn rejects_empty_or_invalid_in_use_file() {
-    let dir = review_fixture();
-    let dir = dir.path();
-    let event = r#"{"decision_id":"d","input":{"direction":"egress","phase":"connect","source":"x","dest_host":"service-a","dest_port":443},"result":{"allow":true}}"#;
-    for (text, expected) in [
-        ("", "is empty"),
-        ("\n\n", "is empty"),
-        // OPA decision log events have a different layout and must not be read as evidence that a rule is unused.
-        (event, "line 1: expected an audit record"),
-    ] {
-        std::fs::write(dir.join("in-use"), text).unwrap();
-        let output =
-            run_line(dir, "review --live live.tar.gz --next calm.tar.gz --keys bundle-keys.json --in-use in-use");
-        assert_error(&output, expected);
-    }
 }
 
 #[test]
@@ -245,119 +228,6 @@ fn build_validates_node_and_serial() {
     assert_eq!(exit_code(&misspelt), Some(0), "a node may have no workloads");
     assert!(String::from_utf8_lossy(&misspelt.stderr).contains("no workloads on node nod-1"), "{misspelt:?}");
     assert!(build("node-1", "").stderr.is_empty());
-}
-
-/// Builds bundle `name` for node-1 from the rules in `dir`, with `from` replaced by `to`, and signs it with `key`.
-fn publish(dir: &Path, name: &str, key: &str, serial: u64, (from, to): (&str, &str)) {
-    let rules = std::fs::read_to_string(dir.join("rules.yaml")).unwrap();
-    assert!(rules.contains(from), "{from:?}");
-    std::fs::write(dir.join("next.yaml"), rules.replace(from, to)).unwrap();
-    let args = format!(
-        "bundle build --rules next.yaml --workloads endpoints.yaml --node node-1 --key {key}.pem --key-id {key} --serial {serial} -o {name}"
-    );
-    assert_success(&run_line(dir, &args));
-}
-
-const NO_CHANGE: (&str, &str) = ("x-to-a", "x-to-a");
-const ADD_PATH: (&str, &str) = ("paths: [\"/v1/charges\"]", "paths: [\"/v1/charges\", \"/v1/refunds\"]");
-const ADD_DELETE_METHOD: (&str, &str) = ("methods: [GET, POST]", "methods: [GET, POST, DELETE]");
-
-/// Creates a directory with the `live` bundle (serial 5), two candidate successors and three keys: `author` signs
-/// bundles, `boss` approves changes and `guest` is trusted for neither.
-fn review_fixture() -> tempfile::TempDir {
-    let dir = fixture();
-    let path = dir.path();
-    for (key, public) in [("author", "bundle-keys.json"), ("boss", "approvers.json"), ("guest", "guests.json")] {
-        assert_success(&run_line(path, &format!("keygen -o {key}.pem --public {public} --key-id {key}")));
-    }
-    publish(path, "live.tar.gz", "author", 5, NO_CHANGE);
-    publish(path, "calm.tar.gz", "author", 6, ADD_PATH);
-    publish(path, "held.tar.gz", "author", 7, ADD_DELETE_METHOD);
-    dir
-}
-
-fn review(dir: &Path, live: &str, next: &str, extra_args: &str) -> Output {
-    run_line(dir, &format!("review --json --live {live}.tar.gz --next {next}.tar.gz {extra_args}"))
-}
-
-fn approve(dir: &Path, live: &str, next: &str, extra_args: &str) -> Output {
-    run_line(dir, &format!("approve --live {live}.tar.gz --next {next}.tar.gz -o approval.json {extra_args}"))
-}
-
-const KEY_ARGS: &str = "--keys bundle-keys.json";
-const APPROVER_ARGS: &str = "--keys bundle-keys.json --key boss.pem --key-id boss";
-const APPROVAL_ARGS: &str = "--keys bundle-keys.json --approval approval.json --approvers approvers.json";
-
-#[test]
-fn review_exits_3_on_risky_change() {
-    let dir = review_fixture();
-    let dir = dir.path();
-    let held = review(dir, "live", "held", KEY_ARGS);
-    assert_field(&held, 3, "/verdict", "held");
-    assert_eq!(json(&held)["risks"][0]["kind"], "new_write_method");
-    let low_risk = review(dir, "live", "calm", KEY_ARGS);
-    assert_field(&low_risk, 0, "/verdict", "publish");
-    assert_eq!((&json(&low_risk)["approved_by"], &json(&low_risk)["verified"]), (&"auto".into(), &true.into()));
-    let text = run_line(dir, "review --live live.tar.gz --next held.tar.gz --keys bundle-keys.json");
-    let text = String::from_utf8_lossy(&text.stdout).into_owned();
-    assert!(text.starts_with("HELD: ") && text.contains("after:  DELETE, GET, POST"), "{text}");
-    // Bundles that are out of serial order or fail verification are rejected.
-    for (live, next, extra_args, expected) in [
-        ("held", "live", KEY_ARGS, "older_serial"),
-        ("live", "held", "--keys guests.json", "unknown_key"),
-        ("live", "held", "--keys bundle-keys.json --key-id guest", "unknown_key"),
-    ] {
-        assert_rejected(&review(dir, live, next, extra_args), expected);
-    }
-}
-
-#[test]
-fn approval_requires_verified_bundles() {
-    let dir = review_fixture();
-    let dir = dir.path();
-    assert_error(&approve(dir, "live", "held", "--key boss.pem --key-id boss"), "add --keys FILE");
-    assert!(!dir.join("approval.json").exists());
-    assert_success(&approve(dir, "live", "held", APPROVER_ARGS));
-    let rejected = review(dir, "live", "held", "--approval approval.json --approvers approvers.json");
-    assert_error(&rejected, "add --keys FILE");
-    // Both commands also fail if the key set lacks the author's key.
-    for output in [
-        approve(dir, "live", "held", "--keys guests.json --key boss.pem --key-id boss"),
-        review(dir, "live", "held", "--keys guests.json --approval approval.json --approvers approvers.json"),
-    ] {
-        assert_rejected(&output, "unknown_key");
-    }
-}
-
-#[test]
-fn binds_approval_to_approver_and_change() {
-    let dir = review_fixture();
-    let dir = dir.path();
-    // The author cannot approve their own change, even under another key id.
-    for id in ["author", "boss"] {
-        assert_rejected(&approve(dir, "live", "held", &format!("{KEY_ARGS} --key author.pem --key-id {id}")), "author");
-    }
-    assert_rejected(&approve(dir, "live", "calm", APPROVER_ARGS), "nothing_held");
-    assert!(!dir.join("approval.json").exists());
-    assert_success(&approve(dir, "live", "held", APPROVER_ARGS));
-    let good = review(dir, "live", "held", APPROVAL_ARGS);
-    assert_field(&good, 0, "/approved_by", "boss");
-    // The approval is void once either the live or the next bundle changes.
-    publish(dir, "moved.tar.gz", "author", 6, NO_CHANGE);
-    publish(dir, "other.tar.gz", "author", 8, ADD_DELETE_METHOD);
-    for (live, next, approvers, expected) in [
-        ("moved", "held", "approvers", "stale"),
-        ("live", "other", "approvers", "other_bundle"),
-        ("live", "held", "guests", "unknown_approver"),
-        ("live", "held", "bundle-keys", "unknown_approver"),
-    ] {
-        let extra_args = format!("{KEY_ARGS} --approval approval.json --approvers {approvers}.json");
-        let output = review(dir, live, next, &extra_args);
-        assert_field(&output, 3, "/approval_refused/reason", expected);
-    }
-    std::fs::write(dir.join("approval.json"), "{}").unwrap();
-    let output = review(dir, "live", "held", APPROVAL_ARGS);
-    assert_field(&output, 3, "/approval_refused/reason", "bad_form");
 }
 
 #[test]

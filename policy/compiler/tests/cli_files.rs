@@ -103,8 +103,8 @@ fn rejects_non_regular_input_files() {
             format!("decide --bundle {bad} --pair x"),
             format!("decide --bundle b.tar.gz --input {bad}"),
             format!("import {bad} --tenant t"),
-            format!("review --live {bad} --next b.tar.gz"),
-            format!("review --live b.tar.gz --next b.tar.gz --in-use {bad}"),
+            format!("review --live rules.yaml --next rules.yaml --approvers {bad}"),
+            format!("approve --held {bad} --key key.pem --key-id k1 -o n"),
         ] {
             assert_error(&run_line(root, &command), "not a regular file");
         }

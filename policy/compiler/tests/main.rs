@@ -6,6 +6,9 @@ mod bundle_vectors;
 mod cli;
 mod cli_files;
 mod cli_profile;
+mod cli_review;
+mod cli_simulate;
 mod cli_support;
+mod controller;
 #[cfg(feature = "wasm")]
 mod opa;

@@ -21,7 +21,6 @@ mod modules;
 pub mod path;
 pub mod query;
 pub mod reference;
-pub mod risk;
 mod suggest;
 
 use nova_bundle::{BundleError, VerifiedBundle, VerifyOptions};

@@ -78,6 +78,9 @@ pub enum QueryError {
     /// The caller is not a workload, SPIFFE ID or IP address.
     #[error("{0:?} is not a workload, SPIFFE ID or IP address")]
     Caller(String),
+    /// Several tenants on this node have a workload with the name.
+    #[error("several tenants have a workload {0}: write TENANT/{0}")]
+    Ambiguous(String),
     /// The destination port is ambiguous or unknown.
     #[error("specify the port of {to}: {}", format_choices(.known))]
     Port {
@@ -146,7 +149,8 @@ impl FromStr for Query {
             return Err(QueryError::Syntax);
         }
         let (from, source_ip) = parse_caller(from.trim())?;
-        Ok(Self { from, source_ip, to: to.to_owned(), port: port.map(str::to_owned), operation, uses_tls: None })
+        let to = to.split_once('/').map_or_else(|| to.to_owned(), |(tenant, name)| format!("{name}.{tenant}.nova"));
+        Ok(Self { from, source_ip, to, port: port.map(str::to_owned), operation, uses_tls: None })
     }
 }
 
@@ -184,7 +188,7 @@ fn parse_identity(text: &str) -> Result<Caller, QueryError> {
     if let Ok(address) = text.parse() {
         return Ok(Caller::Address(address));
     }
-    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'/');
     if text.is_empty() || !text.bytes().all(is_name_byte) {
         return Err(invalid());
     }
@@ -216,7 +220,7 @@ impl Query {
 
     /// Returns the inputs that this policy's node would evaluate, egress first.
     ///
-    /// `addresses` looks up a workload's IP addresses. If rules depend on the caller's address, there is one ingress
+    /// `addresses` looks up the IP addresses of `tenant/name`. If rules depend on the caller's address, there is one ingress
     /// input for each.
     ///
     /// # Errors
@@ -225,51 +229,57 @@ impl Query {
     pub fn inputs(&self, policy: &Policy, addresses: &dyn Fn(&str) -> Vec<IpAddr>) -> Result<Vec<Input>, QueryError> {
         let data = policy.data();
         let mut inputs = Vec::new();
-        if let Caller::Workload(source) = &self.from {
-            let source = workload_id(source, data);
-            if data.workloads.contains_key(source) {
-                inputs.push(self.deciding_input(policy, self.egress_input(source, data)?)?);
-            }
+        let (source, target) = self.workloads(data)?;
+        if let Some(source) = source.as_deref().filter(|source| policy.has_workload(source)) {
+            inputs.push(self.deciding_input(policy, self.egress_input(source, &target, data)?)?);
         }
-        let target = workload_id(&self.to, data);
-        if data.workloads.contains_key(target)
+        let target = target.as_str();
+        if policy.has_workload(target)
             && !matches!(self.operation, Operation::Udp | Operation::Lookup)
-            && let Some(peer) = self.peer(target, data)
+            && let Some(peer) = self.peer(source.as_deref(), target, data)
         {
             let number = inputs.first().and_then(Input::dest_port);
             let port = self.ingress_port(target, number, data)?;
             let input_for =
                 |address| self.apply_operation(Input::ingress_connect(target, port.as_str(), &peer, address));
-            let source_ips = self.source_ips(data, &input_for(ANY_ADDRESS), addresses)?;
+            let source_ips = self.source_ips(data, &input_for(ANY_ADDRESS), source.as_deref().map(addresses))?;
             inputs.extend(source_ips.into_iter().map(input_for));
         }
         if inputs.is_empty() { Err(self.not_on_node_error(data)) } else { Ok(inputs) }
     }
 
+    /// Returns the caller, if it is a workload, and the callee, as `tenant/name` where the tenant can be determined.
+    ///
+    /// A bare name refers to the tenant of the other end, unless it is the name of exactly one local caller.
+    fn workloads(&self, data: &NodeData) -> Result<(Option<String>, String), QueryError> {
+        let local = |name: &str| match data.full_name(name) {
+            None if data.namesakes(name).next().is_some() => Err(QueryError::Ambiguous(name.to_owned())),
+            found => Ok(found.unwrap_or_else(|| name.to_owned())),
+        };
+        let beside = |name: &str, other: &str| {
+            other.split_once('/').filter(|_| !name.contains('/')).map(|(tenant, _)| format!("{tenant}/{name}"))
+        };
+        let to = workload_key(&self.to);
+        let Caller::Workload(from) = &self.from else { return Ok((None, local(&to)?)) };
+        let from = workload_key(from);
+        let from = local(&from).or_else(|error| beside(&from, &to).ok_or(error))?;
+        let to = beside(&to, &from).map_or_else(|| local(&to), Ok)?;
+        Ok((Some(beside(&from, &to).unwrap_or(from)), to))
+    }
+
     fn not_on_node_error(&self, data: &NodeData) -> QueryError {
         let from = if let Caller::Workload(name) = &self.from { Some(name) } else { None };
-        let mut names = from.into_iter().chain([&self.to]).map(|name| workload_id(name, data));
+        let mut names = from.into_iter().chain([&self.to]).map(|name| workload_key(name));
         let node = data.node.clone();
-        match names.find_map(|name| Some((name, suggest::workload(name, data)?))) {
-            Some((name, suggestion)) => {
-                QueryError::Unknown { name: name.to_owned(), suggestion: suggestion.to_owned(), node }
-            }
+        match names.find_map(|name| Some((suggest::workload(&name, data)?, name))) {
+            Some((suggestion, name)) => QueryError::Unknown { name, suggestion: suggestion.to_owned(), node },
             None => QueryError::NotOnNode(node),
         }
     }
 
     /// Returns the caller addresses to evaluate. `input` is the ingress input with a placeholder address.
-    fn source_ips(
-        &self,
-        data: &NodeData,
-        input: &Input,
-        addresses: &dyn Fn(&str) -> Vec<IpAddr>,
-    ) -> Result<Vec<IpAddr>, QueryError> {
-        let mut known = match (&self.from, self.source_ip) {
-            (_, Some(address)) => vec![address],
-            (Caller::Workload(name), None) => addresses(workload_id(name, data)),
-            _ => Vec::new(),
-        };
+    fn source_ips(&self, data: &NodeData, input: &Input, own: Option<Vec<IpAddr>>) -> Result<Vec<IpAddr>, QueryError> {
+        let mut known = self.source_ip.map(|address| vec![address]).or(own).unwrap_or_default();
         let depends_on_ip = reference::depends_on_source_ip(data, input);
         match known.as_slice() {
             [] if depends_on_ip => {
@@ -300,14 +310,14 @@ impl Query {
         }
     }
 
-    fn egress_input(&self, source: &str, data: &NodeData) -> Result<Input, QueryError> {
+    fn egress_input(&self, source: &str, target: &str, data: &NodeData) -> Result<Input, QueryError> {
         let host = Host::parse(&self.to).map_err(|error| QueryError::Host(self.to.clone(), error))?;
         if self.operation == Operation::Lookup {
             return Ok(Input::egress_lookup(source, &host));
         }
-        let mut ports = known_ports(&self.to, data);
+        let mut ports = known_ports(target, data);
         // If the source has rules for only one port, default to it.
-        let granted: Vec<(String, u16)> = granted_ports(source, &self.to, data);
+        let granted: Vec<(String, u16)> = granted_ports(source, target, data);
         if self.port.is_none() && granted.len() == 1 {
             ports = granted;
         }
@@ -341,8 +351,7 @@ impl Query {
 
     /// Resolves the name of the ingress port. `number` is the port used in the egress input, if any.
     fn ingress_port(&self, target: &str, number: Option<u16>, data: &NodeData) -> Result<String, QueryError> {
-        let mut known: Vec<String> =
-            data.ingress.get(target).into_iter().flat_map(|ports| ports.keys().cloned()).collect();
+        let mut known: Vec<String> = data.ingress_tables(target).map(|(name, _)| name.clone()).collect();
         let numbered = known_ports(target, data);
         known.extend(numbered.iter().map(|(name, _)| name.clone()));
         known.sort();
@@ -355,20 +364,23 @@ impl Query {
                     (Some(name), ..) => Ok(name),
                     // The bundle lacks the port number because no local workload calls it, but there is only one port.
                     (None, Some(_), [only]) => Ok(only.clone()),
-                    (None, Some(_), _) => Err(QueryError::Port { to: target.to_owned(), known }),
+                    (None, Some(_), _) => Err(QueryError::Port { to: self.to.clone(), known }),
                     (None, None, _) => Ok(text.to_owned()),
                 }
             }
             None if known.len() == 1 => Ok(known.remove(0)),
-            None => name_of(number).ok_or_else(|| QueryError::Port { to: target.to_owned(), known }),
+            None => name_of(number).ok_or_else(|| QueryError::Port { to: self.to.clone(), known }),
         }
     }
 
     /// Returns the caller's identity as seen by the callee, or `None` if it cannot be determined.
-    fn peer(&self, target: &str, data: &NodeData) -> Option<Peer> {
+    fn peer(&self, source: Option<&str>, target: &str, data: &NodeData) -> Option<Peer> {
         match &self.from {
             Caller::Address(_) => Some(Peer::Anonymous),
-            Caller::Workload(name) => workload_identity(workload_id(name, data), target, data).map(Peer::Local),
+            Caller::Workload(_) => {
+                let (tenant, name) = source?.split_once('/')?;
+                SpiffeId::new(format!("spiffe://{}/t/{tenant}/w/{name}", data.trust_domain)).ok().map(Peer::Local)
+            }
             Caller::Identity(id) => Some(match external_ca_for(id.as_str(), target, data) {
                 Some(ca) => Peer::External { ca: ca.into(), id: id.clone() },
                 None => Peer::Local(id.clone()),
@@ -377,19 +389,17 @@ impl Query {
     }
 }
 
-/// Extracts the workload ID from `x` or `x.t.nova`.
-fn workload_id<'n>(name: &'n str, data: &NodeData) -> &'n str {
-    match name.strip_suffix(".nova").and_then(|rest| rest.rsplit_once('.')) {
-        Some((workload, tenant)) if data.workloads.get(workload).is_none_or(|entry| entry.tenant == tenant) => workload,
-        _ => name,
-    }
+/// Converts `x.t.nova` to `t/x`, and returns any other name unchanged.
+fn workload_key(name: &str) -> String {
+    let qualified = name.strip_suffix(".nova").and_then(|rest| rest.split_once('.'));
+    qualified.map_or_else(|| name.to_owned(), |(name, tenant)| format!("{tenant}/{name}"))
 }
 
 /// Returns the names and numbers of a workload's ports that appear in the bundle.
 fn known_ports(to: &str, data: &NodeData) -> Vec<(String, u16)> {
     let mut ports: Vec<(String, u16)> =
-        data.targets.keys().flat_map(|source| granted_ports(source, to, data)).collect();
-    if let Some(entry) = data.workloads.get(workload_id(to, data)) {
+        data.workloads.keys().flat_map(|source| granted_ports(source, to, data)).collect();
+    if let Some((_, entry)) = data.find(to) {
         ports.extend(entry.ports.iter().map(|(name, port)| (name.clone(), port.port)));
     }
     ports.sort();
@@ -400,10 +410,9 @@ fn known_ports(to: &str, data: &NodeData) -> Vec<(String, u16)> {
 /// Returns the ports of `to` that rules of `source` target.
 fn granted_ports(source: &str, to: &str, data: &NodeData) -> Vec<(String, u16)> {
     let mut ports = Vec::new();
-    for target in data.targets.get(source).into_iter().flat_map(|rules| rules.values()).flatten() {
-        if let EgressTarget::Workload { workload, host, aliases, port, port_name, .. } = target
-            && (workload == to || host == to || aliases.iter().any(|alias| alias == to))
-        {
+    let host = to.split_once('/').and_then(|(tenant, name)| Host::parse(&format!("{name}.{tenant}.nova")).ok());
+    for (_, target) in host.iter().flat_map(|host| data.targets_for(source, host)) {
+        if let EgressTarget::Workload { port, port_name, .. } = target {
             ports.push((port_name.clone(), *port));
         }
     }
@@ -412,26 +421,12 @@ fn granted_ports(source: &str, to: &str, data: &NodeData) -> Vec<(String, u16)> 
     ports
 }
 
-/// Returns a workload's SPIFFE ID from the node's workloads or the rules of `target`, or else derives it from the
-/// target's tenant.
-fn workload_identity(workload: &str, target: &str, data: &NodeData) -> Option<SpiffeId> {
-    if let Some(entry) = data.workloads.get(workload) {
-        return Some(entry.spiffe_id.clone());
-    }
-    let peers = data.ingress.get(target)?.values().flat_map(|port| port.peer.keys());
-    let from_rules = peers
-        .filter(|id| id.rsplit_once("/w/").is_some_and(|(_, name)| name == workload))
-        .find_map(|id| SpiffeId::new(id).ok());
-    let tenant = data.workloads.get(target).map(|entry| entry.tenant.as_str()).unwrap_or_default();
-    from_rules.or_else(|| SpiffeId::new(format!("spiffe://{}/t/{tenant}/w/{workload}", data.trust_domain)).ok())
-}
-
 /// Returns the external CA that has a rule for this identity.
 fn external_ca_for(id: &str, target: &str, data: &NodeData) -> Option<String> {
     if id.strip_prefix("spiffe://").is_some_and(|rest| rest.split('/').next() == Some(data.trust_domain.as_str())) {
         return None;
     }
-    let mut peers = data.ingress.get(target)?.values().flat_map(|port| &port.external);
+    let mut peers = data.ingress_tables(target).flat_map(|(_, port)| &port.external);
     let named = peers.find(|(_, peers)| {
         peers.exact.contains_key(id) || peers.prefix.iter().any(|entry| id.starts_with(&entry.prefix))
     });

@@ -6,17 +6,19 @@
 use std::net::IpAddr;
 
 use crate::condition::{self, ConditionScope, RuleEntry, all_hold};
-use crate::data::{Egress, ExternalPeers, NodeData};
+use crate::data::{CalleePort, Egress, ExternalPeers, IngressPort, NodeData};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::{Direction, Input, Phase, is_local_ca};
 
 /// Returns the rules that apply to the input's source and destination pair, in rank order.
 pub fn candidates<'d>(data: &'d NodeData, input: &Input) -> Vec<&'d RuleEntry> {
-    let found = match input.direction() {
-        Direction::Egress => egress_rules(data, input),
-        Direction::Ingress => ingress_rules(data, input),
+    let mut rules: Vec<&RuleEntry> = match input.direction() {
+        Direction::Egress => {
+            let tables = data.egress_tables(input.workload()).filter_map(|table| egress_rules(table, input));
+            tables.flatten().chain(callee_group_rules(data, input)).collect()
+        }
+        Direction::Ingress => port_tables(data, input).flat_map(|port| ingress_rules(data, port, input)).collect(),
     };
-    let mut rules = found.unwrap_or_default();
     rules.retain(|rule| all_hold(ConditionScope::Pair, rule, input));
     rules.sort_by_key(|rule| rule.rank);
     rules.dedup_by_key(|rule| rule.rank);
@@ -51,8 +53,7 @@ fn condition_denial(rules: &[&RuleEntry], input: &Input) -> Option<DecisionReaso
 }
 
 /// Looks up the egress rules for the input's destination.
-fn egress_rules<'d>(data: &'d NodeData, input: &Input) -> Option<Vec<&'d RuleEntry>> {
-    let egress = data.egress.get(input.workload())?;
+fn egress_rules<'d>(egress: &'d Egress, input: &Input) -> Option<Vec<&'d RuleEntry>> {
     let host = input.dest_host()?;
     let address: Option<IpAddr> = host.parse().ok();
     if input.icmp().is_some() {
@@ -75,6 +76,19 @@ fn egress_rules<'d>(data: &'d NodeData, input: &Input) -> Option<Vec<&'d RuleEnt
     Some(rules)
 }
 
+/// Looks up the egress rules for the groups of the input's destination.
+fn callee_group_rules<'d>(data: &'d NodeData, input: &Input) -> impl Iterator<Item = &'d RuleEntry> {
+    callee_ports(data, input).flat_map(|port| data.port_rules(input.workload(), port))
+}
+
+/// Returns the selected ports of the input's destination. A DNS lookup refers to all of them.
+pub(crate) fn callee_ports<'d>(data: &'d NodeData, input: &Input) -> impl Iterator<Item = &'d CalleePort> {
+    let found =
+        input.dest_host().filter(|_| !input.is_udp()).and_then(|host| data.callee_ports(input.workload(), host));
+    let ports = found.into_iter().flat_map(|(_, ports)| ports);
+    ports.filter(|port| input.is_lookup() || Some(port.port) == input.dest_port())
+}
+
 /// Returns the rules in `table` for `host` on any port.
 fn rules_naming<'d>(table: &'d Egress, host: &str) -> impl Iterator<Item = &'d RuleEntry> {
     let prefix = format!("{host}:");
@@ -84,21 +98,29 @@ fn rules_naming<'d>(table: &'d Egress, host: &str) -> impl Iterator<Item = &'d R
 
 /// Returns whether the decision for an ingress input can depend on the caller's address.
 pub(crate) fn depends_on_source_ip(data: &NodeData, input: &Input) -> bool {
-    let port = || data.ingress.get(input.workload())?.get(input.port()?);
-    let has_ranges = port().is_some_and(|port| !port.cidr.is_empty());
-    has_ranges || ingress_rules(data, input).is_some_and(|rules| rules.iter().any(|rule| rule.src.is_some()))
+    let has_condition = |port| ingress_rules(data, port, input).iter().any(|rule| rule.src.is_some());
+    port_tables(data, input).any(|port| !port.cidr.is_empty() || has_condition(port))
 }
 
-fn ingress_rules<'d>(data: &'d NodeData, input: &Input) -> Option<Vec<&'d RuleEntry>> {
-    let port = data.ingress.get(input.workload())?.get(input.port()?)?;
+/// Returns the ingress tables of the input's port.
+pub fn port_tables<'d>(data: &'d NodeData, input: &Input) -> impl Iterator<Item = &'d IngressPort> {
+    data.port_tables(input.workload(), input.port().unwrap_or_default())
+}
+
+fn ingress_rules<'d>(data: &'d NodeData, port: &'d IngressPort, input: &Input) -> Vec<&'d RuleEntry> {
     let mut rules: Vec<&RuleEntry> = Vec::new();
     if let (Some(peer), Some(ca)) = (input.peer(), input.peer_ca())
         && is_local_ca(ca)
     {
         rules.extend(port.peer.get(peer).into_iter().flatten());
+        let groups = data.caller_groups(input.workload(), peer).iter();
+        rules.extend(groups.filter_map(|group| port.groups.get(group)).flatten());
     }
     if let Some(external) = input.peer_ca().and_then(|ca| port.external.get(ca)) {
         add_external_rules(external, input, &mut rules);
+    }
+    if !is_anonymous(input) {
+        return rules;
     }
     if let Some(address) = input.src_ip().and_then(|text| text.parse::<IpAddr>().ok()) {
         let ranges = port.cidr.iter().filter(|entry| entry.cidr.contains(&address));
@@ -109,7 +131,13 @@ fn ingress_rules<'d>(data: &'d NodeData, input: &Input) -> Option<Vec<&'d RuleEn
         (Phase::Request, Some(token)) => rules.extend(port.jwt.get(&*token.issuer).into_iter().flatten()),
         _ => {}
     }
-    Some(rules)
+    rules
+}
+
+/// Returns whether the client has no certificate, which rules for addresses and tokens require. A port can become
+/// `mtls` before the bundle changes, and they would then admit any valid certificate.
+pub(crate) fn is_anonymous(input: &Input) -> bool {
+    input.peer_ca().is_none_or(is_local_ca) && input.peer().is_none_or(str::is_empty)
 }
 
 /// Appends the rules of an external CA that match any of the peer's names.
@@ -136,7 +164,7 @@ fn add_external_rules<'d>(peers: &'d ExternalPeers, input: &Input, rules: &mut V
 pub(crate) fn enforce_condition_denials(decision: Decision, data: &NodeData, input: &Input) -> Decision {
     use DecisionReason as Reason;
     // Rego that predates UDP would apply the TCP rules.
-    if input.is_udp() && data.egress.get(input.workload()).is_none_or(|egress| egress.udp.is_none()) {
+    if input.is_udp() && data.egress_tables(input.workload()).all(|egress| egress.udp.is_none()) {
         return Decision::deny(Reason::NoGrant);
     }
     // If an empty rule set raises no denial, the input needs no opt-in.

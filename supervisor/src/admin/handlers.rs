@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::protocol::{
-    BudgetView, CheckView, ConnectionView, EndpointView, IdentityView, MemoryView, ReadyView, Request,
+    BudgetView, CheckView, ConnectionView, EndpointView, IdentityView, MemoryView, ReadyView, ReplicasView, Request,
 };
 use super::{AdminState, replay, socket};
 use crate::conn::ConnectionInfo;
@@ -20,6 +20,7 @@ pub(super) fn handle(state: &AdminState, request: Request) -> Result<Value, Admi
     match request {
         Request::Instance => to_json(&state.instance),
         Request::Endpoints => to_json(&endpoints(state)),
+        Request::Replicas => to_json(&replicas(state)),
         Request::Connections => to_json(&connections(state)),
         Request::Policy => to_json(&state.feed.status(SystemTime::now())),
         Request::Ready => to_json(&ready(state)),
@@ -43,7 +44,7 @@ fn endpoints(state: &AdminState) -> Vec<EndpointView> {
     let table = state.endpoints.load();
     let rejected = state.endpoints.rejections().list().into_iter().map(rejected_view);
     let mut views: Vec<_> = table.iter().map(|endpoint| endpoint_view(state, endpoint)).chain(rejected).collect();
-    views.sort_by(|a, b| (&a.workload, &a.pod_uid).cmp(&(&b.workload, &b.pod_uid)));
+    views.sort_by(|a, b| (&a.workload, &a.tenant, &a.pod_uid).cmp(&(&b.workload, &b.tenant, &b.pod_uid)));
     views
 }
 
@@ -102,12 +103,18 @@ fn port(port: &Port) -> String {
     format!("{}:{}/{}/{}", port.name, port.port, port.mode.as_str(), port.protocol.as_str())
 }
 
+fn replicas(state: &AdminState) -> Vec<ReplicasView> {
+    let listed = state.endpoints.replicas().list().into_iter();
+    listed.map(|(workload, ips)| ReplicasView { workload: workload.to_string(), addresses: ips.to_vec() }).collect()
+}
+
 fn connections(state: &AdminState) -> Vec<ConnectionView> {
     let now = Instant::now();
     let view = |info: ConnectionInfo| ConnectionView {
         decision_id: info.decision_id,
         direction: info.direction.as_str().to_owned(),
-        workload: info.workload,
+        workload: info.workload.name.into(),
+        tenant: info.workload.tenant.into(),
         peer: info.peer,
         target: info.target,
         age_ms: u64::try_from(now.saturating_duration_since(info.opened_at).as_millis()).unwrap_or(u64::MAX),

@@ -11,6 +11,8 @@ pub enum Request {
     Instance,
     /// Lists the endpoints.
     Endpoints,
+    /// Lists the ready addresses that the endpoint source has sent, by workload.
+    Replicas,
     /// Lists open connections.
     Connections,
     /// Reports the active bundle and recent load errors.
@@ -82,6 +84,14 @@ pub struct EndpointView {
     pub lacks: Vec<String>,
 }
 
+/// An entry in the response to [`Request::Replicas`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicasView {
+    /// The workload, as `tenant/name`.
+    pub workload: String,
+    pub addresses: Vec<std::net::IpAddr>,
+}
+
 /// The response to [`Request::ExplainSocket`]. Unknown fields are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SocketView {
@@ -113,6 +123,9 @@ pub struct ConnectionView {
     /// `ingress` or `egress`.
     pub direction: String,
     pub workload: String,
+    /// Empty if the supervisor is of an older release.
+    #[serde(default)]
+    pub tenant: String,
     pub peer: String,
     /// Port name or destination.
     pub target: String,

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use nova_daemon::admin::{AdminError, ErrorCode};
 use nova_daemon::audit;
 use nova_engine::engine::Policy;
+use nova_engine::explain::describe_addresses;
 use nova_engine::input::Input;
 use nova_engine::method_guard;
 use nova_engine::query::{Query, QueryError};
@@ -41,7 +42,7 @@ pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str
     let endpoints = state.endpoints.load();
     let addresses = |workload: &str| {
         let specs =
-            endpoints.iter().map(|endpoint| endpoint.spec()).filter(|spec| spec.workload.id.as_str() == workload);
+            endpoints.iter().map(|endpoint| endpoint.spec()).filter(|spec| spec.workload.key().to_string() == workload);
         specs.flat_map(|spec| spec.ips().collect::<Vec<_>>()).collect()
     };
     let inputs = pair.inputs(&policy, &addresses).map_err(bad_input)?;
@@ -63,7 +64,10 @@ pub(super) fn decide(state: &AdminState, input: Value) -> Result<DecisionView, A
 /// Re-evaluates a recorded input against both its original revision and the active one.
 pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView, AdminError> {
     check_id(decision_id)?;
-    let record = audit::find(&state.audit_file, "decision_id", decision_id)?;
+    // This node's own IDs take precedence, because a peer can claim any call ID.
+    let record = audit::find(&state.audit_file, "decision_id", decision_id)
+        .or_else(|error| audit::find(&state.audit_file, "call_id", decision_id).map_err(|_| error))?;
+    let decision_id = record["decision_id"].as_str().unwrap_or_default();
     let recorded = view::recorded(&record);
     let input = Input::from_audit_record(&record).map_err(|error| {
         let message = format!("failed to replay the audit record of decision {decision_id}: {error}");
@@ -75,9 +79,13 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
         let remedy = "see the record's reason; there is no decision to replay";
         return Err(AdminError::new(ErrorCode::NoDecision, message, remedy));
     };
-    let mut notes = Vec::new();
-    let then = recorded_policy(state, &recorded.revision, &mut notes).map(|policy| view::explanation(&policy, &input));
-    let current_input = attach_features(input.clone(), &state.capabilities);
+    let mut notes = describe_addresses(&record);
+    notes.extend(describe_other_end(state, &record));
+    let original = recorded_policy(state, &recorded.revision, &mut notes);
+    // An old record has no tenant, and another tenant may have taken the name since.
+    let qualified = original.as_ref().map_or_else(|| input.clone(), |policy| policy.qualify(&input));
+    let then = original.map(|policy| view::explanation(&policy, &input));
+    let current_input = attach_features(qualified, &state.capabilities);
     let now = state.policy.load().map(|policy| view::repeated(state, &policy, &current_input, &record));
     if now.is_none() {
         notes.push("no policy is active now, so everything is denied; publish a bundle for this node".to_owned());
@@ -94,6 +102,23 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
         now,
         notes,
     })
+}
+
+/// Points to the other record of a call between workloads: the caller's, or that of a callee that refused the call.
+fn describe_other_end(state: &AdminState, record: &Value) -> Option<String> {
+    let id = record["decision_id"].as_str()?;
+    if let Some(call_id) = record["call_id"].as_str() {
+        return Some(format!("this is the callee's decision {id}; the caller's is {call_id}"));
+    }
+    record["reason"].as_str().filter(|reason| reason.starts_with("callee_"))?;
+    let Ok(callee) = audit::find(&state.audit_file, "call_id", id) else {
+        return Some(format!("the callee refused the call; replay {id} on its node"));
+    };
+    Some(format!(
+        "the callee refused the call with {}; replay {}",
+        callee["reason"].as_str()?,
+        callee["decision_id"].as_str()?
+    ))
 }
 
 /// Parses the operator's input and adds this supervisor's capabilities. Rejects methods that are always denied, since

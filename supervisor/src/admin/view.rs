@@ -34,11 +34,10 @@ pub(super) fn effective_decision(
     verdict: &Decision,
 ) -> (DecisionView, Option<&'static str>) {
     let granted = decision(policy, verdict);
-    let endpoints = state.endpoints.load();
-    let endpoint = endpoints
-        .iter()
-        .map(|endpoint| endpoint.spec())
-        .find(|spec| spec.workload.id.as_str() == input.workload() && spec.credentials.contains(&*verdict.credential));
+    let (endpoints, workload) = (state.endpoints.load(), policy.data().full_name(input.workload()));
+    let endpoint = endpoints.iter().map(|endpoint| endpoint.spec()).find(|spec| {
+        Some(spec.workload.key().to_string()) == workload && spec.credentials.contains(&*verdict.credential)
+    });
     match check_credential(policy, input, verdict, &state.credentials, endpoint.as_deref()) {
         Ok(()) => (granted, None),
         Err(error) => {

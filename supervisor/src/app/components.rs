@@ -1,6 +1,5 @@
 //! Assembles the supervisor's components, which watch files and report readiness, warnings and metrics.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
@@ -66,9 +65,9 @@ impl Component for TrafficMetrics {
 
     fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
         let endpoints = self.endpoints.load();
-        let local_workloads: HashSet<_> =
-            endpoints.iter().map(|endpoint| endpoint.spec().workload.id.to_string()).collect();
-        self.audit.measure(snapshot, |workload| local_workloads.contains(workload));
+        let specs = endpoints.iter().map(|endpoint| endpoint.spec());
+        let workloads = specs.map(|spec| (spec.workload.spiffe_id.to_string(), spec.workload.key())).collect();
+        self.audit.measure(snapshot, &workloads);
     }
 }
 

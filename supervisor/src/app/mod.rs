@@ -160,8 +160,8 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
     tokio::spawn(credentials.run_refresh(Arc::clone(&shared.endpoints), identity));
     let feed = open_feed(config, &shared)?;
     // Acquire this instance's exclusive resources before opening anything that clients or guests could notice.
-    let dedicated = config.node.dedicated.as_ref().map(|workload| workload.as_str());
-    let _slot = SlotLock::acquire(&pair.run_dir, config.guests.host_port, dedicated)?;
+    let dedicated = config.node.dedicated.as_ref().map(ToString::to_string);
+    let _slot = SlotLock::acquire(&pair.run_dir, config.guests.host_port, dedicated.as_deref())?;
     let admin_socket = AdminSocket::bind(&config.admin_socket)?;
     // A second supervisor with the same configuration would have failed by now, without side effects, so the store is
     // ours.
@@ -320,7 +320,7 @@ fn start_control(
                 instance_info: InstanceInfo {
                     instance: config.node.instance.clone(),
                     slot: config.node.slot,
-                    dedicated: config.node.dedicated.clone(),
+                    dedicated: config.node.dedicated.clone().map(Into::into),
                 },
                 control: control.clone(),
                 policy: Arc::clone(&shared.policy) as Arc<dyn PolicyView>,

@@ -25,8 +25,9 @@ pub(super) struct SvidMonitor {
 impl SvidMonitor {
     fn workload_svids(&self) -> Vec<(String, Arc<Svid>)> {
         let endpoints = self.endpoints.load();
-        let svids =
-            endpoints.iter().map(|endpoint| Some((endpoint.spec().workload.id.to_string(), endpoint.svid.current()?)));
+        let svids = endpoints
+            .iter()
+            .map(|endpoint| Some((endpoint.spec().workload.key().to_string(), endpoint.svid.current()?)));
         svids.flatten().collect()
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use nova_daemon::admin::AdminSocket;
 use nova_daemon::audit::check_file_type;
 use nova_daemon::{files, privileges, sandbox};
-use nova_model::{Backend, Endpoint, Placement, PortTarget, Table};
+use nova_model::{Backend, Endpoint, Placement, PortTarget, Table, WorkloadRef};
 
 use super::inputs::Inputs;
 pub use super::inputs::{SectionError, error_chain};
@@ -114,8 +114,8 @@ fn missing_svid<G>(inputs: &Inputs, endpoint: &Endpoint<G>) -> Option<String> {
 
 /// Returns whether the placement would be assigned to this instance.
 fn is_assigned_here(config: &Config, placement: &Placement) -> bool {
-    let dedicated_workload = config.node.dedicated.as_ref();
-    dedicated_workload == placement.dedicated.then_some(&placement.endpoint.workload.id)
+    let is_own = |own: &WorkloadRef| placement.dedicated && own.matches(&placement.endpoint.workload.key());
+    config.node.dedicated.as_ref().map_or(!placement.dedicated, is_own)
         && placement.node.as_ref().is_none_or(|node| *node == config.node.id)
 }
 
@@ -132,7 +132,7 @@ fn uses_node_socket(placement: &Placement) -> bool {
 pub(super) fn endpoints_file(config: &Config, path: &Path) -> FileSource {
     let source =
         FileSource::new(path.to_owned(), config.node.id.clone()).with_trust_domain(config.identity.trust_domain());
-    source.dedicated_to(config.node.dedicated.clone())
+    source.dedicated_to(config.node.dedicated.clone().map(Into::into))
 }
 
 /// Checks that `path` is a writable file of an accepted type, or can be created in its directory.

@@ -43,7 +43,9 @@ fn input_paths(config: &Config) -> Vec<&PathBuf> {
     }
     match &config.policy.source {
         BundleSource::File(path) => paths.push(path),
-        BundleSource::Http(source) => paths.extend(&source.ca),
+        BundleSource::Http(source) => {
+            paths.extend(source.client.iter().flat_map(|(chain, key)| [chain, key]).chain(&source.ca));
+        }
     }
     if let IdentityConfig::Files { dir, .. } = &config.identity {
         paths.push(dir);

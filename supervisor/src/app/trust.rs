@@ -9,7 +9,7 @@ use nova_daemon::component::{Component, ReloadError};
 use nova_daemon::error_chain::{BoxError, MultiError};
 use nova_daemon::file_watch::{FileVersions, versions};
 use nova_engine::data::ExternalPeers;
-use nova_engine::engine::Policy;
+use nova_engine::engine::{CaCertificates, Policy};
 use nova_engine::input::LOCAL_CA;
 use rustls_pki_types::CertificateDer;
 
@@ -170,7 +170,7 @@ fn merge_federated(
 }
 
 fn external_cas(policy: &Policy) -> Result<BTreeMap<String, Arc<RootSet>>, IdentityError> {
-    let roots = |(name, certificates): (&String, &Vec<Vec<u8>>)| {
+    let roots = |(name, certificates): (&String, &CaCertificates)| {
         let certificates = certificates.iter().cloned().map(CertificateDer::from).collect();
         Ok((name.clone(), Arc::new(RootSet::from_policy(name, certificates)?)))
     };

@@ -86,6 +86,7 @@ impl SharedState {
 pub(super) struct WorkerService {
     ingress: Rc<Ingress>,
     egress: Rc<Egress>,
+    decider: Rc<Decider>,
     dialer: Rc<Dialer>,
     audit: Arc<AuditSink>,
 }
@@ -107,13 +108,18 @@ impl WorkerService {
             resolver: Resolver::new(&shared.resolver, inputs.hosts)?,
         };
         let dialer = Rc::new(Dialer::new(endpoints, shared.links, egress_config));
-        let context =
-            WorkerContext { decider, dialer: Rc::clone(&dialer), audit: Arc::clone(&audit), policy, registry };
+        let context = WorkerContext {
+            decider: Rc::clone(&decider),
+            dialer: Rc::clone(&dialer),
+            audit: Arc::clone(&audit),
+            policy,
+            registry,
+        };
         let authn =
             AuthnContext { verifier: shared.verifier, certificates: inputs.certificates, tokens: inputs.tokens };
         let ingress = Rc::new(Ingress::new(context.clone(), authn));
         let egress = Rc::new(Egress::new(context, shared.presence_tx, inputs.pod_cas));
-        Ok(Self { ingress, egress, dialer, audit })
+        Ok(Self { ingress, egress, decider, dialer, audit })
     }
 }
 
@@ -141,6 +147,7 @@ impl Service for WorkerService {
     fn tick(&self) {
         self.audit.tick();
         memory::tick();
+        self.decider.tick();
         self.dialer.tick();
     }
 

@@ -58,7 +58,7 @@ impl AuditBudgets {
         }
         // Evict endpoints that no thread references and whose bucket has refilled.
         by_pod.retain(|_, budget| Arc::strong_count(budget) > 1 || !budget.bytes.time_to_refill().is_zero());
-        let workload = endpoint.workload.id.to_string();
+        let workload = endpoint.workload.key().to_string();
         let shares = std::array::from_fn(|_| TokenBucket::with_window(HOUR));
         let budget = Arc::new(EndpointBudget { workload, bytes: TokenBucket::with_window(HOUR), shares });
         by_pod.insert(endpoint.pod_uid.clone(), Arc::clone(&budget));

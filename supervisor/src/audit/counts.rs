@@ -1,5 +1,6 @@
 //! Traffic metrics, updated when a record completes even if it is not written to the log.
 
+use std::collections::HashMap;
 use std::fmt::Display;
 use std::ops::AddAssign;
 use std::sync::Arc;
@@ -7,6 +8,7 @@ use std::time::Duration;
 
 use nova_daemon::metrics::{Buckets, DecisionLatency, Histogram, MetricsSnapshot, WorkloadCounters};
 use nova_engine::input::Direction;
+use nova_proto::ids::WorkloadKey;
 
 use super::event::{AuditEvent, RecordKind, Verdict};
 use crate::limits::memory;
@@ -18,7 +20,7 @@ const REQUEST_BUCKETS: Buckets = Buckets([
 ]);
 
 /// Counters of decisions and completed records. Their memory is not charged to the connection that happens to update
-/// them first.
+/// them first. Workloads are keyed by SPIFFE ID, which is unique across tenants and needs no allocation.
 #[derive(Default)]
 pub(super) struct TrafficCounters {
     records: WorkloadCounters<CounterKey, Totals>,
@@ -55,7 +57,8 @@ impl AddAssign<&Self> for Totals {
 impl TrafficCounters {
     pub(super) fn count(&self, event: &AuditEvent) {
         let AuditEvent { kind, direction, verdict, reason, .. } = *event;
-        let (workload, key) = (event.endpoint.workload.id.as_str(), CounterKey { kind, direction, verdict, reason });
+        let (workload, key) =
+            (event.endpoint.workload.spiffe_id.as_str(), CounterKey { kind, direction, verdict, reason });
         // Denials are throttled on purpose, and pings have no method.
         let is_timed = kind == RecordKind::Request && verdict != Verdict::Deny && !event.method.is_empty();
         memory::uncharged(|| {
@@ -79,26 +82,38 @@ impl TrafficCounters {
         memory::uncharged(|| self.decisions.observe(duration));
     }
 
-    /// Adds the counters of the workloads for which `is_known` holds to `snapshot`.
-    pub(super) fn measure(&self, snapshot: &mut MetricsSnapshot, is_known: impl Fn(&str) -> bool) {
-        for (workload, counts) in self.records.sum(&is_known) {
+    /// Adds the counters of `workloads`, given by SPIFFE ID, to `snapshot`.
+    pub(super) fn measure(&self, snapshot: &mut MetricsSnapshot, workloads: &HashMap<String, WorkloadKey>) {
+        let is_known = |id: &str| workloads.contains_key(id);
+        for (id, counts) in self.records.sum(is_known) {
+            let WorkloadKey { tenant, name: workload } = &workloads[&*id];
             for (key, totals) in &counts {
                 let Some((name, help)) = metric_family(key.kind) else { continue };
                 let (direction, verdict, reason) = (key.direction.as_str(), key.verdict.as_str(), key.reason.as_str());
-                let labels: [(&str, &dyn Display); 4] =
-                    [("workload", &workload), ("direction", &direction), ("verdict", &verdict), ("reason", &reason)];
+                let labels: [(&str, &dyn Display); 5] = [
+                    ("workload", workload),
+                    ("tenant", tenant),
+                    ("direction", &direction),
+                    ("verdict", &verdict),
+                    ("reason", &reason),
+                ];
                 snapshot.counter(name, help, &labels, totals.records);
             }
             for direction in [Direction::Ingress, Direction::Egress] {
                 let mut combined = Totals::default();
                 counts.iter().filter(|(key, _)| key.direction == direction).for_each(|(_, totals)| combined += totals);
-                combined.measure(snapshot, &[("workload", &workload), ("direction", &direction.as_str())]);
+                combined.measure(
+                    snapshot,
+                    &[("workload", workload), ("tenant", tenant), ("direction", &direction.as_str())],
+                );
             }
         }
-        for (workload, counts) in self.denials.sum(&is_known) {
+        for (id, counts) in self.denials.sum(is_known) {
+            let WorkloadKey { tenant, name: workload } = &workloads[&*id];
             for ((key, rule), count) in counts {
-                let labels: [(&str, &dyn Display); 5] = [
-                    ("workload", &workload),
+                let labels: [(&str, &dyn Display); 6] = [
+                    ("workload", workload),
+                    ("tenant", tenant),
                     ("direction", &key.direction.as_str()),
                     ("verdict", &key.verdict.as_str()),
                     ("reason", &key.reason.as_str()),

@@ -10,17 +10,22 @@ use nova_proto::ids::PodUid;
 use tracing::Span;
 use tracing::field::display;
 
-use super::event::{AuditEvent, RecordKind, Verdict};
+use super::event::{AuditEvent, RecordKind, SkipAction, SkippedAddr, Verdict};
 use super::sink::{AuditSink, next_decision_id};
 use super::span::RecordSpan;
 use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
+
+/// Maximum addresses in a record besides the chosen one.
+const MAX_SKIPPED: usize = 8;
 
 /// The state and setters that all stages of a record share.
 pub struct Entry {
     pub(super) sink: Arc<AuditSink>,
     started: Instant,
     served: Cell<bool>,
+    /// Whether the client is a supervisor, and no part of its request has reached the app.
+    pub(super) may_report_refusal: bool,
     span: RecordSpan,
     pub(super) event: Box<AuditEvent>,
 }
@@ -37,14 +42,35 @@ impl Entry {
             sink: Arc::clone(sink),
             started: Instant::now(),
             served: Cell::new(false),
+            may_report_refusal: false,
             span: RecordSpan::open(&event),
             event: Box::new(event),
         }
     }
 
-    /// Returns the decision ID that is reported to the client.
+    /// Returns the ID of this record.
     pub fn decision_id(&self) -> &str {
         &self.event.decision_id
+    }
+
+    /// Returns the ID for error responses. A call ID is preferred, because it finds the records on both nodes.
+    pub(crate) fn reported_id(&self) -> &str {
+        if self.event.call_id.is_empty() { &self.event.decision_id } else { &self.event.call_id }
+    }
+
+    /// Sets the ID that the caller's supervisor has for this call.
+    pub(crate) fn set_call_id(&mut self, id: &str) {
+        id.clone_into(&mut self.event.call_id);
+    }
+
+    /// Records that the client is a supervisor, which is told if its request does not reach the app.
+    pub(crate) fn mark_from_supervisor(&mut self) {
+        self.may_report_refusal = true;
+    }
+
+    /// Returns whether an error response may state that the request did not reach the app.
+    pub(crate) fn may_report_refusal(&self) -> bool {
+        self.may_report_refusal
     }
 
     /// Returns the debug span in which to do the work that this record describes.
@@ -85,6 +111,23 @@ impl Entry {
 
     pub(crate) fn set_dialed_addr(&mut self, addr: SocketAddr) {
         self.event.dest.addr = Some(addr);
+    }
+
+    /// Lists an address that did not serve the call. Each is listed once, with the last thing that this call did to it.
+    pub(crate) fn add_skipped(
+        &mut self,
+        addr: Option<SocketAddr>,
+        action: SkipAction,
+        reason: Reason,
+        detail: &'static str,
+    ) {
+        let Some(addr) = addr else { return };
+        let (list, new) = (&mut self.event.dest.skipped, SkippedAddr { addr, action, reason: reason.as_str(), detail });
+        match list.iter().position(|listed| listed.addr == addr) {
+            Some(index) if action != SkipAction::Skipped => list[index] = new,
+            None if list.len() < MAX_SKIPPED => list.push(new),
+            _ => {}
+        }
     }
 
     /// Sets the name at the end of the destination's CNAME chain.

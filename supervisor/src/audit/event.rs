@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use nova_engine::decision::Decision;
-use nova_engine::engine::Policy;
 use nova_engine::input::{AuditFields, Direction, Input, Phase};
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
@@ -60,6 +59,30 @@ pub struct Dest {
     pub addr: Option<SocketAddr>,
     /// The name at the end of the CNAME chain.
     pub canonical: String,
+    /// Addresses that did not serve the call.
+    pub skipped: Vec<SkippedAddr>,
+}
+
+/// An address of the destination that did not serve a call, and the reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct SkippedAddr {
+    pub addr: SocketAddr,
+    pub action: SkipAction,
+    pub reason: &'static str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub detail: &'static str,
+}
+
+/// How far a call got with an address that did not serve it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SkipAction {
+    /// The address is forbidden, or was ejected earlier.
+    Skipped,
+    /// The address failed during this call.
+    Ejected,
+    /// The request was sent again, because this address did not process it.
+    Retried,
 }
 
 /// Logged in place of a path that could not be parsed. Unambiguous, because a real path starts with `/` or is `*`.
@@ -72,7 +95,10 @@ pub struct AuditEvent {
     pub kind: RecordKind,
     /// The ID of the decision, which is also reported to the client. Empty in a summary.
     pub decision_id: String,
-    pub policy: Option<Arc<Policy>>,
+    /// The ID of the caller's decision, as claimed by its supervisor. Only in ingress records.
+    pub call_id: String,
+    /// Revision of the deciding bundle. A record can stay open for days, so it must not hold the bundle itself.
+    pub revision: String,
     pub engine: &'static str,
     /// Direction relative to the workload.
     pub direction: Direction,
@@ -124,6 +150,8 @@ pub struct AuditEvent {
     pub served: bool,
     /// The time and result of the policy evaluation, before any other check. Written only to the OPA decision log.
     pub decision: Option<(SystemTime, Decision)>,
+    /// For the OPA decision log, an input with a token as it may be logged, and pointers to the removed values.
+    pub masked_input: Option<Box<(serde_json::Value, Vec<String>)>>,
 }
 
 impl AuditEvent {
@@ -133,7 +161,8 @@ impl AuditEvent {
             time: SystemTime::UNIX_EPOCH,
             kind,
             decision_id: String::new(),
-            policy: None,
+            call_id: String::new(),
+            revision: String::new(),
             engine: "",
             direction,
             phase: None,
@@ -164,6 +193,7 @@ impl AuditEvent {
             input: None,
             served: false,
             decision: None,
+            masked_input: None,
         }
     }
 
@@ -171,6 +201,7 @@ impl AuditEvent {
     fn input_fields(&self) -> AuditFields<'_> {
         AuditFields {
             workload: self.endpoint.workload.id.as_str(),
+            tenant: self.endpoint.workload.tenant.as_str(),
             peer: &self.peer,
             peer_ca: &self.peer_ca,
             src: self.src.map(|src| src.ip().to_canonical()),
@@ -196,11 +227,13 @@ impl Serialize for AuditEvent {
         map.serialize_entry("time", &format_args!("{}", humantime::format_rfc3339_micros(self.time)))?;
         map.serialize_entry("kind", &self.kind)?;
         serialize_non_empty(&mut map, "decision_id", &self.decision_id)?;
-        serialize_non_empty(&mut map, "revision", self.policy.as_ref().map_or("", |policy| policy.revision()))?;
+        serialize_non_empty(&mut map, "call_id", &self.call_id)?;
+        serialize_non_empty(&mut map, "revision", &self.revision)?;
         serialize_non_empty(&mut map, "engine", self.engine)?;
         map.serialize_entry("direction", &self.direction)?;
         serialize_optional(&mut map, "phase", self.phase)?;
         map.serialize_entry("workload", self.endpoint.workload.id.as_str())?;
+        map.serialize_entry("tenant", self.endpoint.workload.tenant.as_str())?;
         map.serialize_entry("pod_uid", self.endpoint.pod_uid.as_str())?;
         map.serialize_entry("generation", &self.endpoint.generation)?;
         if let Some(delivery) = &self.endpoint.delivery {
@@ -213,6 +246,11 @@ impl Serialize for AuditEvent {
         serialize_optional(&mut map, "dest_port", Some(self.dest.port).filter(|port| *port > 0))?;
         serialize_optional(&mut map, "dest_addr", self.dest.addr)?;
         serialize_non_empty(&mut map, "dest_canonical", &self.dest.canonical)?;
+        // The record's own reason describes the final address.
+        let is_other =
+            |skipped: &&SkippedAddr| Some(skipped.addr) != self.dest.addr || skipped.action == SkipAction::Retried;
+        let skipped: Vec<_> = self.dest.skipped.iter().filter(is_other).collect();
+        serialize_optional(&mut map, "dest_skipped", Some(skipped).filter(|skipped| !skipped.is_empty()))?;
         serialize_non_empty(&mut map, "query", &self.query)?;
         serialize_non_empty(&mut map, "method", &self.method)?;
         serialize_non_empty(&mut map, "path", self.path_or_unparsed())?;

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
 use nova_engine::input::Input;
+use nova_engine::reference;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -54,7 +55,7 @@ struct Event<'a> {
 #[serde(untagged)]
 enum MaskedInput<'a> {
     Whole(&'a Input),
-    Masked(Value),
+    Masked(&'a Value),
 }
 
 #[derive(Serialize)]
@@ -77,19 +78,19 @@ impl DecisionLogEncoder {
 
     /// Appends the event for `record` to `out`, if the policy was evaluated.
     pub(super) fn write(&self, record: &AuditEvent, out: &mut Vec<u8>) -> serde_json::Result<()> {
-        let (Some((time, decision)), Some(policy), Some(input)) = (&record.decision, &record.policy, &record.input)
-        else {
-            return Ok(());
-        };
+        let (Some((time, decision)), Some(input)) = (&record.decision, &record.input) else { return Ok(()) };
         // The event was already written with the `open` record.
         if record.kind == RecordKind::Close {
             return Ok(());
         }
-        let (input, erased) = mask(policy, input)?;
+        let (input, erased) = match record.masked_input.as_deref() {
+            Some((masked, erased)) => (MaskedInput::Masked(masked), erased.clone()),
+            None => (MaskedInput::Whole(input), Vec::new()),
+        };
         let event = Event {
             labels: &self.labels,
             decision_id: &record.decision_id,
-            bundles: Bundles { nova: Revision { revision: policy.revision() } },
+            bundles: Bundles { nova: Revision { revision: &record.revision } },
             path: DECISION_PATH,
             input,
             result: decision,
@@ -103,17 +104,17 @@ impl DecisionLogEncoder {
 }
 
 /// Removes the token's subject and claims unless a rule for its issuer reads them, and returns JSON pointers (RFC 6901)
-/// to the removed values.
+/// to the removed values. Returns `None` if there is no token.
 ///
 /// An input holds no other secrets, since it has no query, headers or body.
-fn mask<'a>(policy: &Policy, input: &'a Input) -> serde_json::Result<(MaskedInput<'a>, Vec<String>)> {
-    let Some(token) = input.token() else { return Ok((MaskedInput::Whole(input), Vec::new())) };
-    let rules = policy.data().ingress.get(input.workload()).and_then(|ports| ports.get(input.port()?));
-    let rules = rules.and_then(|port| port.jwt.get(&*token.issuer)).into_iter().flatten();
+pub(super) fn mask(policy: &Policy, input: &Input) -> Option<(Value, Vec<String>)> {
+    let token = input.token()?;
+    let tables = reference::port_tables(policy.data(), input);
+    let rules = tables.filter_map(|port| port.jwt.get(&*token.issuer)).flatten();
     let conditions: Vec<_> = rules.filter_map(|rule| rule.jwt.as_ref()).collect();
     let used_claims: BTreeSet<&str> =
         conditions.iter().flat_map(|condition| condition.claims.keys()).map(String::as_str).collect();
-    let mut value = serde_json::to_value(input)?;
+    let mut value = serde_json::to_value(input).unwrap_or_default();
     let mut erased = Vec::new();
     if conditions.iter().all(|condition| condition.subject.is_empty()) {
         erase(&mut value["jwt"], "subject", "/input/jwt", &mut erased);
@@ -121,7 +122,7 @@ fn mask<'a>(policy: &Policy, input: &'a Input) -> serde_json::Result<(MaskedInpu
     for claim in token.claims.keys().filter(|claim| !used_claims.contains(&***claim)) {
         erase(&mut value["jwt"]["claims"], claim, "/input/jwt/claims", &mut erased);
     }
-    Ok((MaskedInput::Masked(value), erased))
+    Some((value, erased))
 }
 
 fn erase(object: &mut Value, name: &str, pointer: &str, erased: &mut Vec<String>) {
@@ -151,7 +152,7 @@ mod tests {
         let token = Token { issuer: issuer.into(), subject: Some("secret of sub".into()), claims };
         let path = CanonicalPath::parse(b"/v1").unwrap();
         let from = std::net::IpAddr::from([10, 0, 0, 1]);
-        Input::ingress_request("a", "web", &Peer::Anonymous, from, "GET", &path).with_token(Arc::new(token))
+        Input::ingress_request("t/a", "web", &Peer::Anonymous, from, "GET", &path).with_token(Arc::new(token))
     }
 
     fn rules(subject: &str) -> NodeData {
@@ -159,14 +160,13 @@ mod tests {
         let condition = TokenEntry { issuer: ISSUER.to_owned(), subject: subject.to_owned(), claims };
         let rule = RuleEntry { id: "r".to_owned(), rank: 1, l4: true, jwt: Some(condition), ..RuleEntry::default() };
         let port = IngressPort { jwt: BTreeMap::from([(ISSUER.to_owned(), vec![rule])]), ..IngressPort::default() };
-        let ingress = BTreeMap::from([("a".to_owned(), BTreeMap::from([("web".to_owned(), port)]))]);
-        NodeData { ingress, ..NodeData::default() }
+        let ingress = BTreeMap::from([("t/a".to_owned(), BTreeMap::from([("web".to_owned(), port)]))]);
+        let workloads = json!({"t/a": {"tenant": "t", "spiffe_id": "spiffe://t/t/t/w/a"}});
+        NodeData { ingress, workloads: serde_json::from_value(workloads).unwrap(), ..NodeData::default() }
     }
 
     fn masked(policy: &Policy, issuer: &str) -> (Value, Vec<String>) {
-        let input = input_with_token(issuer);
-        let (masked_input, erased) = mask(policy, &input).unwrap();
-        (serde_json::to_value(&masked_input).unwrap(), erased)
+        mask(policy, &input_with_token(issuer)).unwrap()
     }
 
     #[test]

@@ -16,6 +16,7 @@ use nova_engine::input::{Direction, Input};
 
 use super::entry::Entry;
 use super::event::{RecordKind, Verdict};
+use super::opa::mask;
 use super::sink::AuditSink;
 use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
@@ -46,22 +47,23 @@ impl Record {
     }
 
     /// Records an engine decision, along with its input and policy.
-    pub(crate) fn set_decision(&mut self, policy: &Arc<Policy>, input: &Arc<Input>, decision: &Decision) {
+    pub(crate) fn set_decision(&mut self, policy: &Policy, input: &Arc<Input>, decision: &Decision) {
         let has_decision_log = self.sink.has_decision_log();
         let event = &mut *self.entry.event;
-        event.policy = Some(Arc::clone(policy));
+        policy.revision().clone_into(&mut event.revision);
         event.engine = policy.engine_name();
         event.phase = Some(input.phase());
         event.input = Some(Arc::clone(input));
         if has_decision_log {
             event.decision = Some((SystemTime::now(), decision.clone()));
+            event.masked_input = mask(policy, input).map(Box::new);
         }
     }
 
     /// Denies the call without a policy decision, and clears any earlier decision from this record.
     pub(crate) fn deny_without_decision(&mut self, reason: Reason) {
         let event = &mut *self.entry.event;
-        (event.policy, event.input, event.decision) = (None, None, None);
+        (event.revision, event.input, event.decision, event.masked_input) = Default::default();
         (event.engine, event.phase) = ("", None);
         (event.rule, event.credential) = Default::default();
         self.deny(reason);
@@ -97,6 +99,7 @@ impl Record {
     /// Marks the call as having reached the upstream.
     pub(crate) fn into_sent(mut self) -> SentRecord {
         self.allow();
+        self.entry.may_report_refusal = false;
         SentRecord(self.entry)
     }
 

@@ -1,6 +1,7 @@
 //! Per-thread buffering of audit records, and periodic summaries of suppressed ones.
 
 use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
 use std::fmt::Write;
 use std::io;
 use std::net::SocketAddr;
@@ -11,6 +12,7 @@ use nova_daemon::audit::{AuditLog, LogDescription, RecordBuffer};
 use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_proto::ids::PodUid;
+use nova_proto::ids::WorkloadKey;
 use serde::Serialize;
 
 use super::budget::AuditBudgets;
@@ -147,9 +149,9 @@ impl AuditSink {
         self.counters.observe_decision(duration);
     }
 
-    /// Adds the metrics of the workloads for which `is_known` holds to `snapshot`.
-    pub(crate) fn measure(&self, snapshot: &mut MetricsSnapshot, is_known: impl Fn(&str) -> bool) {
-        self.counters.measure(snapshot, is_known);
+    /// Adds the metrics of `workloads`, given by SPIFFE ID, to `snapshot`.
+    pub(crate) fn measure(&self, snapshot: &mut MetricsSnapshot, workloads: &HashMap<String, WorkloadKey>) {
+        self.counters.measure(snapshot, workloads);
         snapshot.counter("nova_audit_lines_lost_total", "Audit records that could not be written.", &[], self.lost());
     }
 

@@ -23,6 +23,7 @@ impl RecordSpan {
                 connection_id = event.decision_id,
                 direction = event.direction.as_str(),
                 workload = event.endpoint.workload.id.as_str(),
+                tenant = event.endpoint.workload.tenant.as_str(),
                 pod_uid = event.endpoint.pod_uid.as_str(),
                 src = Empty,
                 peer = Empty,

@@ -96,11 +96,13 @@ pub(super) fn may_send(policy: &Policy, input: &Input, decision: &Decision) -> b
         || (find_declaration(policy, input, decision).is_some() && is_sent_over_tls(policy, input, decision))
 }
 
-/// Returns the credential's declaration if it lists the destination host.
+/// Returns the credential's declaration if it belongs to the caller's tenant and lists the destination host.
 fn find_declaration<'p>(policy: &'p Policy, input: &Input, decision: &Decision) -> Option<&'p CredentialEntry> {
     let declaration = policy.data().credentials.get(&*decision.credential)?;
-    let host = input.dest_host()?;
-    declaration.hosts.iter().any(|listed| listed == host).then_some(declaration)
+    let (host, (_, workload)) = (input.dest_host()?, policy.data().find(input.workload())?);
+    // Declarations in schema 1 have no tenant.
+    let is_own = declaration.tenant.is_empty() || declaration.tenant == workload.tenant;
+    (is_own && declaration.hosts.iter().any(|listed| listed == host)).then_some(declaration)
 }
 
 /// Returns whether the call is an egress request sent over TLS that the supervisor originates and verifies against the

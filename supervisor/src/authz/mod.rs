@@ -6,12 +6,12 @@ mod credential;
 
 use std::cell::RefCell;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use nova_engine::data::{CredentialForm, EgressTarget, UpstreamTls};
 use nova_engine::decision::{Decision, DecisionReason};
-use nova_engine::engine::{Evaluator, Policy};
+use nova_engine::engine::{CaCertificates, Evaluator, Policy};
 use nova_engine::input::{Direction, Input, Phase};
 
 use self::cache::DecisionCache;
@@ -28,14 +28,19 @@ use crate::reason::Reason;
 /// Audit detail for an IP target that no `cidr` rule covers. Usually the app resolved an allowed name itself.
 const ADDRESS_WITHOUT_RULE: &str = "ip_target_no_cidr_rule";
 
-/// Authorization for exactly the call described by `input`, granted by the bundle `policy`.
+/// Authorization for exactly the call described by `input`.
+///
+/// A permit can live as long as its connection, so it copies the parts of the bundle that it needs and does not keep
+/// the bundle in memory.
 #[must_use = "a permit has no effect unless it is used to dial"]
 #[derive(Clone)]
 pub struct Permit {
     input: Arc<Input>,
     decision: Decision,
-    policy: Arc<Policy>,
-    credential: Option<Arc<Credential>>,
+    policy: Weak<Policy>,
+    target: Option<Arc<EgressTarget>>,
+    external_ca: Option<CaCertificates>,
+    credential: Option<Arc<(Arc<Credential>, CredentialForm)>>,
     /// The request's target can be sent only over HTTP/1.1.
     only_http1: bool,
     /// The client asked the proxy for an `https://` URL.
@@ -43,6 +48,22 @@ pub struct Permit {
 }
 
 impl Permit {
+    fn new(policy: &Arc<Policy>, input: Arc<Input>, decision: Decision, credential: Option<Arc<Credential>>) -> Self {
+        let destination = input.host().zip(input.dest_port());
+        let target =
+            destination.and_then(|(host, port)| policy.egress_target(input.workload(), &decision.rule_id, host, port));
+        let external_ca = match target {
+            Some(EgressTarget::External { ca: Some(name), .. }) => policy.external_cas().get(name).cloned(),
+            _ => None,
+        };
+        let credential = credential.and_then(|credential| {
+            let form = policy.data().credentials.get(credential.name())?.form.clone();
+            Some(Arc::new((credential, form)))
+        });
+        let (target, policy) = (target.cloned().map(Arc::new), Arc::downgrade(policy));
+        Self { input, decision, policy, target, external_ca, credential, only_http1: false, is_https: false }
+    }
+
     /// Restricts the request to HTTP/1.1, because its target has characters that only the HTTP/1.1 gate can write.
     pub(crate) fn require_http1(self) -> Self {
         Self { only_http1: true, ..self }
@@ -57,9 +78,9 @@ impl Permit {
         &self.input
     }
 
-    /// Returns the bundle that made the decision.
-    pub fn policy(&self) -> &Arc<Policy> {
-        &self.policy
+    /// Returns the bundle that made the decision. It is available at least until the deciding task first yields.
+    pub fn policy(&self) -> Option<Arc<Policy>> {
+        self.policy.upgrade()
     }
 
     /// Returns the ID of the granting rule, which is empty in the connect phase.
@@ -69,14 +90,12 @@ impl Permit {
 
     /// Returns the credential to inject, and its form.
     pub fn credential(&self) -> Option<(&Arc<Credential>, &CredentialForm)> {
-        let credential = self.credential.as_ref()?;
-        Some((credential, &self.policy.data().credentials.get(credential.name())?.form))
+        self.credential.as_deref().map(|(credential, form)| (credential, form))
     }
 
     /// Returns the target of the granting egress rule, or `None` for ingress and the connect phase.
     pub fn target(&self) -> Option<&EgressTarget> {
-        let (host, port) = self.input.host().zip(self.input.dest_port())?;
-        self.policy.egress_target(self.input.workload(), &self.decision.rule_id, host, port)
+        self.target.as_deref()
     }
 
     /// Returns whether `new` reaches the same destination by the same route and still trusts every CA that `self`
@@ -87,14 +106,13 @@ impl Permit {
             (before, after) => return before.is_none() && after.is_none(),
         };
         let new_cas = new.external_ca();
-        let mut old_cas = self.external_ca().into_iter().flatten();
+        let mut old_cas = self.external_ca().into_iter().flat_map(|cas| cas.iter());
         before.is_preserved_by(after) && old_cas.all(|ca| new_cas.is_some_and(|cas| cas.contains(ca)))
     }
 
     /// Returns the CA certificates that the granting rule specifies for its destination.
-    fn external_ca(&self) -> Option<&Vec<Vec<u8>>> {
-        let Some(EgressTarget::External { ca: Some(name), .. }) = self.target() else { return None };
-        self.policy.external_cas().get(name)
+    pub(crate) fn external_ca(&self) -> Option<&CaCertificates> {
+        self.external_ca.as_ref()
     }
 
     /// Returns whether the supervisor starts TLS to the destination. Besides where the rule says so, it does for an
@@ -117,7 +135,7 @@ impl Permit {
     /// Returns the ping grant, if an ICMP rule granted this permit.
     pub(crate) fn ping(&self) -> Option<PingGrant> {
         let kind = self.input.icmp()?;
-        let rate_per_s = self.policy.icmp_rate(self.input.workload(), &self.decision.rule_id, kind)?;
+        let rate_per_s = self.policy()?.icmp_rate(self.input.workload(), &self.decision.rule_id, kind)?;
         Some(PingGrant { address: self.input.dest_host()?.parse().ok()?, rate_per_s })
     }
 }
@@ -219,7 +237,7 @@ impl Decider {
         if !decision.allow {
             return Err(reason);
         }
-        let permit = Permit { input, decision, policy, credential, only_http1: false, is_https };
+        let permit = Permit { is_https, ..Permit::new(&policy, input, decision, credential) };
         if plaintext.is_none() && permit.strips_tls() {
             record.deny(Reason::TlsDowngrade);
             return Err(Reason::TlsDowngrade);
@@ -238,19 +256,24 @@ impl Decider {
     pub fn still_allows(&self, permit: &Permit) -> bool {
         let Some(policy) = self.current_policy() else { return true };
         // A decision depends only on the bundle and the input.
-        if Arc::ptr_eq(&policy, &permit.policy) {
+        if Arc::as_ptr(&policy) == permit.policy.as_ptr() {
             return true;
         }
         let decision = self.reevaluate(&policy, &permit.input);
         // The request was sent with a specific credential. A rule that names a different one authorizes a different
         // call.
         let same_credential =
-            permit.credential.as_ref().is_none_or(|credential| credential.name() == &*decision.credential);
-        let new_permit = Permit { decision, policy, credential: None, ..permit.clone() };
+            permit.credential().is_none_or(|(credential, _)| credential.name() == &*decision.credential);
+        let new_permit = Permit::new(&policy, Arc::clone(&permit.input), decision, None);
         new_permit.decision.allow
             && same_credential
             && permit.is_target_preserved_by(&new_permit)
-            && credential::may_send(&new_permit.policy, &new_permit.input, &new_permit.decision)
+            && credential::may_send(&policy, &new_permit.input, &new_permit.decision)
+    }
+
+    /// Releases this thread's cache and engine for a replaced bundle, even if no traffic arrives.
+    pub(crate) fn tick(&self) {
+        drop(self.current_policy());
     }
 
     /// Evaluates `input` through the decision cache. Evaluation costs more than all other processing of a request
@@ -280,7 +303,11 @@ impl Decider {
 
     /// Returns this thread's handle to the active bundle.
     fn current_policy(&self) -> Option<Arc<Policy>> {
-        self.cache.borrow_mut().sync_policy(self.policy.peek().as_ref())
+        let (active, mut cache) = (self.policy.peek(), self.cache.borrow_mut());
+        if cache.is_outdated(active.as_ref()) {
+            drop(self.engine.take());
+        }
+        cache.sync_policy(active.as_ref())
     }
 
     fn evaluate(&self, policy: &Policy, input: &Input) -> Decision {

@@ -46,6 +46,8 @@ pub(crate) enum Command {
     },
     /// Show the endpoints and their state
     Endpoints(AdminClient),
+    /// Show the ready addresses of workloads on all nodes
+    Replicas(AdminClient),
     /// Show the open connections
     Connections(AdminClient),
     /// Show the active policy and the last bundle error
@@ -84,6 +86,7 @@ impl Command {
             Self::Run { .. } => Err(CliError::Failure("run is not an admin command".into())),
             Self::Check { config, placements } => check::check(&config, placements.as_deref()),
             Self::Endpoints(client) => client.show(&Request::Endpoints, tables::endpoints),
+            Self::Replicas(client) => client.show(&Request::Replicas, tables::replicas),
             Self::Connections(client) => client.show(&Request::Connections, tables::connections),
             Self::Policy(client) => client.show(&Request::Policy, tables::policy),
             Self::Ready(client) => client.check(&Request::Ready, tables::ready, |response| response["ready"] == true),

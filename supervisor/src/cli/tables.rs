@@ -5,7 +5,7 @@ use std::fmt::Write;
 use nova_daemon::terminal::{cell, table};
 use nova_supervisor::admin::protocol::{
     BudgetView, CheckView, ConnectionView, DecisionView, EndView, EndpointView, ExplanationView, IdentityView,
-    MemoryView, ReadyView, ReplayView, RuleView, SocketView, TestView,
+    MemoryView, ReadyView, ReplayView, ReplicasView, RuleView, SocketView, TestView,
 };
 use serde::Deserialize;
 use serde_json::{Error, Value};
@@ -34,11 +34,20 @@ pub(super) fn endpoints(response: &Value) -> Rendered {
     Ok(table(header, views.into_iter().map(row).collect(), "no endpoints"))
 }
 
+pub(super) fn replicas(response: &Value) -> Rendered {
+    let mut rows = Vec::new();
+    for ReplicasView { workload, addresses } in Vec::deserialize(response)? {
+        let none = addresses.is_empty().then(|| "none ready".to_owned());
+        rows.extend(addresses.iter().map(ToString::to_string).chain(none).map(|address| [workload.clone(), address]));
+    }
+    Ok(table(["workload", "address"], rows, "no replica addresses; workloads are resolved by DNS"))
+}
+
 pub(super) fn connections(response: &Value) -> Rendered {
     let views = Vec::<ConnectionView>::deserialize(response)?;
     let row = |view: ConnectionView| {
         let age = format!("{}.{:03}s", view.age_ms / 1000, view.age_ms % 1000);
-        [view.decision_id, view.direction, view.workload, view.peer, view.target, age]
+        [view.decision_id, view.direction, format!("{}.{}", view.workload, view.tenant), view.peer, view.target, age]
     };
     let header = ["id", "direction", "workload", "peer", "target", "age"];
     Ok(table(header, views.into_iter().map(row).collect(), "no open connections"))

@@ -17,7 +17,7 @@ use std::time::Duration;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use nova_daemon::config::{self, SandboxConfig};
 use nova_daemon::report::Report;
-use nova_proto::ids::WorkloadId;
+use nova_model::WorkloadRef;
 
 use crate::identity::IdentityConfig;
 
@@ -93,7 +93,7 @@ pub struct NodeConfig {
     /// The instance's slot: 0 (A) or 1 (B).
     pub slot: u8,
     /// The only workload that this instance serves. If `None`, it serves all workloads without a dedicated supervisor.
-    pub dedicated: Option<WorkloadId>,
+    pub dedicated: Option<WorkloadRef>,
     /// Number of data-plane threads. Defaults to one per core.
     pub workers: usize,
     /// The UID and GID to switch to. Requires starting as root.
@@ -144,6 +144,8 @@ pub struct HttpSource {
     pub url: ServiceUrl,
     /// PEM file of the CA that issued the server's certificate. Defaults to the system roots.
     pub ca: Option<PathBuf>,
+    /// Chain and key files of the certificate that the supervisor presents to the server.
+    pub client: Option<(PathBuf, PathBuf)>,
     /// How long the server may hold a long poll.
     pub poll_wait: Duration,
 }

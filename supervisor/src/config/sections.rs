@@ -124,7 +124,7 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
 /// Returns a directory under `[guests] root`, which both instances share. The leading dot avoids collisions with pod
 /// UIDs. A dedicated instance runs as a different user and gets its own.
 fn default_run_dir(node: &NodeConfig, guests: &GuestConfig) -> PathBuf {
-    let suffix = node.dedicated.as_ref().map(|workload| format!("-{workload}")).unwrap_or_default();
+    let suffix = node.dedicated.as_ref().map(|workload| format!("-{workload}").replace('/', ".")).unwrap_or_default();
     guests.root.join(format!(".supervisor{suffix}"))
 }
 
@@ -198,7 +198,7 @@ fn parse_policy(document: &Document<'_>) -> Option<PolicyConfig> {
 
 fn parse_bundle_source(section: &mut Section<'_>) -> Option<BundleSource> {
     if !section.has("url") {
-        section.reject_without(&["ca", "poll_wait"], "url");
+        section.reject_without(&["ca", "client_chain", "client_key", "poll_wait"], "url");
         section.ignore(&["url"]);
         let remedy = "set the path of the signed bundle, such as \"bundle.tar.gz\", or add url";
         return section.file("bundle", remedy).map(BundleSource::File);
@@ -214,10 +214,18 @@ fn parse_bundle_source(section: &mut Section<'_>) -> Option<BundleSource> {
         section.reject("poll_wait", "is longer than 5 minutes", "use \"30s\", or at most \"5m\"");
     }
     let tls = url.as_ref().is_none_or(|url| matches!(url.transport, ServiceTransport::Tls { .. }));
-    if section.has("ca") && !tls {
-        section.reject("ca", "has no effect without https://", "remove it, or set url to an https:// address");
+    for key in ["ca", "client_chain"] {
+        if section.has(key) && !tls {
+            section.reject(key, "has no effect without https://", "remove it, or set url to an https:// address");
+        }
     }
-    url.map(|url| BundleSource::Http(HttpSource { url, ca, poll_wait }))
+    let client = section.optional_file("client_chain").zip(section.optional_file("client_key"));
+    for (key, other) in [("client_chain", "client_key"), ("client_key", "client_chain")] {
+        if section.has(key) && !section.has(other) {
+            section.reject(key, format!("requires {other}"), "set both, or remove it");
+        }
+    }
+    url.map(|url| BundleSource::Http(HttpSource { url, ca, client, poll_wait }))
 }
 
 fn parse_identity(document: &Document<'_>, context: NodeContext) -> (Option<IdentityConfig>, TrustConfig) {

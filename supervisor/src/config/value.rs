@@ -3,7 +3,7 @@
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 pub(super) use nova_daemon::config::value::*;
 
-use nova_proto::ids::WorkloadId;
+use nova_model::WorkloadRef;
 use toml::de::DeValue;
 
 use super::Mode;
@@ -21,9 +21,9 @@ pub(super) fn header_pattern(value: &DeValue<'_>) -> ParseResult<String> {
     Err(InvalidValueError::new(format!("{text:?} is not a valid header name"), remedy))
 }
 
-pub(super) fn workload(value: &DeValue<'_>) -> ParseResult<WorkloadId> {
-    let remedy = "use the workload_id of the endpoints that this instance serves";
-    nova_model::parse_workload_id(text(value)?).map_err(|error| InvalidValueError::new(error.to_string(), remedy))
+pub(super) fn workload(value: &DeValue<'_>) -> ParseResult<WorkloadRef> {
+    let remedy = "use TENANT/NAME of the workload that this instance serves";
+    text(value)?.parse::<WorkloadRef>().map_err(|error| InvalidValueError::new(error.to_string(), remedy))
 }
 
 /// Parses an asymmetric JWT algorithm. HMAC is rejected because any verifier of such tokens could also forge them.

@@ -1,4 +1,5 @@
-//! Watches for events that close a connection early: drain, certificate expiry, eviction and policy changes.
+//! Watches for events that close a connection early: drain, ill health, certificate expiry, eviction and policy
+//! changes.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -6,7 +7,7 @@ use std::time::Duration;
 
 use nova_daemon::clock::Deadline;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use crate::endpoint::port::{OpenPort, PortStage};
 use crate::endpoint::{Endpoint, EndpointStage};
@@ -20,12 +21,17 @@ use crate::tls::PeerVerifier;
 /// Time allowed for a connection to finish after its endpoint is closed or suspended.
 const CLOSE_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
+/// Age below which a connection to an unhealthy endpoint is kept. A client that has no other replica, or uses a port
+/// that still works, then reconnects once a second instead of for every request.
+const MIN_UNHEALTHY_AGE: Duration = Duration::from_secs(1);
+
 /// An external event that affects an open connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnectionEvent {
     /// The policy has changed or the connection has reached its lifetime. Re-authorize it.
     PolicyChanged,
-    /// The endpoint or port is draining. Finish in-flight requests and accept no new ones.
+    /// The endpoint or port is draining, or the endpoint is unhealthy. Finish in-flight requests and accept no new
+    /// ones.
     Draining,
     /// The peer's certificate has expired or the connection is being evicted. Shut down gracefully.
     Shutdown(Reason),
@@ -84,6 +90,14 @@ async fn port_changed(port: &mut Option<watch::Receiver<PortStage>>) {
     }
 }
 
+/// Resolves when a connection to an unhealthy endpoint becomes old enough to close.
+async fn min_age_reached(health: Option<&(Arc<Endpoint>, Instant)>, is_closing: bool) {
+    match health {
+        Some((endpoint, keep_until)) if !is_closing && endpoint.is_unhealthy() => sleep_until(*keep_until).await,
+        _ => std::future::pending().await,
+    }
+}
+
 async fn peer_event(peer: &mut Option<PeerWatcher>) -> ConnectionEvent {
     match peer {
         Some(peer) => peer.next().await,
@@ -110,6 +124,8 @@ pub struct CloseWatcher {
     last_stage_event: Option<ConnectionEvent>,
     peer: Option<PeerWatcher>,
     eviction: Option<EvictionHandle>,
+    /// The endpoint whose health is watched, and the time until which the connection is kept regardless.
+    health: Option<(Arc<Endpoint>, Instant)>,
     lifetime: LifetimeTimer,
 }
 
@@ -130,7 +146,7 @@ impl LifetimeTimer {
 
     async fn expired(&self) {
         match self.lifetime {
-            Some(_) => tokio::time::sleep_until(self.deadline).await,
+            Some(_) => sleep_until(self.deadline).await,
             None => std::future::pending().await,
         }
     }
@@ -160,6 +176,7 @@ impl CloseWatcher {
             last_stage_event: None,
             peer: None,
             eviction: None,
+            health: None,
             lifetime: LifetimeTimer::for_endpoint(endpoint),
         }
     }
@@ -174,6 +191,12 @@ impl CloseWatcher {
     #[must_use]
     pub(crate) fn with_eviction(self, eviction: EvictionHandle) -> Self {
         Self { eviction: Some(eviction), ..self }
+    }
+
+    /// Drains the connection while `endpoint` is unhealthy, so that its client looks for another replica.
+    #[must_use]
+    pub(crate) fn with_health(self, endpoint: &Arc<Endpoint>) -> Self {
+        Self { health: Some((Arc::clone(endpoint), Instant::now() + MIN_UNHEALTHY_AGE)), ..self }
     }
 
     /// Returns a callback that marks the connection busy or idle. A busy connection is not evicted.
@@ -213,7 +236,10 @@ impl CloseWatcher {
             (EndpointStage::Draining, _) | (_, PortStage::HandedOver | PortStage::Draining) => {
                 Some(ConnectionEvent::Draining)
             }
-            (EndpointStage::EgressOnly | EndpointStage::Serving, PortStage::Open) => None,
+            (EndpointStage::EgressOnly | EndpointStage::Serving, PortStage::Open) => {
+                let (endpoint, keep_until) = self.health.as_ref()?;
+                (endpoint.is_unhealthy() && *keep_until <= Instant::now()).then_some(ConnectionEvent::Draining)
+            }
         }
     }
 
@@ -231,6 +257,7 @@ impl CloseWatcher {
                 biased;
                 changed = self.stage.changed() => if changed.is_err() { return ConnectionEvent::Closed },
                 () = port_changed(&mut self.port) => {}
+                () = min_age_reached(self.health.as_ref(), current.is_some()) => {}
                 changed = self.policy.changed(), if !self.reauthorization_pending => match changed {
                     Err(_) => return ConnectionEvent::Closed,
                     Ok(()) if std::mem::take(&mut self.is_first_policy_event) => return ConnectionEvent::PolicyChanged,
@@ -307,6 +334,17 @@ mod tests {
     use crate::endpoint::table::tests::endpoint;
 
     const CONNECTIONS: usize = 2000;
+
+    #[tokio::test(start_paused = true)]
+    async fn drains_unhealthy_endpoint_after_min_age() {
+        let (endpoint, policy) = (endpoint("a", "10.0.0.1", 3), PolicyCell::default());
+        endpoint.advance(EndpointStage::Serving);
+        let (start, mut watcher) = (Instant::now(), CloseWatcher::new(&endpoint, &policy).with_health(&endpoint));
+        assert_eq!(watcher.next().await, ConnectionEvent::PolicyChanged);
+        endpoint.set_unhealthy(true);
+        assert_eq!((watcher.next().await, start.elapsed()), (ConnectionEvent::Draining, MIN_UNHEALTHY_AGE));
+        assert!(tokio::time::timeout(Duration::from_secs(60), watcher.next()).await.is_err());
+    }
 
     #[tokio::test]
     async fn reauthorization_yields_to_other_tasks() {

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use nova_engine::input::Direction;
+use nova_proto::ids::WorkloadKey;
 
 /// Summary of an open connection.
 #[derive(Debug, Clone)]
@@ -14,7 +15,7 @@ pub struct ConnectionInfo {
     pub decision_id: String,
     /// Direction relative to the workload.
     pub direction: Direction,
-    pub workload: String,
+    pub workload: WorkloadKey,
     /// The peer's SPIFFE ID or address, or the destination requested by the guest.
     pub peer: String,
     /// Port name or destination.

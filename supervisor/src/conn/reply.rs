@@ -10,6 +10,7 @@ use serde::Serialize;
 use super::body::ResponseBody;
 use crate::audit::{Entry, next_decision_id};
 use crate::protocol::framing::RejectionDiagnostic;
+use crate::protocol::preamble::{REFUSAL, Refusal};
 use crate::reason::{PublicReason, Reason};
 
 /// Response header that carries the decision ID.
@@ -73,9 +74,17 @@ pub(crate) fn error_response(
         ErrorFormat::GrpcWeb => trailers_only(record, reason.public(), call, "application/grpc-web"),
     };
     let headers = response.headers_mut();
-    headers.insert(DECISION_ID, HeaderValue::from_str(record.decision_id()).unwrap_or(HeaderValue::from_static("-")));
+    headers.insert(DECISION_ID, decision_id_header(record));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    if let Some(refusal) = Refusal::from_reason(reason).filter(|_| record.may_report_refusal()) {
+        headers.insert(REFUSAL, refusal.to_header());
+    }
     response
+}
+
+/// Returns the value of [`DECISION_ID`] for a response to this call.
+pub(crate) fn decision_id_header(record: &Entry) -> HeaderValue {
+    HeaderValue::from_str(record.reported_id()).unwrap_or(HeaderValue::from_static("-"))
 }
 
 /// Serializes a complete HTTP/1.1 error response with `Connection: close`. Used for clients that did not speak HTTP but
@@ -132,7 +141,7 @@ fn detail<'a>(record: &'a Entry, public: PublicReason, call: Option<&str>) -> &'
 
 fn problem_body(record: &mut Entry, public: PublicReason, call: Option<&str>) -> Vec<u8> {
     record.set_status(public.status());
-    let id = record.decision_id();
+    let id = record.reported_id();
     let problem = ProblemDetails {
         r#type: "about:blank",
         title: title(public),
@@ -167,7 +176,7 @@ fn trailers_only(
 ) -> Response<ResponseBody> {
     record.set_status(200);
     // Repeat the ID in the message, since few gRPC libraries display response headers.
-    let id = record.decision_id();
+    let id = record.reported_id();
     let text = match call {
         Some(call) => format!("{} (call: {call}; decision id: {id})", detail(record, public, Some(call))),
         None => format!("{} (decision id: {id})", detail(record, public, None)),
@@ -185,7 +194,7 @@ fn trailers_only(
 fn title(public: PublicReason) -> &'static str {
     match public {
         PublicReason::Ok => "",
-        PublicReason::Denied => "denied by policy",
+        PublicReason::Denied | PublicReason::CalleeDenied => "denied by policy",
         PublicReason::MissingToken => "token required",
         PublicReason::InvalidToken => "invalid token",
         PublicReason::UseHttp => "use http:// for workloads",

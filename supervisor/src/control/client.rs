@@ -9,10 +9,10 @@ use std::time::Duration;
 use nova_daemon::backoff::Backoff;
 use nova_daemon::error_chain;
 use nova_daemon::grpc::UnixConnector;
+use nova_model::DedicatedWorkload;
 use nova_proto::control as proto;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::supervisor_control_client::SupervisorControlClient;
-use nova_proto::ids::WorkloadId;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -43,7 +43,7 @@ pub struct InstanceInfo {
     pub instance: String,
     pub slot: u8,
     /// The workload of a dedicated supervisor, or `None` for a shared one.
-    pub dedicated: Option<WorkloadId>,
+    pub dedicated: Option<DedicatedWorkload>,
 }
 
 /// A client of the node agent's control socket.
@@ -102,9 +102,15 @@ impl AgentClient {
         let hello = proto::Hello {
             instance: self.instance_info.instance.clone(),
             slot: self.instance_info.slot.into(),
-            dedicated_workload: self.instance_info.dedicated.as_ref().map(ToString::to_string).unwrap_or_default(),
+            dedicated_workload: self
+                .instance_info
+                .dedicated
+                .as_ref()
+                .map(|own| own.name.to_string())
+                .unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             bundle_revision: self.policy.revision(),
+            accepts_replicas: true,
         };
         send(&acks, Kind::Hello(hello)).await?;
         let mut client = SupervisorControlClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
@@ -147,7 +153,13 @@ impl AgentClient {
             let is_snapshot = matches!(message.op, Some(proto::endpoint_update::Op::Snapshot(_)));
             validator.check(revision, is_snapshot)?;
             self.control.set_live_slots(message.live_slots);
-            self.control.apply(convert::update(message, self.instance_info.dedicated.as_ref())?).await;
+            // Addresses come first, so that the first call of a new endpoint can resolve its callee.
+            if let Some(op) = &message.op {
+                convert::apply_replicas(op, self.control.replicas());
+            }
+            if let Some(update) = convert::update(message, self.instance_info.dedicated.as_ref())? {
+                self.control.apply(update).await;
+            }
             send(acks, Kind::Applied(proto::Applied { revision })).await?;
         }
     }

@@ -1,6 +1,7 @@
 //! Collects the validation errors of one endpoint.
 
-use nova_proto::ids::WorkloadId;
+use nova_model::DedicatedWorkload;
+use nova_proto::ids::WorkloadKey;
 
 use super::phase::PhaseReason;
 use super::update::{EndpointError, EndpointResult};
@@ -20,15 +21,22 @@ impl Diagnostics {
     }
 
     /// Adds an error if the endpoint belongs to another instance. `own_workload` is set on a dedicated supervisor.
-    /// Nothing is ever requested for a rejected endpoint, in particular no SVID.
-    pub(super) fn check_instance(&mut self, own_workload: Option<&WorkloadId>, workload: &str, is_dedicated: bool) {
+    /// Nothing is ever requested for a rejected endpoint, in particular no SVID. `workload` is `None` if it is
+    /// malformed, which is an error of its own.
+    pub(super) fn check_instance(
+        &mut self,
+        own_workload: Option<&DedicatedWorkload>,
+        workload: Option<WorkloadKey>,
+        is_dedicated: bool,
+    ) {
         match own_workload {
             None if is_dedicated => {
                 let message = "this is the shared supervisor; a dedicated pod needs its own instance";
                 self.add(PhaseReason::DedicatedNotHere, message);
             }
-            Some(own_workload) if !is_dedicated || workload != own_workload.as_str() => {
-                let message = format!("this supervisor serves only the dedicated pods of {own_workload}");
+            Some(own_workload) if !is_dedicated || workload.is_some_and(|workload| !own_workload.admits(&workload)) => {
+                let message =
+                    format!("this supervisor serves only the dedicated pods of {}, in one tenant", own_workload.name);
                 self.add(PhaseReason::OnlyOneWorkload, message);
             }
             None | Some(_) => {}

@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use nova_daemon::file_watch::{self, FileWatcher, ReadError};
 use nova_daemon::report::{self, Report};
-use nova_model::{Backend, DEV_TRUST_DOMAIN, Guest, Placement};
-use nova_proto::ids::{BootToken, WorkloadId};
+use nova_model::{Backend, DEV_TRUST_DOMAIN, DedicatedWorkload, Guest, Placement, Table};
+use nova_proto::ids::BootToken;
 
 use super::diagnostics::Diagnostics;
 use super::phase::PhaseReason;
@@ -29,11 +29,11 @@ pub struct FileSource {
     path: PathBuf,
     node: String,
     trust_domain: String,
-    dedicated: Option<WorkloadId>,
+    dedicated: Option<DedicatedWorkload>,
 }
 
 impl FileSource {
-    /// Creates a source that ignores entries assigned to a node other than `node`.
+    /// Creates a source for `node`. Entries assigned to other nodes only provide replica addresses.
     pub fn new(path: PathBuf, node: String) -> Self {
         Self { path, node, trust_domain: DEV_TRUST_DOMAIN.to_owned(), dedicated: None }
     }
@@ -46,7 +46,7 @@ impl FileSource {
 
     /// Restricts the source to the workload of a dedicated supervisor.
     #[must_use]
-    pub fn dedicated_to(self, dedicated: Option<WorkloadId>) -> Self {
+    pub fn dedicated_to(self, dedicated: Option<DedicatedWorkload>) -> Self {
         Self { dedicated, ..self }
     }
 
@@ -56,10 +56,18 @@ impl FileSource {
     }
 
     fn parse(&self, bytes: &[u8]) -> Result<Update, EndpointsFileError> {
+        self.to_snapshot(self.parse_table(bytes)?)
+    }
+
+    /// Returns the valid rows, and the errors of the others.
+    fn parse_table(&self, bytes: &[u8]) -> Result<(Table, Report), EndpointsFileError> {
         let path = self.path.display().to_string();
         let text = report::decode_utf8(&path, bytes).map_err(EndpointsFileError::Invalid)?;
-        let table = nova_model::parse_with_trust_domain(&path, text, &self.trust_domain)
-            .map_err(EndpointsFileError::Invalid)?;
+        Ok(nova_model::parse_all(&path, text, &self.trust_domain))
+    }
+
+    fn to_snapshot(&self, (table, report): (Table, Report)) -> Result<Update, EndpointsFileError> {
+        report.into_result().map_err(EndpointsFileError::Invalid)?;
         let is_local = |placement: &Placement| placement.node.as_deref().is_none_or(|other| other == self.node);
         let rows =
             table.endpoints.into_iter().filter(is_local).map(|placement| to_row(placement, self.dedicated.as_ref()));
@@ -90,7 +98,13 @@ impl FileSource {
     }
 
     async fn apply(&self, control: &ControlHandle, bytes: &[u8]) {
-        match self.parse(bytes) {
+        let parsed = self.parse_table(bytes).inspect(|(table, report)| {
+            // An invalid row must not freeze the addresses of the others, but an unparsable file changes nothing.
+            if report.is_empty() || !table.endpoints.is_empty() {
+                control.replicas().replace(table.replicas(&self.node));
+            }
+        });
+        match parsed.and_then(|parsed| self.to_snapshot(parsed)) {
             Ok(update) => {
                 control.apply(update).await;
                 control.set_source_error(None);
@@ -108,14 +122,14 @@ impl FileSource {
 }
 
 /// Converts a file entry. `own_workload` is set on a dedicated supervisor.
-fn to_row(placement: Placement, own_workload: Option<&WorkloadId>) -> EndpointResult {
+fn to_row(placement: Placement, own_workload: Option<&DedicatedWorkload>) -> EndpointResult {
     let Placement { mut endpoint, backend, boot_token, dedicated, socket, .. } = placement;
     // The requested socket is irrelevant to apps that are reached through the relay.
     if matches!(backend, Some(Backend::Uds { .. })) {
         endpoint.delivery = socket.requested.and_then(|requested| requested.parse().ok());
     }
     let mut diagnostics = Diagnostics::default();
-    diagnostics.check_instance(own_workload, endpoint.workload.id.as_str(), dedicated);
+    diagnostics.check_instance(own_workload, Some(endpoint.workload.key()), dedicated);
     let backend = diagnostics
         .check(PhaseReason::WaitingForBackend, backend.ok_or("backend is missing: specify the guest's CID or socket"));
     let boot_token = match backend {
@@ -188,10 +202,12 @@ endpoints:
 
     #[test]
     fn dedicated_accepts_only_own_workload() {
-        let own = source().dedicated_to(WorkloadId::new("service-a").ok());
+        let own = source().dedicated_to("service-a".parse().ok());
         let dedicated = GOOD.replace("    state: ready", "    isolation: dedicated\n    state: ready");
         assert!(rows_from(&own, &dedicated)[0].is_ok());
-        for foreign in [GOOD.to_owned(), dedicated.replace("workload_id: service-a", "workload_id: service-b")] {
+        for foreign in
+            [GOOD.to_owned(), dedicated.replace("service-a", "service-b"), dedicated.replace("tenant: t", "tenant: u")]
+        {
             let rejection = rows_from(&own, &foreign).remove(0).expect_err("belongs to another instance");
             assert_eq!(rejection.reason, PhaseReason::OnlyOneWorkload);
         }

@@ -94,8 +94,6 @@ pub enum PhaseReason {
     OlderGeneration,
     IpInUse,
     CidInUse,
-    /// Another tenant has a workload with this ID.
-    WorkloadInUse,
     /// The update changes a field that requires a new generation.
     ImmutableField,
     /// The endpoint is draining and cannot serve again in this generation.

@@ -120,7 +120,7 @@ pub trait PolicyView: Send + Sync + 'static {
 
 impl PolicyView for PolicyCell {
     fn has_workload(&self, spec: &EndpointSpec) -> bool {
-        self.load().is_some_and(|policy| policy.has_workload(spec.workload.id.as_str()))
+        self.load().is_some_and(|policy| policy.has_workload(&spec.workload.key().to_string()))
     }
 
     fn can_authorize(&self) -> bool {

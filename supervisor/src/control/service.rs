@@ -18,6 +18,7 @@ use super::status_queue::{Status, StatusQueue};
 use super::table::{Action, AssignmentTable, pod_uid};
 use super::update::{EndpointKey, Update};
 use crate::endpoint::rejections::EndpointRejection;
+use crate::endpoint::replicas::ReplicaTable;
 use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 
@@ -67,6 +68,10 @@ impl ControlHandle {
     /// Sets or clears the endpoint source error shown on the admin socket.
     pub(crate) fn set_source_error(&self, error: Option<String>) {
         self.endpoints.rejections().set_source_error(error);
+    }
+
+    pub(crate) fn replicas(&self) -> &ReplicaTable {
+        self.endpoints.replicas()
     }
 
     /// Applies an update. Returns once the table has it, without waiting for the endpoints to converge.

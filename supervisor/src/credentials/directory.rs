@@ -1,5 +1,5 @@
-//! Credential source backed by a directory with one file per credential, named after it. All workloads get the same
-//! values.
+//! Credential source backed by a directory with one file per credential: `<tenant>/<name>`, or else `<name>`, which
+//! belongs to the tenant that the policy declares it for.
 //!
 //! Symlinks are followed, so a Kubernetes volume mount works as is. `..data` and other names starting with a dot are
 //! ignored. Each file is opened once and validated through its descriptor.
@@ -14,13 +14,13 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use nova_daemon::component::Component;
 use nova_daemon::error_chain::{BoxError, MultiError};
-use nova_daemon::file_watch::{FileVersions, Fingerprint, fingerprint, versions_in};
+use nova_daemon::file_watch::{FileVersions, Fingerprint, fingerprint};
 use nova_model::{Workload, is_plain_name};
 
 use super::value::{CredentialValue, InvalidCredentialError};
 use super::{Credential, CredentialSource, UnavailableReason};
 use crate::endpoint::table::EndpointTable;
-use crate::identity::{IdentitySource, read_secret};
+use crate::identity::{IdentitySource, read_secret, versions_with_tenants};
 
 const MAX_FILES: usize = 1_000;
 
@@ -64,20 +64,40 @@ impl DirectorySource {
         Ok(this)
     }
 
-    /// Returns the fingerprint of each credential file, by name.
+    /// Returns the fingerprint of each credential file, by relative path.
     fn list(&self) -> Result<BTreeMap<String, Fingerprint>, CredentialDirError> {
-        let read_error = |source| CredentialDirError::Read { path: self.dir.clone(), source };
         let mut files = BTreeMap::new();
-        for entry in std::fs::read_dir(&self.dir).map_err(read_error)? {
+        self.list_into("", &mut files).map(|()| files)
+    }
+
+    /// Lists the top directory if `prefix` is empty, and the directory `<tenant>/` otherwise.
+    fn list_into(&self, prefix: &str, files: &mut BTreeMap<String, Fingerprint>) -> Result<(), CredentialDirError> {
+        let read_error = |source| CredentialDirError::Read { path: self.dir.clone(), source };
+        let entries = match std::fs::read_dir(self.dir.join(prefix)) {
+            Ok(entries) => entries,
+            // Treat it as empty, so that one tenant's directory cannot delay another tenant's rotation.
+            Err(error) if !prefix.is_empty() => {
+                tracing::warn!(%error, "failed to read credentials in {}", self.dir.join(prefix).display());
+                return Ok(());
+            }
+            Err(error) => return Err(read_error(error)),
+        };
+        for entry in entries {
             let name = entry.map_err(read_error)?.file_name();
             // Rules cannot reference such a name, so the file is not a credential.
             let Some(name) = name.to_str().filter(|name| is_plain_name(name)) else { continue };
-            files.extend(fingerprint(&self.dir.join(name)).map(|file_version| (name.to_owned(), file_version)));
+            let name = format!("{prefix}{name}");
+            let path = self.dir.join(&name);
+            if prefix.is_empty() && path.is_dir() {
+                self.list_into(&format!("{name}/"), files)?;
+            } else {
+                files.extend(fingerprint(&path).map(|file_version| (name, file_version)));
+            }
             if files.len() > MAX_FILES {
                 return Err(CredentialDirError::TooManyFiles(self.dir.clone()));
             }
         }
-        Ok(files)
+        Ok(())
     }
 
     /// Reads new and changed files and returns any errors. An invalid file keeps its previous value.
@@ -92,7 +112,7 @@ impl DirectorySource {
             match (self.read(name), cached) {
                 // Swapping the whole directory changes the fingerprint even if the value is the same.
                 (Ok(value), cached) => {
-                    let credential = Arc::new(Credential::new(name, value, cached.map(|cached| &*cached.credential)));
+                    let credential = from_file(name, value, cached.map(|cached| &*cached.credential));
                     next.insert(name.clone(), CachedFile { file_version: *file_version, credential });
                 }
                 (Err(error), Some(cached)) => {
@@ -107,13 +127,13 @@ impl DirectorySource {
     }
 
     /// Reads those of `names` whose files the watcher has not reported yet.
-    fn read_missing(&self, names: &BTreeSet<String>) {
+    fn read_missing(&self, names: &[String]) {
         for name in names.iter().filter(|name| !self.entries.load().contains_key(*name)) {
             // Invalid files are reported later, by the file watcher's reload.
             let (Some(file_version), Ok(value)) = (fingerprint(&self.dir.join(name)), self.read(name)) else {
                 continue;
             };
-            let file = CachedFile { file_version, credential: Arc::new(Credential::new(name, value, None)) };
+            let file = CachedFile { file_version, credential: from_file(name, value, None) };
             self.entries.rcu(|entries| {
                 let mut entries = BTreeMap::clone(entries);
                 entries.entry(name.clone()).or_insert_with(|| file.clone());
@@ -128,13 +148,24 @@ impl DirectorySource {
     }
 }
 
+fn from_file(path: &str, value: CredentialValue, previous: Option<&Credential>) -> Arc<Credential> {
+    Arc::new(Credential::new(path.split_once('/').map_or(path, |(_, name)| name), value, previous))
+}
+
+/// Returns the relative paths at which a workload's credential may be, in order of precedence.
+fn paths(workload: &Workload, name: &str) -> [String; 2] {
+    [format!("{}/{name}", workload.tenant), name.to_owned()]
+}
+
 impl CredentialSource for DirectorySource {
-    fn get(&self, _workload: &Workload, name: &str) -> Result<Arc<Credential>, UnavailableReason> {
-        self.entries.load().get(name).map(|entry| Arc::clone(&entry.credential)).ok_or(UnavailableReason::Missing)
+    fn get(&self, workload: &Workload, name: &str) -> Result<Arc<Credential>, UnavailableReason> {
+        let entries = self.entries.load();
+        let entry = paths(workload, name).iter().find_map(|path| entries.get(path));
+        entry.map(|entry| Arc::clone(&entry.credential)).ok_or(UnavailableReason::Missing)
     }
 
-    fn wait_for_fetch<'a>(&'a self, _workload: &'a Workload, names: &'a BTreeSet<String>) -> BoxFuture<'a, ()> {
-        self.read_missing(names);
+    fn wait_for_fetch<'a>(&'a self, workload: &'a Workload, names: &'a BTreeSet<String>) -> BoxFuture<'a, ()> {
+        names.iter().for_each(|name| self.read_missing(&paths(workload, name)));
         ready(()).boxed()
     }
 
@@ -153,7 +184,7 @@ impl Component for DirectorySource {
     }
 
     fn watched_files(&self) -> FileVersions {
-        versions_in(&self.dir)
+        versions_with_tenants(&self.dir)
     }
 
     fn reload(&self) -> Result<(), BoxError> {

@@ -81,3 +81,22 @@ fn version_changes_only_with_value() {
     assert_eq!(reload(&credentials), "");
     assert!(get(&credentials, "key").is_none());
 }
+
+#[test]
+fn tenant_directory_serves_only_its_tenant() {
+    let dir = tempfile::tempdir().unwrap();
+    for (path, value) in [("t/key", "of-t"), ("u/key", "of-u"), ("u/only", "of-u"), ("key", "flat")] {
+        let path = dir.path().join(path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        write(&path, value, 0o400);
+    }
+    let credentials = open(dir.path());
+    assert_eq!((text(&credentials, "key").as_deref(), text(&credentials, "only")), (Some("of-t"), None));
+    assert_eq!(get(&credentials, "key").unwrap().name(), "key");
+    // An overwrite in place does not change the directory's own fingerprint.
+    let (before, path) = (credentials.watched_files(), dir.path().join("t/key"));
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+    fs::write(&path, "rotated").unwrap();
+    assert!(credentials.watched_files() != before && reload(&credentials).is_empty());
+    assert_eq!(text(&credentials, "key").as_deref(), Some("rotated"));
+}

@@ -4,7 +4,8 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 
 use crate::cause::log_cause;
-pub use crate::limits::circuit_breaker::UpstreamDialError;
+pub use crate::limits::addresses::UpstreamDialError;
+use crate::net::dns::LookupError;
 use crate::net::outbound::ConnectError;
 use crate::net::ssrf_guard::ForbiddenReason;
 use crate::reason::Reason;
@@ -12,6 +13,8 @@ use crate::reason::Reason;
 /// Audit detail for a workload address that cannot be used as the source, because its route is gone or it has moved to
 /// another node.
 const NO_SOURCE_ADDRESS: &str = "no_source_address";
+/// Audit detail for a workload that the replica table lists without an address.
+pub(super) const NO_READY_REPLICA: &str = "no_ready_replica";
 
 impl UpstreamDialError {
     pub(super) const fn new(reason: Reason) -> Self {
@@ -53,12 +56,27 @@ impl UpstreamDialError {
         matches!(self.reason, Reason::ResolveFailed | Reason::UpstreamRefused | Reason::UpstreamTimeout)
     }
 
-    /// Returns whether another address of the same host might succeed. A certificate error is reported rather than
-    /// retried, since it means that the wrong server responded.
+    /// Returns whether another address of the same host might succeed. That includes a wrong certificate, because the
+    /// next address must pass the same verification.
     pub(super) fn is_address_specific(self) -> bool {
-        matches!(
-            self.reason,
-            Reason::UpstreamRefused | Reason::UpstreamTimeout | Reason::UpstreamClosed | Reason::LimitPorts
-        )
+        use Reason::{
+            CalleeUnavailable, UpstreamClosed, UpstreamIdentity, UpstreamMalformed, UpstreamRefused, UpstreamTimeout,
+        };
+        self.addr.is_some()
+            && matches!(
+                self.reason,
+                UpstreamRefused
+                    | UpstreamTimeout
+                    | UpstreamClosed
+                    | UpstreamIdentity
+                    | UpstreamMalformed
+                    | CalleeUnavailable
+            )
+    }
+
+    /// Returns whether a failed resolution shows that the host has no usable address, as opposed to leaving it unknown.
+    pub(super) fn means_no_address(self) -> bool {
+        let details = [NO_READY_REPLICA, LookupError::NoName.as_str(), LookupError::NoAddress.as_str()];
+        self.reason == Reason::AddressForbidden || details.contains(&self.detail)
     }
 }

@@ -4,7 +4,7 @@
 //! first connection wins.
 
 use std::hash::{BuildHasher, RandomState};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -14,7 +14,7 @@ use super::UpstreamDialError;
 use crate::reason::Reason;
 
 /// The delay that RFC 8305 recommends.
-const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+pub(super) const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) fn shuffle<T>(list: &mut [T]) {
     let (hasher, mut index) = (RandomState::new(), 0_usize);
@@ -39,20 +39,19 @@ pub(super) fn interleave_families(addresses: &[IpAddr]) -> Vec<IpAddr> {
 
 /// Returns the first connection to succeed, along with its address.
 ///
-/// On return, `addresses` holds the candidates that neither failed nor won. If every attempt fails, returns the last
-/// error.
-pub(super) async fn race<T>(
-    addresses: &mut Vec<SocketAddr>,
-    connect: impl AsyncFn(SocketAddr) -> Result<T, UpstreamDialError>,
-) -> Result<(T, SocketAddr), UpstreamDialError> {
-    let mut pending = std::mem::take(addresses).into_iter();
+/// `addresses` keeps the candidates that neither failed nor won, even if the race is cancelled. If every attempt fails,
+/// returns the last error.
+pub(super) async fn race<A: Clone + PartialEq, T>(
+    addresses: &mut Vec<A>,
+    connect: impl AsyncFn(A) -> Result<T, UpstreamDialError>,
+) -> Result<(T, A), UpstreamDialError> {
+    let mut pending = addresses.clone().into_iter();
     let mut attempts = FuturesUnordered::new();
     let mut last_error = UpstreamDialError::new(Reason::ResolveFailed);
     loop {
         if let Some(addr) = pending.next() {
-            addresses.push(addr);
             let connect = &connect;
-            attempts.push(async move { (addr, connect(addr).await) });
+            attempts.push(async move { (addr.clone(), connect(addr).await) });
         }
         tokio::select! {
             finished = attempts.next() => match finished {
@@ -60,10 +59,7 @@ pub(super) async fn race<T>(
                 Some((addr, result)) => {
                     addresses.retain(|other| *other != addr);
                     match result {
-                        Ok(connection) => {
-                            addresses.extend(pending);
-                            return Ok((connection, addr));
-                        }
+                        Ok(connection) => return Ok((connection, addr)),
                         Err(failure) => last_error = failure,
                     }
                 }
@@ -76,6 +72,7 @@ pub(super) async fn race<T>(
 #[cfg(test)]
 mod tests {
     use std::cell::RefCell;
+    use std::net::SocketAddr;
 
     use tokio::time::Instant;
 
@@ -104,7 +101,7 @@ mod tests {
     #[test]
     fn starts_next_attempt_after_delay() {
         let mut remaining = addresses(&["2606::1", "1.1.1.1", "1.1.1.2"]);
-        let (result, elapsed) = run(race(&mut remaining, async |addr| match addr.is_ipv6() {
+        let (result, elapsed) = run(race(&mut remaining, async |addr: SocketAddr| match addr.is_ipv6() {
             true => std::future::pending().await,
             false => Ok(addr.ip()),
         }));

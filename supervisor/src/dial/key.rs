@@ -1,7 +1,12 @@
 //! Connection pool keys. A key contains everything that distinguishes upstream connections. When any of it changes, the
-//! old connections are no longer found and eventually expire.
+//! old connections are no longer found and eventually expire. The bundle's revision is not part of it, so pools survive
+//! a bundle that leaves their [`PoolTarget`] unchanged.
+
+use std::cell::RefCell;
+use std::sync::Arc;
 
 use nova_engine::data::EgressTarget;
+use nova_engine::engine::CaCertificates;
 use nova_model::PortTarget;
 use nova_proto::ids::PodUid;
 
@@ -17,8 +22,6 @@ pub struct PoolKey {
     /// Connections are never shared between pods.
     pub(super) pod: PodUid,
     pub(super) generation: u64,
-    /// A new bundle may change the destination.
-    revision: String,
     pub(super) protocol: UpstreamProtocol,
     /// Limits applied to responses.
     pub(super) limits: MessageLimits,
@@ -29,12 +32,11 @@ pub struct PoolKey {
 enum Destination {
     /// The local app, on behalf of one caller.
     Guest { target: Option<PortTarget>, caller: String },
-    /// An egress destination. Its address is not part of the key: it is resolved and checked at connect time, and no
-    /// connection is reused for longer than five minutes.
+    /// An egress destination. Its addresses share a pool, in which each connection knows its own.
     Egress {
         host: String,
         port: u16,
-        /// The rule determines the scheme, CA and other properties of the destination.
+        /// Together with the host and port, the rule selects the [`PoolTarget`].
         rule: String,
         /// Under a passthrough rule, this depends on the request.
         tls: bool,
@@ -47,6 +49,29 @@ enum Destination {
         /// Parent proxy name and version, since its login may change.
         proxy: Option<(String, u64)>,
     },
+}
+
+/// Everything in a bundle that determines an egress connection: the SPIFFE ID, address ranges, TLS mode, proxy and CAs.
+/// It is compared instead of being part of the key, which each request would have to copy and hash.
+pub(super) struct PoolTarget {
+    target: Option<EgressTarget>,
+    ca: RefCell<Option<CaCertificates>>,
+}
+
+impl PoolTarget {
+    pub(super) fn new(permit: &Permit) -> Self {
+        Self { target: permit.target().cloned(), ca: RefCell::new(permit.external_ca().cloned()) }
+    }
+
+    /// Returns whether `permit` would open the same connections.
+    pub(super) fn matches(&self, permit: &Permit) -> bool {
+        // Keeping the latest copy means that the certificates are compared once per bundle.
+        let is_same_ca = match (self.ca.replace(permit.external_ca().cloned()), permit.external_ca()) {
+            (Some(old), Some(new)) => Arc::ptr_eq(&old, new) || old == *new,
+            (old, new) => old.is_none() && new.is_none(),
+        };
+        is_same_ca && self.target.as_ref() == permit.target()
+    }
 }
 
 impl PoolKey {
@@ -62,7 +87,7 @@ impl PoolKey {
         let port = connect.input().port().and_then(|name| spec.workload.port(name));
         let destination =
             Destination::Guest { target: port.map(|port| port.target.clone()), caller: caller.to_owned() };
-        Self::new(spec, connect, protocol, limits, destination)
+        Self::new(spec, protocol, limits, destination)
     }
 
     /// Creates the key for egress requests that `permit` grants to `caller`.
@@ -90,17 +115,10 @@ impl PoolKey {
             credential: permit.credential().map(|(credential, _)| (credential.name().to_owned(), credential.version())),
             proxy,
         };
-        Self::new(&caller.spec(), permit, protocol, limits, destination)
+        Self::new(&caller.spec(), protocol, limits, destination)
     }
 
-    fn new(
-        spec: &EndpointSpec,
-        permit: &Permit,
-        protocol: UpstreamProtocol,
-        limits: MessageLimits,
-        destination: Destination,
-    ) -> Self {
-        let revision = permit.policy().revision().to_owned();
-        Self { pod: spec.pod_uid.clone(), generation: spec.generation, revision, protocol, limits, destination }
+    fn new(spec: &EndpointSpec, protocol: UpstreamProtocol, limits: MessageLimits, destination: Destination) -> Self {
+        Self { pod: spec.pod_uid.clone(), generation: spec.generation, protocol, limits, destination }
     }
 }

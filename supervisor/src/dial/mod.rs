@@ -1,12 +1,16 @@
 //! Opens connections for permits. The destination is derived solely from the permit's input and granting rule, so
 //! callers of this module cannot choose another.
 
+mod balance;
+mod callee;
+mod failover;
 mod failure;
 mod happy_eyeballs;
 mod health;
 mod http;
 mod http1_fallback;
 mod http2;
+mod keepalive;
 mod key;
 mod multiplexed;
 mod parent;
@@ -14,6 +18,7 @@ mod ping;
 mod pool;
 mod protocol;
 mod records;
+mod refresh;
 mod resolve;
 mod retry_copy;
 mod tls;
@@ -31,14 +36,13 @@ use nova_engine::data::EgressTarget;
 use nova_engine::input::Direction;
 use tokio::net::TcpStream;
 
-use self::happy_eyeballs::race;
 use self::http1_fallback::Http1FallbackCache;
-use self::resolve::SourceAddrs;
 use crate::audit::Record;
 use crate::authz::Permit;
 use crate::cause::log_cause;
 use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage, HandshakeKind};
+use crate::limits::addresses::Address;
 use crate::limits::circuit_breaker::{DestinationPermit, DialAttempt};
 use crate::limits::links::LinkPermit;
 use crate::net::addressing::Addressing;
@@ -51,6 +55,7 @@ use crate::protocol::framing::MessageLimits;
 use crate::reason::Reason;
 use crate::tls::{TlsVersions, TrustCell};
 
+pub use self::balance::Selection;
 pub use self::failure::UpstreamDialError;
 pub use self::health::check_health;
 pub use self::http::{HttpUpstream, SendError, SendMarker, send};
@@ -124,13 +129,17 @@ impl Dialer {
 
     /// Returns the pool for requests that `permit` grants to `caller`, with responses subject to `limits`.
     pub fn pool(
-        &self,
+        self: &Rc<Self>,
         permit: &Permit,
-        caller: &Endpoint,
+        caller: &Arc<Endpoint>,
         protocol: UpstreamProtocol,
         limits: MessageLimits,
     ) -> Rc<Pool> {
-        let pool = self.pools.get(PoolKey::for_egress(self, permit, caller, protocol, limits));
+        let key = PoolKey::for_egress(self, permit, caller, protocol, limits);
+        let pool = self.pools.get_egress(key, permit, || caller.circuit_breakers.get(&destination_key(permit)));
+        if let Some(destination) = pool.balanced_destination() {
+            self.refresh(permit, caller, destination);
+        }
         if protocol == UpstreamProtocol::Negotiated {
             let (host, port) = (permit.input().dest_host(), permit.input().dest_port());
             pool.set_http1_fallback(|| {
@@ -165,7 +174,8 @@ impl Dialer {
         from: Option<SocketAddr>,
     ) -> Result<(GuestStream, LinkPermit), UpstreamDialError> {
         let input = permit.input();
-        let matches_endpoint = input.direction() == Direction::Ingress && input.workload() == spec.workload.id.as_str();
+        let matches_endpoint = input.direction() == Direction::Ingress
+            && input.is_for(spec.workload.tenant.as_str(), spec.workload.id.as_str());
         let port = input.port().and_then(|name| spec.workload.port(name));
         let port = port.filter(|_| matches_endpoint).ok_or(UpstreamDialError::new(Reason::EndpointNotReady))?;
         let acquire = endpoint.link_to_guest(from.map(|from| from.ip()));
@@ -179,69 +189,34 @@ impl Dialer {
         Ok((stream, link))
     }
 
-    /// Connects to the destination of an egress permit from the caller's own address. Notes in `record` the address
-    /// that was dialed or blocked, any canonical DNS name, and the detail of a failure.
+    /// Connects a tunnel to the destination of an egress permit, like [`Dialer::connect_selected`].
     pub(crate) async fn connect_upstream(
         &self,
         permit: &Permit,
         caller: &Endpoint,
         record: &mut Record,
     ) -> Result<Stream, Reason> {
-        record_dial(record, async |canonical| self.dial_with_circuit_breaker(permit, caller, canonical).await).await
+        let stream = self.connect_selected(permit, caller, &Selection::default(), record).await?;
+        drop(stream.address().map(Address::start_call));
+        Ok(stream)
     }
 
-    async fn dial_with_circuit_breaker(
+    /// Connects to the destination of an egress permit from the caller's own address. `selection` only orders the
+    /// addresses. Notes in `record` those that were dialed or skipped, any canonical DNS name, and a failure's detail.
+    pub(crate) async fn connect_selected(
         &self,
         permit: &Permit,
         caller: &Endpoint,
-        canonical: &mut Option<Arc<str>>,
-    ) -> Result<(Stream, SocketAddr), UpstreamDialError> {
-        let (host, port) = destination(permit)?;
-        let key = format!("{} {host}:{port}", permit.rule());
-        let mut attempt = caller.circuit_breakers.begin_attempt(&key).await.inspect_err(|_| {
-            tracing::debug!("circuit breaker is open; reporting the failure of an earlier dial");
-        })?;
-        let result = self.dial(permit, caller, (host, port), &mut attempt, canonical).await;
-        result.inspect_err(|failure| {
-            if failure.is_destination_down() {
-                attempt.record_failure(*failure);
-            }
-        })
-    }
-
-    /// Resolves the host once, then tries its addresses until one connects and authenticates as the destination.
-    async fn dial(
-        &self,
-        permit: &Permit,
-        caller: &Endpoint,
-        (host, port): (&str, u16),
-        attempt: &mut DialAttempt,
-        canonical: &mut Option<Arc<str>>,
-    ) -> Result<(Stream, SocketAddr), UpstreamDialError> {
-        let target = permit.target().ok_or(UpstreamDialError::new(Reason::NoGrant))?;
-        let sources = self.source_addrs(caller);
-        let parent = self.parents.next_hop(target, host).parent()?;
-        let mut addresses = match parent {
-            None => self.resolve_addresses(host, port, target, caller, sources, canonical).await?,
-            Some(parent) => self.resolve_proxy(parent, (host, port), target, caller, sources).await?,
-        };
-        loop {
-            let capacity = reserve_destination(attempt, caller).await?;
-            let connected = race(&mut addresses, async |addr| self.connect(caller, sources, addr).await).await;
-            let (tcp, addr) = if parent.is_some() { connected.map_err(parent::unreachable)? } else { connected? };
-            attempt.record_success();
-            let stream = match parent {
-                None => Stream::Dialled(tcp, capacity, addr),
-                Some(parent) => {
-                    parent::open_tunnel(parent, Stream::Dialled(tcp, capacity, addr), addr, host, port).await?
-                }
-            };
-            match self.originate_tls(stream, permit, caller, addr).await {
-                Ok(stream) => return Ok((stream, addr)),
-                Err(failure) if failure.is_address_specific() && !addresses.is_empty() => {}
-                Err(failure) => return Err(failure),
-            }
+        selection: &Selection,
+        record: &mut Record,
+    ) -> Result<Stream, Reason> {
+        // Boxed, so that a tunnel's task does not keep the large future's memory.
+        let dial = async |record: &mut Record| Box::pin(self.dial(permit, caller, selection, record)).await;
+        let stream = record_dial(record, dial).await?;
+        if let Some(address) = stream.address() {
+            record.set_dialed_addr(address.addr());
         }
+        Ok(stream)
     }
 
     /// Originates TLS on `stream` if the permit requires it.
@@ -282,10 +257,15 @@ impl Dialer {
     async fn connect(
         &self,
         caller: &Endpoint,
-        sources: SourceAddrs,
+        target: &EgressTarget,
         addr: SocketAddr,
     ) -> Result<TcpStream, UpstreamDialError> {
-        let direct = || Some((sources.for_destination(addr.ip())?, addr));
+        if matches!(target, EgressTarget::Workload { .. }) {
+            // The address was checked when it was resolved, but another workload of this node may have it by now.
+            let forbidden = |reason| UpstreamDialError::forbidden(reason, addr.ip(), addr.port());
+            self.check_address(addr.ip(), target).map_err(forbidden)?;
+        }
+        let direct = || Some((self.source_addrs(caller).for_destination(addr.ip())?, addr));
         let route = self.addressing.loopback_call(caller.spec().ip, addr).or_else(direct);
         let (from, to) = route.ok_or(UpstreamDialError::new(Reason::ResolveFailed))?;
         outbound::connect(from, to).await.map_err(|error| UpstreamDialError::from_connect_error(&error, addr))
@@ -299,27 +279,23 @@ async fn reserve_destination(attempt: &DialAttempt, caller: &Endpoint) -> Result
     capacity.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, DESTINATION_LIMIT))
 }
 
-/// Runs `dial` under [`DIAL_TIMEOUT`] and notes its outcome in `record`. `dial` may report a canonical DNS name.
+/// Runs `dial` under [`DIAL_TIMEOUT`] and notes a failure in `record`.
 async fn record_dial<T>(
     record: &mut Record,
-    dial: impl AsyncFnOnce(&mut Option<Arc<str>>) -> Result<(T, SocketAddr), UpstreamDialError>,
+    dial: impl AsyncFnOnce(&mut Record) -> Result<T, UpstreamDialError>,
 ) -> Result<T, Reason> {
-    let mut canonical = None;
-    let result = tokio::time::timeout(DIAL_TIMEOUT, dial(&mut canonical)).await;
-    if let Some(canonical) = &canonical {
-        record.set_canonical_name(canonical);
-    }
+    let result = tokio::time::timeout(DIAL_TIMEOUT, dial(record)).await;
     let result = result.inspect_err(|error| log_cause!(error, timeout = ?DIAL_TIMEOUT, "dial timed out"));
-    match result.unwrap_or(Err(UpstreamDialError::new(Reason::UpstreamTimeout))) {
-        Ok((stream, addr)) => {
-            record.set_dialed_addr(addr);
-            Ok(stream)
-        }
-        Err(failure) => {
-            record.set_dial_failure(failure.addr, failure.detail);
-            Err(failure.reason)
-        }
-    }
+    result.unwrap_or(Err(UpstreamDialError::new(Reason::UpstreamTimeout))).map_err(|failure| {
+        record.set_dial_failure(failure.addr, failure.detail);
+        failure.reason
+    })
+}
+
+/// Returns the key of the caller's circuit breaker for the destination of `permit`.
+fn destination_key(permit: &Permit) -> String {
+    let (host, port) = destination(permit).unwrap_or_default();
+    format!("{} {host}:{port}", permit.rule())
 }
 
 fn destination(permit: &Permit) -> Result<(&str, u16), UpstreamDialError> {

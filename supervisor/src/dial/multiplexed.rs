@@ -2,7 +2,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
-use std::net::SocketAddr;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,14 +10,18 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use h2::client::{Builder, Connection, SendRequest};
+use h2::{Ping, PingPong};
 use http::uri::Scheme;
 use http::{Request, Response};
 
+use super::balance::Peer;
 use super::http2::{Http2SendError, InterimHandler, send_request};
+use super::keepalive::{Keepalive, KeepaliveAction, TICK_INTERVAL};
 use crate::cause::log_cause;
 use crate::conn::body::{RequestBody, UpstreamBody};
 use crate::endpoint::quota::Lease;
 use crate::limits::memory;
+use crate::net::liveness::SendBacklog;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::framing::{CountedIo, OpenedStreams, PeerRole};
 use crate::reason::Reason;
@@ -26,6 +29,14 @@ use crate::tls::{Callee, until_distrusted};
 
 /// Maximum concurrent streams per connection. The server may advertise a lower limit.
 const MAX_STREAMS: usize = 100;
+/// Streams that a connection may cancel before it takes no new ones.
+///
+/// A connection carries the cancellations of many clients, which a server would take for a Rapid Reset attack. With
+/// [`MAX_STREAMS`] still open, the total stays below the 200 that supervisors and Netty allow at once.
+const MAX_RESETS: u32 = 64;
+/// How long, and for how many cancelled streams, h2 ignores late frames instead of answering each with another reset.
+const RESET_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_RESET_STREAMS: usize = 2 * MAX_STREAMS;
 /// Per-stream receive window: the response bytes a server may send before the client reads any.
 const STREAM_WINDOW: u32 = 256 * 1024;
 /// Connection receive window, sized so that a stalled stream cannot block the others.
@@ -65,10 +76,12 @@ struct ConnectionState {
     active_streams: Cell<usize>,
     /// Whether a response has arrived, which implies that the server's settings are known.
     settings_known: Cell<bool>,
+    /// Whether the server has left a PING unanswered.
+    is_unresponsive: Cell<bool>,
     last_used: Cell<Instant>,
     opened_at: Instant,
     expires_at: Instant,
-    addr: Option<SocketAddr>,
+    peer: Option<Peer>,
     scheme: Scheme,
     callee: Option<Arc<Callee>>,
 }
@@ -84,10 +97,12 @@ impl Http2Connection {
         lease: Lease,
         expires_at: Instant,
     ) -> Result<Self, Reason> {
-        let addr = stream.peer_addr();
+        let peer = Peer::of(&stream);
         let scheme = if matches!(stream, Stream::TlsClient(..)) { Scheme::HTTPS } else { Scheme::HTTP };
         let callee = stream.callee().cloned();
-        let stream = CountedIo::new(PrefixedStream::from(stream), PeerRole::Server).with_guard(lease);
+        let (is_remote, backlog) = (peer.is_some(), SendBacklog::default());
+        let stream = PrefixedStream::monitored(stream, backlog.clone());
+        let stream = CountedIo::new(stream, PeerRole::Server).with_guard(lease);
         let streams = stream.opened_streams();
         let handshake = Builder::new()
             .enable_push(false)
@@ -98,26 +113,31 @@ impl Http2Connection {
             // Small messages for one slow client must not close the connection. The memory limit bounds them.
             .data_frame_budget(usize::MAX)
             .max_header_list_size(MAX_HEADER_LIST_SIZE)
+            .max_concurrent_reset_streams(MAX_RESET_STREAMS)
+            .reset_stream_duration(RESET_STREAM_TIMEOUT)
             .handshake(stream);
-        let (sender, connection) = handshake.await.map_err(|error| {
+        let (sender, mut connection) = handshake.await.map_err(|error| {
             log_cause!(&error, "upstream HTTP/2 handshake failed");
             Reason::UpstreamClosed
         })?;
+        // Another connection to a local app would reach the same process, so there is nothing to learn from a PING.
+        let pings = connection.ping_pong().filter(|_| is_remote);
         let state = Rc::new(ConnectionState {
             connection: RefCell::new(Some(connection)),
             streams,
             active_streams: Cell::new(0),
             settings_known: Cell::new(false),
+            is_unresponsive: Cell::new(false),
             last_used: Cell::new(Instant::now()),
             opened_at: Instant::now(),
             expires_at,
-            addr,
+            peer,
             scheme,
             callee,
         });
         let task_state = Rc::clone(&state);
-        // Runs until all senders are dropped, the server closes, or its certificate is no longer trusted. Errors
-        // surface through the active streams.
+        // Runs until all senders are dropped, the server closes or hangs, or its certificate is no longer trusted.
+        // Errors surface through the active streams.
         tokio::task::spawn_local(memory::with_new_account(async move {
             let closed = poll_fn(|cx| {
                 let mut connection = task_state.connection.borrow_mut();
@@ -127,6 +147,7 @@ impl Http2Connection {
                 biased;
                 () = closed => {}
                 () = until_distrusted(task_state.callee.as_deref()) => {}
+                () = task_state.until_hung(pings, &backlog) => {}
             }
             drop(task_state.connection.take());
         }));
@@ -194,8 +215,8 @@ impl Http2Connection {
         self.state.opened_at
     }
 
-    pub(super) fn addr(&self) -> Option<SocketAddr> {
-        self.state.addr
+    pub(super) fn peer(&self) -> Option<&Peer> {
+        self.state.peer.as_ref()
     }
 
     pub(super) fn expires_at(&self) -> Instant {
@@ -210,7 +231,11 @@ impl Http2Connection {
         &self.state.scheme
     }
 
+    /// Returns whether the connection takes new requests.
     pub(super) fn is_open(&self) -> bool {
+        if self.state.is_unresponsive.get() || self.state.streams.resets_sent() >= MAX_RESETS {
+            return false;
+        }
         // A fresh handle has no pending stream, so `poll_ready` reports a closed connection immediately.
         let readiness = self.sender.clone().poll_ready(&mut Context::from_waker(Waker::noop()));
         !matches!(readiness, Poll::Ready(Err(_)))
@@ -223,6 +248,32 @@ impl Http2Connection {
 }
 
 impl ConnectionState {
+    /// Probes a silent server with PINGs, and resolves if the connection must be closed.
+    async fn until_hung(&self, pings: Option<PingPong>, backlog: &SendBacklog) {
+        let Some(mut pings) = pings else { return std::future::pending().await };
+        let mut keepalive = Keepalive::new(self.callee.is_some());
+        loop {
+            tokio::time::sleep(TICK_INTERVAL).await;
+            let is_delayed = backlog.is_set() || memory::is_over_budget();
+            match keepalive.tick(self.streams.take_activity(), self.active_streams.get() > 0, is_delayed) {
+                None => {}
+                Some(KeepaliveAction::Ping) => {
+                    // h2 allows one PING at a time. If the previous one is still unanswered, it serves as the probe.
+                    let _ = pings.poll_pong(&mut Context::from_waker(Waker::noop()));
+                    let _ = pings.send_ping(Ping::opaque());
+                }
+                Some(KeepaliveAction::Retire) => {
+                    if let Some(Peer { address, .. }) = &self.peer {
+                        tracing::debug!(addr = %address.addr(), "upstream did not answer an HTTP/2 PING");
+                        address.report_dead();
+                    }
+                    self.is_unresponsive.set(true);
+                }
+                Some(KeepaliveAction::Close) => return,
+            }
+        }
+    }
+
     /// Returns the server's current stream limit, or `None` if the connection has closed.
     fn advertised_stream_limit(&self) -> Option<usize> {
         let connection = self.connection.try_borrow().ok()?;

@@ -1,27 +1,35 @@
 //! Per-thread HTTP connection pools, holding idle HTTP/1.1 connections and shared HTTP/2 connections.
 //!
-//! A connection serves only requests with the same [`PoolKey`].
+//! A connection serves only requests with the same [`PoolKey`]. Within a pool, a request's [`Selection`] restricts it
+//! to the connections of one address.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use nova_engine::data::EgressTarget;
 use nova_proto::ids::PodUid;
 use tokio::sync::Semaphore;
 
+use super::balance::{Peer, Selection, record_unusable};
 use super::http::HttpUpstream;
 use super::http1_fallback::Http1Fallback;
+use super::key::PoolTarget;
 use super::multiplexed::{Http2Connection, MaxConcurrentStreams};
 use super::{PoolKey, UpstreamProtocol};
+use crate::audit::Entry;
+use crate::authz::Permit;
 use crate::conn::body::ReturnToPool;
 use crate::endpoint::quota::{Lease, UpstreamQuota};
 use crate::identity::not_after;
+use crate::limits::circuit_breaker::Destination;
 use crate::net::stream::Stream;
 use crate::protocol::framing::MessageLimits;
 use crate::reason::Reason;
 
-/// Maximum idle connections per key, sized to typical client concurrency. With a lower limit, one in seven requests
+/// Maximum idle connections per address, sized to typical client concurrency. With a lower limit, one in seven requests
 /// from 64 clients had to dial through the guest's relay.
 const MAX_IDLE: usize = 64;
 /// Below 5 s, the shortest keep-alive timeout that servers commonly use.
@@ -44,6 +52,26 @@ impl Pools {
     pub fn get(&self, key: PoolKey) -> Rc<Pool> {
         let new = |key: &PoolKey| Rc::new(Pool::new(key.protocol, key.limits));
         Rc::clone(self.by_key.borrow_mut().entry(key).or_insert_with_key(new))
+    }
+
+    /// Returns the pool for `key` and the target of `permit`. A pool for another target is replaced, and its
+    /// connections close as their requests finish.
+    pub(super) fn get_egress(
+        &self,
+        key: PoolKey,
+        permit: &Permit,
+        destination: impl FnOnce() -> Arc<Destination>,
+    ) -> Rc<Pool> {
+        let mut by_key = self.by_key.borrow_mut();
+        let is_current = |pool: &&Rc<Pool>| pool.egress.as_ref().is_some_and(|egress| egress.target.matches(permit));
+        if let Some(pool) = by_key.get(&key).filter(is_current) {
+            return Rc::clone(pool);
+        }
+        let is_workload = matches!(permit.target(), Some(EgressTarget::Workload { .. }));
+        let egress = Some(EgressPool { target: PoolTarget::new(permit), destination: destination(), is_workload });
+        let pool = Rc::new(Pool { egress, ..Pool::new(key.protocol, key.limits) });
+        by_key.insert(key, Rc::clone(&pool));
+        pool
     }
 
     /// Creates a pool for one connection of an anonymous client. It is not shared, because the next connection from
@@ -80,9 +108,10 @@ impl Pools {
 pub struct ConnectionRequirements<'a> {
     /// Limits the upstream connections that the client's connection may open.
     pub quota: &'a Rc<UpstreamQuota>,
+    pub selection: &'a Selection,
     /// The request cannot be retried.
     pub non_retryable: bool,
-    /// The time at which a previous attempt failed. Connections older than that may be dead too.
+    /// The time at which a previous attempt failed. Older connections to the same address may be dead too.
     pub newer_than: Option<Instant>,
 }
 
@@ -91,6 +120,8 @@ pub struct Pool {
     protocol: UpstreamProtocol,
     limits: MessageLimits,
     max_age: Duration,
+    /// `None` for connections to a guest.
+    egress: Option<EgressPool>,
     /// Whether the pool belongs to a single client connection.
     is_private: bool,
     /// Records that the host's HTTP/2 is broken.
@@ -107,12 +138,19 @@ pub struct Pool {
     last_failure: Cell<Option<(Instant, Reason)>>,
 }
 
+struct EgressPool {
+    target: PoolTarget,
+    destination: Arc<Destination>,
+    is_workload: bool,
+}
+
 impl Pool {
     fn new(protocol: UpstreamProtocol, limits: MessageLimits) -> Self {
         Self {
             protocol,
             limits,
             max_age: MAX_AGE,
+            egress: None,
             is_private: false,
             http1_fallback: OnceCell::new(),
             negotiated_http2: Cell::new(true),
@@ -144,26 +182,62 @@ impl Pool {
         true
     }
 
+    /// Returns the destination if it is a workload and the pool is in use. An unused pool leaves resolution to its dial.
+    pub(super) fn balanced_destination(self: &Rc<Self>) -> Option<&Arc<Destination>> {
+        // `Pools` and the current request hold one reference each.
+        let is_in_use = Rc::strong_count(self) > 2 || !self.is_empty();
+        self.egress.as_ref().filter(|egress| egress.is_workload && is_in_use).map(|egress| &egress.destination)
+    }
+
+    /// Chooses the address for a request's next attempt, and lists in `record` those that are out of use.
+    pub(crate) fn select(self: &Rc<Self>, selection: &mut Selection, record: &mut Entry) {
+        let Some(destination) = self.balanced_destination() else { return };
+        selection.pick(&destination.addresses);
+        record_unusable(&destination.addresses, record);
+    }
+
+    /// Returns whether the destination has an address that the request has not tried.
+    pub(crate) fn has_alternative(&self, selection: &Selection) -> bool {
+        self.egress.as_ref().is_some_and(|egress| egress.destination.addresses.has_untried(&selection.tried))
+    }
+
+    /// Returns an open connection to the selected address or, if no further one may be opened, to any address.
+    pub(crate) fn checkout(&self, requirements: ConnectionRequirements<'_>) -> Option<HttpUpstream> {
+        let is_full = || self.egress.as_ref().is_some_and(|egress| egress.destination.is_full());
+        self.checkout_selected(requirements).or_else(|| is_full().then(|| self.checkout_other(requirements))?)
+    }
+
+    /// Returns an open connection for a request that cannot have one to the address it prefers.
+    pub(crate) fn checkout_other(&self, requirements: ConnectionRequirements<'_>) -> Option<HttpUpstream> {
+        let selection = &requirements.selection.without_preference()?;
+        self.checkout_selected(ConnectionRequirements { selection, ..requirements })
+    }
+
     /// Reserves a stream on a shared connection, or else takes the most recently used suitable idle connection,
     /// preferring those pinned to this client.
-    pub(crate) fn checkout(&self, requirements: ConnectionRequirements<'_>) -> Option<HttpUpstream> {
+    fn checkout_selected(&self, requirements: ConnectionRequirements<'_>) -> Option<HttpUpstream> {
+        let ConnectionRequirements { quota, selection, non_retryable, newer_than } = requirements;
         let now = Instant::now();
-        let idle_timeout = if requirements.non_retryable { NON_RETRYABLE_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
+        let idle_timeout = if non_retryable { NON_RETRYABLE_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
+        let accepts = |peer: Option<&Peer>, opened_at: Option<Instant>| {
+            let is_newer = newer_than.is_none() || opened_at > newer_than;
+            let Some((peer, egress)) = peer.zip(self.egress.as_ref()) else { return is_newer };
+            selection.accepts(peer, &egress.destination)
+                && (is_newer || !selection.tried.contains(&peer.address.addr()))
+        };
         let reserve = |shared: &Http2Connection| {
-            let fits = requirements.newer_than.is_none_or(|newer_than| shared.opened_at() > newer_than)
-                && shared.should_keep(idle_timeout);
+            let fits = accepts(shared.peer(), Some(shared.opened_at())) && shared.should_keep(idle_timeout);
             let upstream = if fits { HttpUpstream::reserve_http2(shared) } else { None };
             upstream.filter(|upstream| now < upstream.expires_at())
         };
         if let Some(upstream) = self.shared.borrow().iter().find_map(reserve) {
             return Some(upstream);
         }
-        if requirements.newer_than.is_some() {
-            return None;
-        }
         let mut idle = self.idle.borrow_mut();
         let fits = |(upstream, since): &(HttpUpstream, Instant)| {
-            upstream.can_serve(requirements.quota) && now.duration_since(*since) < idle_timeout
+            accepts(upstream.peer.as_ref(), None)
+                && upstream.can_serve(quota)
+                && now.duration_since(*since) < idle_timeout
         };
         let is_pinned = |idle: &(HttpUpstream, Instant)| idle.0.is_pinned() && fits(idle);
         while let Some(index) = idle.iter().rposition(is_pinned).or_else(|| idle.iter().rposition(fits)) {
@@ -242,7 +316,8 @@ impl Pool {
     /// Returns a connection to the pool after a successful exchange.
     pub(crate) fn put(&self, upstream: HttpUpstream) {
         let mut idle = self.idle.borrow_mut();
-        if idle.len() < MAX_IDLE
+        let to_same_addr = || idle.iter().filter(|(other, _)| other.addr() == upstream.addr()).count();
+        if (idle.len() < MAX_IDLE || to_same_addr() < MAX_IDLE)
             && upstream.is_usable()
             && let Some(upstream) = upstream.into_idle(self.is_private)
         {
@@ -250,14 +325,18 @@ impl Pool {
         }
     }
 
-    /// Closes connections that have been idle for `idle_timeout`, have expired, or are pinned to a closed client
-    /// connection.
+    /// Closes connections that have been idle for `idle_timeout`, have expired or been retired, or are pinned to a
+    /// closed client connection.
     fn close_idle(&self, idle_timeout: Duration) {
         let now = Instant::now();
         let is_fresh = |since| now.duration_since(since) < idle_timeout;
-        let is_live = |upstream: &HttpUpstream| now < upstream.expires_at() && upstream.has_live_client();
-        self.idle.borrow_mut().retain(|(upstream, since)| is_live(upstream) && is_fresh(*since));
-        self.shared.borrow_mut().retain(|shared| now < shared.expires_at() && shared.should_keep(idle_timeout));
+        let is_live = |expires_at, peer: Option<&Peer>| now < expires_at && !peer.is_some_and(Peer::is_retired);
+        self.idle.borrow_mut().retain(|(upstream, since)| {
+            is_live(upstream.expires_at(), upstream.peer.as_ref()) && upstream.has_live_client() && is_fresh(*since)
+        });
+        self.shared
+            .borrow_mut()
+            .retain(|shared| is_live(shared.expires_at(), shared.peer()) && shared.should_keep(idle_timeout));
     }
 
     fn is_empty(&self) -> bool {
@@ -306,7 +385,7 @@ mod tests {
     }
 
     fn requirements(quota: &Rc<UpstreamQuota>) -> ConnectionRequirements<'_> {
-        ConnectionRequirements { quota, non_retryable: false, newer_than: None }
+        ConnectionRequirements { quota, selection: Box::leak(Box::default()), non_retryable: false, newer_than: None }
     }
 
     async fn connect(pool: &Pool, listener: &TcpListener) -> HttpUpstream {

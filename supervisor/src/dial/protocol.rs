@@ -7,7 +7,7 @@ use nova_model::Protocol;
 
 use crate::authz::Permit;
 use crate::net::stream::Stream;
-use crate::tls::{ALPN_HTTP1, ALPN_HTTP2};
+use crate::tls::{ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2, ALPN_NOVA};
 
 /// ALPN protocol IDs, in order of preference.
 pub(super) type Alpn = &'static [&'static [u8]];
@@ -48,24 +48,34 @@ impl UpstreamProtocol {
 
     /// Returns whether `stream` uses HTTP/2.
     ///
-    /// ALPN decides for TLS, defaulting to HTTP/1.1 if the server selected nothing. For cleartext, `self` decides.
+    /// ALPN decides for TLS, defaulting to HTTP/1.1 if the server selected nothing. For cleartext and between
+    /// supervisors, `self` decides.
     pub(super) fn is_http2(self, stream: &Stream) -> bool {
         match stream {
-            Stream::TlsClient(..) => stream.alpn() == Some(ALPN_HTTP2),
+            Stream::TlsClient(..) if stream.alpn() != Some(ALPN_NOVA) => stream.alpn() == Some(ALPN_HTTP2),
             _ => self == Self::Http2,
         }
     }
 }
 
-/// Returns the ALPN protocols to offer for `permit`. The list is empty for opaque traffic, whose protocol is unknown.
+/// Returns the ALPN protocols to offer for `permit`.
 ///
 /// `only_http1` is set for hosts whose HTTP/2 support is known to be broken.
 pub(super) fn alpn_for_permit(permit: &Permit, only_http1: bool) -> Alpn {
-    let is_tcp_workload = matches!(permit.target(), Some(Workload { protocol: Protocol::Tcp, .. }));
-    if permit.input().phase() != Phase::Request || is_tcp_workload {
-        return &[];
+    let is_request = permit.input().phase() == Phase::Request;
+    let protocol = UpstreamProtocol::for_permit(permit, Version::HTTP_11);
+    if let Some(Workload { .. }) = permit.target() {
+        // `nova/1` must not come first, because a supervisor that predates it echoes the first offer on a TCP port.
+        // On an HTTP port it needs an offer that it knows, and `http/1.0` makes it detect the version by itself.
+        return match protocol {
+            _ if !is_request => &[ALPN_HTTP1_0, ALPN_NOVA],
+            UpstreamProtocol::Http2 => &[ALPN_HTTP2, ALPN_NOVA],
+            _ => &[ALPN_HTTP1, ALPN_NOVA],
+        };
     }
-    match UpstreamProtocol::for_permit(permit, Version::HTTP_11) {
+    match protocol {
+        // The protocol of opaque traffic is unknown.
+        _ if !is_request => &[],
         UpstreamProtocol::Negotiated if only_http1 => UpstreamProtocol::Http1.alpn(),
         protocol => protocol.alpn(),
     }

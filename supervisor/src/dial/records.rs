@@ -24,13 +24,14 @@ impl Dialer {
     ) -> Result<Vec<Record>, UpstreamDialError> {
         let host = permit.input().host().filter(|host| [&question.name, &question.host].contains(host));
         let host = host.filter(|_| permit.input().is_lookup()).ok_or(UpstreamDialError::new(Reason::NoGrant))?;
-        let rules = permit.policy().data().targets.get(permit.input().workload());
-        let targets = rules.into_iter().flat_map(|rules| rules.values()).flatten();
+        let policy = permit.policy().ok_or(UpstreamDialError::new(Reason::NoGrant))?;
+        let targets = policy.data().targets_for(permit.input().workload(), host).map(|(_, target)| target);
         let external = targets.filter(|target| matches!(target, EgressTarget::External { .. }));
-        let checks = external.filter(|target| target.covers_host(host)).map(|target| check_name(host.as_str(), target));
+        let checks = external.map(|target| check_name(host.as_str(), target));
         // Workloads have no such records, and their names must not reach a public DNS server.
         let Some(checked) = checks.reduce(Result::or) else { return Ok(Vec::new()) };
         checked?;
+        drop(policy);
         tokio::time::sleep(caller.charge_lookup().ok_or(UpstreamDialError::new(Reason::LimitNames))?).await;
         match self.resolver.lookup_records(question.name.as_str(), question.record_type).await {
             Ok(records) => Ok(records),

@@ -5,12 +5,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nova_engine::data::EgressTarget;
+use nova_model::State;
 use nova_model::host::Host;
-use nova_proto::ids::SpiffeId;
+use nova_proto::ids::{SpiffeId, WorkloadKey};
 
+use super::failure::NO_READY_REPLICA;
 use super::happy_eyeballs::{interleave_families, shuffle};
-use super::{Dialer, UpstreamDialError};
+use super::refresh::refresh;
+use super::{Dialer, UpstreamDialError, destination};
+use crate::authz::Permit;
 use crate::endpoint::{Endpoint, EndpointStage};
+use crate::limits::addresses::{Address, AddressSet};
 use crate::limits::dns_cache::ResolvedName;
 use crate::net::addressing::{Addressing, host_ipv6_source};
 use crate::net::dns::{AddressFamilies, LookupError};
@@ -18,8 +23,8 @@ use crate::net::outbound;
 use crate::net::ssrf_guard::{DestinationKind, ForbiddenReason};
 use crate::reason::Reason;
 
-/// Maximum number of addresses attempted per name. The SSRF guard still checks all of them.
-const MAX_DIAL_ADDRESSES: usize = 8;
+/// Maximum number of addresses attempted per dial. The SSRF guard still checks all of them.
+pub(super) const MAX_DIAL_ADDRESSES: usize = 8;
 /// Maximum labels and bytes a name may prepend to a wildcard rule's domain. Limits DNS exfiltration.
 const MAX_WILDCARD_LABELS: usize = 3;
 const MAX_WILDCARD_BYTES: usize = 100;
@@ -33,6 +38,12 @@ const LOCAL_FALLBACK_TTL: Duration = Duration::from_secs(5);
 pub(super) struct SourceAddrs {
     v4: Option<IpAddr>,
     v6: Option<IpAddr>,
+}
+
+/// The addresses of a name, after the SSRF guard has checked them.
+pub(super) struct CheckedAddrs {
+    pub(super) allowed: Vec<SocketAddr>,
+    forbidden: Vec<UpstreamDialError>,
 }
 
 impl SourceAddrs {
@@ -57,10 +68,34 @@ impl Dialer {
         SourceAddrs { v4: spec.ips().find(IpAddr::is_ipv4), v6: spec.ips().find(IpAddr::is_ipv6) }
     }
 
+    /// Resolves the destination of `permit`, or its parent proxy, and updates `known` with the result.
+    pub(super) async fn resolve_destination(
+        &self,
+        permit: &Permit,
+        caller: &Endpoint,
+        known: &AddressSet,
+        canonical: &mut Option<Arc<str>>,
+    ) -> Result<Vec<Arc<Address>>, UpstreamDialError> {
+        let ((host, port), sources) = (destination(permit)?, self.source_addrs(caller));
+        let target = permit.target().ok_or(UpstreamDialError::new(Reason::NoGrant))?;
+        let checked = match self.parents.next_hop(target, host).parent()? {
+            None => self.resolve_addresses(host, port, target, caller, sources, canonical).await,
+            Some(parent) => self.resolve_proxy(parent, (host, port), target, caller, sources).await,
+        };
+        if !matches!(target, EgressTarget::Workload { .. }) {
+            return Ok(known.set_external(&checked?.allowed));
+        }
+        if checked.as_ref().is_err_and(|failure| failure.means_no_address()) {
+            known.set_replicas(&[], Vec::new());
+        }
+        checked.map(|checked| known.set_replicas(&checked.allowed, checked.forbidden))
+    }
+
     /// Resolves `host` once and checks every resulting address.
     ///
-    /// A single forbidden address rejects the whole name: a DNS answer that mixes public and private addresses is an
-    /// attack or a misconfiguration, and a retry must not pick the other half.
+    /// A workload's forbidden addresses are left out: they are usually stale, and mTLS authenticates the others. For
+    /// any other host, one forbidden address rejects the whole name: a DNS answer that mixes public and private
+    /// addresses is an attack or a misconfiguration, and often nothing authenticates the other half.
     ///
     /// `canonical` is set to the canonical name even if the addresses are rejected.
     pub(super) async fn resolve_addresses(
@@ -71,7 +106,7 @@ impl Dialer {
         caller: &Endpoint,
         sources: SourceAddrs,
         canonical: &mut Option<Arc<str>>,
-    ) -> Result<Vec<SocketAddr>, UpstreamDialError> {
+    ) -> Result<CheckedAddrs, UpstreamDialError> {
         let found = match (host.trim_matches(['[', ']']).parse(), target) {
             (Ok(literal), _) => static_addresses([literal]),
             // Aliases exist only in the policy, so look up the fully qualified name.
@@ -85,26 +120,36 @@ impl Dialer {
         };
         *canonical = found.canonical;
         // Treat IPv4-mapped addresses as IPv4, including for source address selection.
-        let addresses: Vec<IpAddr> = found.addresses.iter().map(IpAddr::to_canonical).collect();
-        for address in &addresses {
-            self.check_address(*address, target)
-                .map_err(|reason| UpstreamDialError::forbidden(reason, *address, port))?;
+        let (mut addresses, mut forbidden) = (Vec::new(), Vec::new());
+        for address in found.addresses.iter().map(IpAddr::to_canonical) {
+            match self.check_address(address, target) {
+                Ok(()) => addresses.push(address),
+                Err(reason) => forbidden.push(UpstreamDialError::forbidden(reason, address, port)),
+            }
         }
+        let is_workload = matches!(target, EgressTarget::Workload { .. });
+        if let Some(failure) = forbidden.first().filter(|_| !is_workload || addresses.is_empty()) {
+            return Err(*failure);
+        }
+        forbidden.truncate(MAX_DIAL_ADDRESSES);
         let mut usable = interleave_families(&addresses);
         usable.retain(|address| sources.for_destination(*address).is_some());
-        usable.truncate(MAX_DIAL_ADDRESSES);
         if usable.is_empty() {
             return Err(UpstreamDialError::from_detail(Reason::ResolveFailed, LookupError::NoAddress.as_str()));
         }
-        if !matches!(target, EgressTarget::Workload { .. }) {
+        if !is_workload {
             // Check only the addresses to be dialed: each check queries the kernel, and a name may have thousands of
             // addresses.
+            usable.truncate(MAX_DIAL_ADDRESSES);
             for address in &usable {
                 self.ensure_not_local(*address)
                     .map_err(|reason| UpstreamDialError::forbidden(reason, *address, port))?;
             }
         }
-        Ok(usable.into_iter().map(|address| SocketAddr::new(address, port)).collect())
+        Ok(CheckedAddrs {
+            allowed: usable.into_iter().map(|address| SocketAddr::new(address, port)).collect(),
+            forbidden,
+        })
     }
 
     /// Checks whether `host` may be sent to a parent proxy.
@@ -128,7 +173,7 @@ impl Dialer {
         Ok(())
     }
 
-    /// Resolves a workload by static names, then by DNS, which also covers other nodes, then by this node's endpoints.
+    /// Resolves a workload by static names, then by the replica table, then by DNS, then by this node's endpoints.
     async fn lookup_workload(
         &self,
         name: &str,
@@ -144,6 +189,9 @@ impl Dialer {
             // No DNS server knows nominal addresses.
             return self.local_addresses(workload).ok_or(no_name);
         }
+        if let Some(listed) = workload_key(name).and_then(|key| self.endpoints.replicas().get(&key)) {
+            return self.ready_addresses(workload, &listed);
+        }
         // The space prevents collisions with resolved names.
         let fallback_key = format!(" {name}");
         let skips_dns = !self.resolver.has_servers() || caller.dns_cache.get(&fallback_key).is_some();
@@ -155,6 +203,28 @@ impl Dialer {
             caller.dns_cache.insert(&fallback_key, &static_addresses([]), LOCAL_FALLBACK_TTL);
             Ok(local)
         })
+    }
+
+    /// Merges a workload's listed addresses with its endpoints on this node, whose state is more recent.
+    fn ready_addresses(&self, workload: &SpiffeId, listed: &[IpAddr]) -> Result<ResolvedName, UpstreamDialError> {
+        let (mut ready, mut standby) = (listed.to_vec(), Vec::new());
+        let endpoints = self.endpoints.load();
+        for endpoint in endpoints.iter().filter(|endpoint| endpoint.spec().workload.spiffe_id == *workload) {
+            let spec = endpoint.spec();
+            ready.retain(|address| spec.ips().all(|own| own != *address));
+            if endpoint.stage() == EndpointStage::Serving {
+                ready.extend(spec.ips());
+            } else if spec.state == State::Ready {
+                // While this instance starts or stops, the node's other instance may serve the endpoint.
+                standby.extend(spec.ips());
+            }
+        }
+        let mut addresses = if ready.is_empty() { standby } else { ready };
+        if addresses.is_empty() {
+            return Err(UpstreamDialError::from_detail(Reason::ResolveFailed, NO_READY_REPLICA));
+        }
+        shuffle(&mut addresses);
+        Ok(static_addresses(addresses))
     }
 
     /// Returns a workload's addresses on this node.
@@ -211,15 +281,11 @@ impl Dialer {
                 () = tokio::time::sleep(delay) => {}
             }
         }
-        let answer = self.resolver.lookup(name, sources.families()).await;
-        let answer = answer.map_err(|error| UpstreamDialError::from_detail(Reason::ResolveFailed, error.as_str()))?;
-        let canonical = answer.canonical.filter(|canonical| !canonical.eq_ignore_ascii_case(name)).map(Arc::from);
-        let found = ResolvedName { addresses: answer.addresses.into(), canonical };
-        caller.dns_cache.insert(name, &found, answer.ttl);
-        Ok(found)
+        let found = refresh(&self.resolver, &caller.dns_cache, name, sources.families()).await;
+        found.map_err(|error| UpstreamDialError::from_detail(Reason::ResolveFailed, error.as_str()))
     }
 
-    fn check_address(&self, address: IpAddr, target: &EgressTarget) -> Result<(), ForbiddenReason> {
+    pub(super) fn check_address(&self, address: IpAddr, target: &EgressTarget) -> Result<(), ForbiddenReason> {
         let local_owner =
             self.endpoints.load().by_ip(address).map(|endpoint| endpoint.spec().workload.spiffe_id.clone());
         match (target, local_owner) {
@@ -254,6 +320,12 @@ impl Dialer {
         // Fail closed if the check itself fails.
         if outbound::is_local(address).unwrap_or(true) { Err(ForbiddenReason::OwnAddress) } else { Ok(()) }
     }
+}
+
+/// Parses `<workload>.<tenant>.nova`.
+fn workload_key(name: &str) -> Option<WorkloadKey> {
+    let (workload, tenant) = name.strip_suffix(".nova")?.rsplit_once('.')?;
+    Some(WorkloadKey { tenant: tenant.parse().ok()?, name: workload.parse().ok()? })
 }
 
 /// Wraps addresses that did not come from DNS.

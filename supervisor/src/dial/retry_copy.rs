@@ -1,44 +1,41 @@
 //! Support for retrying a request on another connection.
 //!
-//! A request that an HTTP/2 server did not process may be retried regardless of its method. That covers streams reset
-//! with `REFUSED_STREAM` and streams above the last stream ID of a GOAWAY (RFC 9113, section 8.7). Any other request
-//! may have been processed, so it is retried only if its method is safe and it was sent on an idle connection that
-//! closed before any response (RFC 9110, section 9.2.2).
-//!
-//! Requests with a body are never retried, because bodies are not buffered.
+//! A request that provably was not processed may be retried regardless of its method. That covers streams reset with
+//! `REFUSED_STREAM`, streams above the last stream ID of a GOAWAY (RFC 9113, section 8.7), and refusals by the callee's
+//! supervisor. Any other request may have been processed, so it is retried only if it has a safe method and no body,
+//! and was sent on an idle connection that closed before any response (RFC 9110, section 9.2.2).
 
 use h2::Reason as ErrorCode;
 use http::Request;
 use hyper::body::Body;
 
-use crate::conn::body::{InboundBody, RequestBody};
+use crate::conn::body::{BodyRecorder, InboundBody, RequestBody};
 
-/// A copy of a bodyless request, saved for a retry.
-pub(super) struct RetryCopy(Request<()>);
+/// A copy of a request's head, and the recorder of its body if it has one.
+pub(super) struct RetryCopy(Request<Option<BodyRecorder<RequestBody>>>);
 
 impl RetryCopy {
-    /// Copies `request`, or returns `None` if it has a body.
-    pub(super) fn from_request(request: &Request<RequestBody>) -> Option<Self> {
-        request.body().is_end_stream().then(|| {
-            let mut copy = Request::new(());
-            *copy.method_mut() = request.method().clone();
-            *copy.uri_mut() = request.uri().clone();
-            *copy.version_mut() = request.version();
-            *copy.headers_mut() = request.headers().clone();
-            // These hold the original case of the header names.
-            *copy.extensions_mut() = request.extensions().clone();
-            Self(copy)
-        })
+    pub(super) fn from_request(request: &mut Request<RequestBody>) -> Self {
+        let mut copy = Request::new((!request.body().is_end_stream()).then(|| request.body_mut().record()));
+        *copy.method_mut() = request.method().clone();
+        *copy.uri_mut() = request.uri().clone();
+        *copy.version_mut() = request.version();
+        *copy.headers_mut() = request.headers().clone();
+        // These hold the original case of the header names.
+        *copy.extensions_mut() = request.extensions().clone();
+        Self(copy)
     }
 
-    /// Returns whether the method is safe (RFC 9110, section 9.2.1).
+    /// Returns whether the request has a safe method (RFC 9110, section 9.2.1) and no body.
     pub(super) fn is_safe(&self) -> bool {
-        self.0.method().is_safe()
+        self.0.method().is_safe() && self.0.body().is_none()
     }
 
-    pub(super) fn into_request(self) -> Request<RequestBody> {
-        let (body, _) = RequestBody::new(InboundBody::Empty);
-        self.0.map(|()| body)
+    /// Returns the request, or `None` if its body can no longer be replayed.
+    pub(super) fn into_request(self) -> Option<Box<Request<RequestBody>>> {
+        let (head, recorder) = self.0.into_parts();
+        let body = recorder.map_or_else(|| Some(RequestBody::new(InboundBody::Empty).0), RequestBody::replay)?;
+        Some(Box::new(Request::from_parts(head, body)))
     }
 }
 

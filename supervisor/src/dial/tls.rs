@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use nova_engine::engine::CaCertificates;
 use nova_proto::ids::SpiffeId;
 use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
@@ -20,7 +21,7 @@ use crate::identity::RootSet;
 use crate::net::stream::Stream;
 use crate::reason::Reason;
 use crate::tls::{
-    ALPN_HTTP2, Callee, ExternalRoots, HandshakeError, TlsVersions, TrustCell, client_config_for_external,
+    ALPN_HTTP2, ALPN_NOVA, Callee, ExternalRoots, HandshakeError, TlsVersions, TrustCell, client_config_for_external,
     client_config_for_workload,
 };
 
@@ -44,6 +45,8 @@ type WorkloadKey = (usize, SpiffeId, Alpn);
 /// A client configuration and the calling endpoint that owns it.
 type WorkloadConfig = (Weak<Endpoint>, Arc<ClientConfig>);
 
+/// The name and certificates of the rule's CA, if it has one, and the ALPN list.
+type ExternalKey = (Option<(String, Option<CaCertificates>)>, Alpn);
 /// A client configuration and the time at which its set of valid CAs next changes.
 type ExternalConfig = (Arc<ClientConfig>, Option<UnixTime>);
 
@@ -53,7 +56,7 @@ pub(super) struct TlsOriginator {
     /// TLS versions allowed for external hosts.
     versions: TlsVersions,
     workloads: RefCell<HashMap<WorkloadKey, WorkloadConfig>>,
-    external: RefCell<HashMap<(String, Alpn), ExternalConfig>>,
+    external: RefCell<HashMap<ExternalKey, ExternalConfig>>,
 }
 
 impl TlsOriginator {
@@ -137,8 +140,8 @@ impl TlsOriginator {
         alpn: Alpn,
         permit: &Permit,
     ) -> Result<Arc<ClientConfig>, UpstreamDialError> {
-        // CA certificates come from the policy bundle, so the key includes its revision.
-        let key = (ca.map(|ca| format!("{}/{ca}", permit.policy().revision())).unwrap_or_default(), alpn);
+        // A new bundle may change the certificates behind a name.
+        let key = (ca.map(|name| (name.to_owned(), permit.external_ca().cloned())), alpn);
         let now = UnixTime::now();
         if let Some((config, valid_until)) = self.external.borrow().get(&key)
             && valid_until.is_none_or(|valid_until| now < valid_until)
@@ -148,8 +151,7 @@ impl TlsOriginator {
         let (roots, valid_until) = match ca {
             None => (ExternalRoots::Web, None),
             Some(name) => {
-                let certificates = permit.policy().external_cas().get(name);
-                let certificates = certificates.ok_or(UpstreamDialError::new(Reason::UpstreamIdentity))?;
+                let certificates = permit.external_ca().ok_or(UpstreamDialError::new(Reason::UpstreamIdentity))?;
                 let certificates = certificates.iter().cloned().map(CertificateDer::from).collect();
                 let set = RootSet::from_policy(name, certificates).map_err(config_failure)?;
                 let valid_until = set.next_change(now);
@@ -174,7 +176,7 @@ async fn handshake(
     addr: SocketAddr,
     timeout: Duration,
 ) -> Result<Stream, UpstreamDialError> {
-    let needs_http2 = config.alpn_protocols == [ALPN_HTTP2];
+    let needs_http2 = config.alpn_protocols.iter().filter(|offer| *offer != ALPN_NOVA).eq([ALPN_HTTP2]);
     let connecting = TlsConnector::from(config).connect(name, stream);
     let failure = match tokio::time::timeout(timeout, connecting).await {
         Err(error) => {
@@ -183,7 +185,7 @@ async fn handshake(
         }
         Ok(Ok(tls)) => {
             let stream = Stream::TlsClient(Box::new(tls), None);
-            if needs_http2 && stream.alpn() != Some(ALPN_HTTP2) {
+            if needs_http2 && !matches!(stream.alpn(), Some(ALPN_HTTP2 | ALPN_NOVA)) {
                 return Err(UpstreamDialError::for_addr(Reason::UpstreamMalformed, addr).with_detail(NO_HTTP2));
             }
             return Ok(stream);
@@ -201,7 +203,7 @@ fn config_failure(error: impl std::error::Error + 'static) -> UpstreamDialError 
     UpstreamDialError::new(Reason::UpstreamIdentity)
 }
 
-fn dial_error(failure: HandshakeError, addr: SocketAddr) -> UpstreamDialError {
+pub(super) fn dial_error(failure: HandshakeError, addr: SocketAddr) -> UpstreamDialError {
     let reason = match failure {
         HandshakeError::NoSvid => Reason::EndpointNotReady,
         HandshakeError::Timeout => Reason::UpstreamTimeout,

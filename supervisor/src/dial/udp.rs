@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::{Dialer, UpstreamDialError, destination, reserve_destination};
+use super::{Dialer, UpstreamDialError, destination, destination_key, reserve_destination};
 use crate::audit::Record;
 use crate::authz::Permit;
 use crate::endpoint::Endpoint;
@@ -25,7 +25,16 @@ impl Dialer {
         caller: &Endpoint,
         record: &mut Record,
     ) -> Result<UdpUpstream, Reason> {
-        super::record_dial(record, async |canonical| self.dial_udp(permit, caller, canonical).await).await
+        let dial = async |record: &mut Record| {
+            let mut canonical = None;
+            let result = self.dial_udp(permit, caller, &mut canonical).await;
+            record.set_canonical_name(canonical.as_deref().unwrap_or_default());
+            result.map(|(upstream, addr)| {
+                record.set_dialed_addr(addr);
+                upstream
+            })
+        };
+        super::record_dial(record, dial).await
     }
 
     async fn dial_udp(
@@ -40,10 +49,10 @@ impl Dialer {
             return Err(UpstreamDialError::from_detail(Reason::UpstreamProxy, PROXY_NO_UDP));
         }
         let sources = self.source_addrs(caller);
-        let mut addresses = self.resolve_addresses(host, port, target, caller, sources, canonical).await?;
+        let mut addresses = self.resolve_addresses(host, port, target, caller, sources, canonical).await?.allowed;
         // No handshake shows which family works, so prefer the one that usually does.
         addresses.sort_by_key(SocketAddr::is_ipv6);
-        let mut attempt = caller.circuit_breakers.begin_attempt(&format!("{} {host}:{port}", permit.rule())).await?;
+        let mut attempt = caller.circuit_breakers.get(&destination_key(permit)).begin_attempt().await?;
         let capacity = reserve_destination(&attempt, caller).await?;
         let mut failure = UpstreamDialError::new(Reason::ResolveFailed);
         for addr in addresses {

@@ -45,14 +45,15 @@ impl HandshakeStats {
         memory::uncharged(|| *lock(&self.failures).entry((kind, reason)).or_default() += 1);
     }
 
-    pub(super) fn collect_metrics(&self, metrics: &mut MetricsSnapshot, [workload, pod]: [(&str, &dyn Display); 2]) {
+    pub(super) fn collect_metrics(&self, metrics: &mut MetricsSnapshot, labels: [(&str, &dyn Display); 3]) {
+        let [workload, tenant, pod] = labels;
         for kind in [HandshakeKind::Ingress, HandshakeKind::Egress, HandshakeKind::Intercept] {
             let count = self.in_flight[kind as usize].load(Ordering::Relaxed);
             let help = "TLS handshakes that are queued or in progress.";
-            metrics.gauge("nova_tls_handshakes_in_flight", help, &[workload, pod, ("kind", &kind)], count);
+            metrics.gauge("nova_tls_handshakes_in_flight", help, &[workload, tenant, pod, ("kind", &kind)], count);
         }
         for ((kind, reason), count) in &*lock(&self.failures) {
-            let labels = [workload, pod, ("kind", kind), ("reason", reason)];
+            let labels = [workload, tenant, pod, ("kind", kind), ("reason", reason)];
             metrics.counter("nova_tls_handshake_failures_total", "Failed TLS handshakes.", &labels, *count);
         }
     }

@@ -6,6 +6,7 @@ mod handshake_stats;
 pub mod port;
 pub(crate) mod quota;
 pub(crate) mod rejections;
+pub mod replicas;
 mod report;
 mod shards;
 pub mod table;
@@ -83,7 +84,7 @@ pub struct Endpoint {
     /// Memory held by the endpoint's connections, by source.
     pub memory: Arc<EndpointMemory>,
     pub handshake_stats: HandshakeStats,
-    pub dns_cache: DnsCache,
+    pub dns_cache: Arc<DnsCache>,
     /// Circuit breakers for the destinations that the endpoint dials.
     pub circuit_breakers: CircuitBreakers,
     /// Permits for request bodies that must be fully buffered for credential injection.
@@ -97,6 +98,7 @@ pub struct Endpoint {
     awaits_guest: AtomicBool,
     /// Whether the endpoint has never left the `Waiting` stage.
     is_new: AtomicBool,
+    is_unhealthy: AtomicBool,
     /// Whether new inbound connections are left to the peer instance.
     pub defers_to_peer: watch::Sender<bool>,
     /// Whether the peer instance has credentials for this endpoint that this instance could not fetch.
@@ -145,7 +147,7 @@ impl Endpoint {
             from_guest: TokenBucket::default(),
             memory: EndpointMemory::new(budget.memory()),
             handshake_stats: HandshakeStats::default(),
-            dns_cache: DnsCache::default(),
+            dns_cache: Arc::default(),
             circuit_breakers: CircuitBreakers::default(),
             buffered_bodies: Arc::new(Semaphore::new(MAX_BUFFERED_BODIES)),
             udp_flows: Semaphore::new(MAX_UDP_FLOWS),
@@ -153,6 +155,7 @@ impl Endpoint {
             pod_ca: PodCaCell::default(),
             awaits_guest: AtomicBool::new(false),
             is_new: AtomicBool::new(true),
+            is_unhealthy: AtomicBool::new(false),
             defers_to_peer: watch::Sender::new(false),
             peer_has_credentials: watch::Sender::new(false),
             first_contact: FirstContact::default(),
@@ -193,6 +196,16 @@ impl Endpoint {
     /// Returns whether the endpoint has never left the `Waiting` stage.
     pub fn is_new(&self) -> bool {
         self.is_new.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the endpoint's phase is `UNHEALTHY`.
+    pub(crate) fn is_unhealthy(&self) -> bool {
+        self.is_unhealthy.load(Ordering::Relaxed)
+    }
+
+    /// Sets the flag. A change wakes the watchers of the stage, which saves each connection a second subscription.
+    pub(crate) fn set_unhealthy(&self, is_unhealthy: bool) {
+        self.stage.send_if_modified(|_| self.is_unhealthy.swap(is_unhealthy, Ordering::Relaxed) != is_unhealthy);
     }
 
     pub fn watch_stage(&self) -> watch::Receiver<EndpointStage> {

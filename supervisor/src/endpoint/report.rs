@@ -38,7 +38,8 @@ impl Component for EndpointTable {
     fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {
         for endpoint in self.load().iter() {
             let spec = endpoint.spec();
-            let labels: [(&str, &dyn Display); 2] = [("workload", &spec.workload.id), ("pod", &spec.pod_uid)];
+            let labels: [(&str, &dyn Display); 3] =
+                [("workload", &spec.workload.id), ("tenant", &spec.workload.tenant), ("pod", &spec.pod_uid)];
             let (open, memory) = (endpoint.open_connections() as u64, endpoint.memory.used() as u64);
             metrics.gauge("nova_open_connections", "Open connections in both directions.", &labels, open);
             metrics.gauge("nova_connection_memory_bytes", "Memory held by connections.", &labels, memory);
@@ -46,11 +47,12 @@ impl Component for EndpointTable {
                 metrics.gauge("nova_svid_ttl_seconds", "Seconds until the SVID expires.", &labels, ttl);
             }
             endpoint.handshake_stats.collect_metrics(metrics, labels);
+            endpoint.circuit_breakers.collect_metrics(metrics, &labels);
             let status = endpoint.status.load_full();
             let is_healthy = status.as_ref().is_some_and(|status| status.is_healthy);
             metrics.gauge("nova_endpoint_healthy", "Whether the endpoint is healthy.", &labels, is_healthy.into());
             if let Some(status) = status {
-                let labels = [labels[0], labels[1], ("phase", &status.phase), ("reason", &status.reason)];
+                let labels = [labels[0], labels[1], labels[2], ("phase", &status.phase), ("reason", &status.reason)];
                 metrics.gauge("nova_endpoint_status", "The current phase of the endpoint. Always 1.", &labels, 1);
             }
         }

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::Endpoint;
 use super::rejections::EndpointRejections;
+use super::replicas::ReplicaTable;
 use super::shards::ShardedMap;
 use crate::limits::budget::ConnectionBudget;
 
@@ -74,6 +75,7 @@ pub struct EndpointTable {
     current: ArcSwap<Endpoints>,
     budget: Arc<ConnectionBudget>,
     rejections: EndpointRejections,
+    replicas: ReplicaTable,
     is_synced: watch::Sender<bool>,
 }
 
@@ -86,7 +88,8 @@ impl Default for EndpointTable {
 impl EndpointTable {
     /// Creates an empty table whose endpoints share `budget`.
     pub(crate) fn with_budget(budget: Arc<ConnectionBudget>) -> Self {
-        Self { current: ArcSwap::default(), budget, rejections: Default::default(), is_synced: Default::default() }
+        let (current, rejections, replicas, is_synced) = Default::default();
+        Self { current, budget, rejections, replicas, is_synced }
     }
 
     pub fn budget(&self) -> &Arc<ConnectionBudget> {
@@ -95,6 +98,10 @@ impl EndpointTable {
 
     pub fn rejections(&self) -> &EndpointRejections {
         &self.rejections
+    }
+
+    pub fn replicas(&self) -> &ReplicaTable {
+        &self.replicas
     }
 
     /// Marks the table as containing a complete snapshot from the source.

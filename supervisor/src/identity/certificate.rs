@@ -1,5 +1,5 @@
-//! Server certificates loaded from files, for ports that clients outside the mesh reach under a name that the SVID
-//! lacks.
+//! Certificates loaded from files: for ports that clients outside the mesh reach under a name that the SVID lacks, and
+//! for authenticating to a bundle server.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,18 +31,31 @@ impl ServerCertificate {
     pub fn read(chain: &Path, key: &Path) -> Result<Self, IdentityError> {
         let certificates = pem::certificates(&display_path(chain), &read(chain, FileAccess::Public)?)?;
         let (not_before, not_after) = check_leaf(&display_path(chain), &certificates)?;
-        let secret = pem::any_private_key(&display_path(key), &read(key, FileAccess::Secret)?)?;
-        let mismatch = |reason: String| IdentityError::KeyMismatch { origin: display_path(chain), reason };
-        let key = LockedKey::new(&secret.0).map_err(|error| mismatch(error.to_string()))?;
-        let certified_key = CertifiedKey::new(certificates, Arc::new(key));
-        certified_key.keys_match().map_err(|error| mismatch(error.to_string()))?;
-        Ok(Self { certified_key: Arc::new(certified_key), not_before, not_after })
+        Ok(Self { certified_key: with_key(chain, certificates, key)?, not_before, not_after })
     }
 
     /// Returns whether `now` is within the leaf's validity period.
     pub(crate) fn is_valid_at(&self, now: SystemTime) -> bool {
         self.not_before <= now && now < self.not_after
     }
+}
+
+/// Loads a chain and its key for client authentication. The server decides whether the certificate is acceptable.
+pub(crate) fn read_client_certificate(chain: &Path, key: &Path) -> Result<Arc<CertifiedKey>, IdentityError> {
+    with_key(chain, pem::certificates(&display_path(chain), &read(chain, FileAccess::Public)?)?, key)
+}
+
+fn with_key(
+    chain: &Path,
+    certificates: Vec<CertificateDer<'static>>,
+    key: &Path,
+) -> Result<Arc<CertifiedKey>, IdentityError> {
+    let secret = pem::any_private_key(&display_path(key), &read(key, FileAccess::Secret)?)?;
+    let mismatch = |reason: String| IdentityError::KeyMismatch { origin: display_path(chain), reason };
+    let key = LockedKey::new(&secret.0).map_err(|error| mismatch(error.to_string()))?;
+    let certified_key = CertifiedKey::new(certificates, Arc::new(key));
+    certified_key.keys_match().map_err(|error| mismatch(error.to_string()))?;
+    Ok(Arc::new(certified_key))
 }
 
 fn check_leaf(origin: &str, chain: &[CertificateDer<'static>]) -> Result<(SystemTime, SystemTime), IdentityError> {

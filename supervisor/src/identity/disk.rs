@@ -8,7 +8,9 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use nova_daemon::file_watch::{FileVersions, versions_in};
 use nova_daemon::files::{self, FileError};
+use nova_model::is_plain_name;
 use zeroize::Zeroizing;
 
 use super::IdentityError;
@@ -62,4 +64,13 @@ fn check_file(path: &Path, file: &File, access: FileAccess) -> Result<(), Identi
 
 pub(super) fn display_path(path: &Path) -> String {
     path.display().to_string()
+}
+
+/// Returns the fingerprints of the entries of `dir`, and of those of its subdirectories that are named like a tenant.
+pub(crate) fn versions_with_tenants(dir: &Path) -> FileVersions {
+    let mut versions = versions_in(dir);
+    let is_tenant = |path: &Path| path.file_name().and_then(|name| name.to_str()).is_some_and(is_plain_name);
+    let nested = versions.iter().filter(|(path, _)| is_tenant(path)).flat_map(|(path, _)| versions_in(path));
+    versions.extend(nested.collect::<Vec<_>>());
+    versions
 }

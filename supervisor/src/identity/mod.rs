@@ -32,9 +32,10 @@ mod svid;
 mod trust;
 
 pub use self::certificate::ServerCertificate;
+pub(crate) use self::certificate::read_client_certificate;
 pub use self::crl::{CrlSet, files as crl_files};
 pub use self::dev_ca::{DEV_TRUST_DOMAIN, DevCa, IssuedCertificate};
-pub(crate) use self::disk::read_secret;
+pub(crate) use self::disk::{read_secret, versions_with_tenants};
 pub use self::error::{IdentifyError, IdentityError, OwnTokenError};
 pub use self::leaf::{CertificateNames, LeafError, common_name, not_after};
 pub use self::peer::{CertUsage, HostRoots, PeerIdentity, identify, reidentify, verify_host};

@@ -35,7 +35,8 @@ impl JwksSource {
         match keys {
             KeySource::File(path) => Self::File { path: path.clone(), key_use: KeyUse::Signatures },
             KeySource::Url { url, ca } => {
-                let service = RemoteService { url: url.clone(), ca: ca.clone(), guard: Some(guard.clone()), uid: None };
+                let (url, ca, guard) = (url.clone(), ca.clone(), Some(guard.clone()));
+                let service = RemoteService { url, ca, client: None, guard, uid: None };
                 Self::Url { service, refresh }
             }
         }

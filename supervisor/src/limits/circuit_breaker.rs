@@ -7,19 +7,21 @@
 //!
 //! A destination is unhealthy only if no connection can be established. It is healthy once it accepts one, even if the
 //! handshake then fails, since the next may succeed. A dial that fails while others succeed does not trip the breaker.
+//! The health of its individual addresses is tracked by [`super::addresses`].
 //!
 //! Many dials to a dead host therefore cause one connection attempt at a time, and a slow host does not delay dials to
 //! others. The state is shared by all threads. Its locks are per endpoint and held only briefly.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::fmt::Display;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use nova_daemon::metrics::MetricsSnapshot;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-use crate::reason::Reason;
+use super::addresses::{AddressSet, EjectionCounts, UpstreamDialError};
 use crate::sync::lock;
 
 /// How long a failure applies to other dials: long enough to break a retry storm, short enough for a restarting server.
@@ -28,22 +30,15 @@ const UNHEALTHY_TTL: Duration = Duration::from_secs(1);
 const HEALTHY_TTL: Duration = Duration::from_secs(30);
 /// Maximum number of unused destinations kept. Those in use are bounded by the endpoint's connection limit.
 const MAX_IDLE_ENTRIES: usize = 256;
-
-/// Details of a failed dial.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct UpstreamDialError {
-    /// Written to the audit record and reported to the client.
-    pub reason: Reason,
-    /// Written only to the audit record. May be empty.
-    pub detail: &'static str,
-    /// The address that was denied or last attempted.
-    pub addr: Option<SocketAddr>,
-}
+/// Maximum replicas per endpoint that have their own metrics, and how long after the last call they keep them.
+const MAX_REPORTED_REPLICAS: usize = 64;
+const REPORT_TTL: Duration = Duration::from_mins(5);
 
 /// The circuit breakers of one endpoint, keyed by destination.
 #[derive(Default)]
 pub struct CircuitBreakers {
     map: Mutex<DestinationMap>,
+    ejections: EjectionCounts,
 }
 
 #[derive(Default)]
@@ -53,10 +48,14 @@ struct DestinationMap {
     prune_threshold: usize,
 }
 
-struct Destination {
+/// The state of one host and port under one rule.
+pub(crate) struct Destination {
+    pub(crate) addresses: AddressSet,
     probe: Arc<Semaphore>,
     state: Mutex<BreakerState>,
     open: AtomicUsize,
+    /// The connection limit that the latest dial applied.
+    max_open: AtomicUsize,
     /// Notified when a connection to the destination closes.
     closed: Notify,
 }
@@ -76,26 +75,8 @@ pub(crate) struct DialAttempt {
 }
 
 impl CircuitBreakers {
-    /// Waits for permission to dial `key`. Returns immediately if the destination is healthy.
-    ///
-    /// # Errors
-    /// Returns an earlier dial's failure if the destination is unhealthy.
-    pub(crate) async fn begin_attempt(&self, key: &str) -> Result<DialAttempt, UpstreamDialError> {
-        let destination = self.get_or_insert(key);
-        let since = Instant::now();
-        if let Some(outcome) = destination.cached_outcome(since) {
-            return outcome.map(|()| DialAttempt { destination, probe_permit: None, started_at: since });
-        }
-        // The semaphore is never closed, so this cannot fail.
-        let probe_permit = Arc::clone(&destination.probe).acquire_owned().await.ok();
-        match destination.cached_outcome(since) {
-            Some(Err(failure)) => Err(failure),
-            Some(Ok(())) => Ok(DialAttempt { destination, probe_permit: None, started_at: Instant::now() }),
-            None => Ok(DialAttempt { destination, probe_permit, started_at: Instant::now() }),
-        }
-    }
-
-    fn get_or_insert(&self, key: &str) -> Arc<Destination> {
+    /// Returns the state of the destination `key`, which is a rule ID, a space and an authority.
+    pub(crate) fn get(&self, key: &str) -> Arc<Destination> {
         let mut map = lock(&self.map);
         if let Some(destination) = map.by_key.get(key) {
             return Arc::clone(destination);
@@ -104,9 +85,34 @@ impl CircuitBreakers {
             map.prune();
         }
         // Insert even if the map is full, because later dials must see the same count and state.
-        let destination = Arc::new(Destination::default());
+        let destination = Arc::new(Destination::new(AddressSet::new(Arc::clone(&self.ejections))));
         map.by_key.insert(key.to_owned(), Arc::clone(&destination));
         destination
+    }
+
+    /// Adds the ejection counters, and the state of the replicas that were called recently, under `labels`.
+    pub(crate) fn collect_metrics(&self, metrics: &mut MetricsSnapshot, labels: &[(&str, &dyn Display)]) {
+        for (reason, count) in &*lock(&self.ejections) {
+            let help = "Upstream addresses that were taken out of use.";
+            let reason = reason.as_str();
+            let labels = [labels, &[("reason", &reason)]].concat();
+            metrics.counter("nova_upstream_ejections_total", help, &labels, *count);
+        }
+        let mut destinations: Vec<_> = lock(&self.map).by_key.clone().into_iter().collect();
+        destinations.sort_unstable_by(|a, b| a.0.cmp(&b.0));
+        let replicas = destinations.iter().flat_map(|(key, destination)| {
+            destination.addresses.active_replicas(REPORT_TTL).into_iter().map(move |address| (key, address))
+        });
+        for (key, address) in replicas.take(MAX_REPORTED_REPLICAS) {
+            let ((rule, authority), addr) = (key.rsplit_once(' ').unwrap_or_default(), address.addr());
+            let labels = [labels, &[("rule", &rule), ("destination", &authority), ("address", &addr)]].concat();
+            let help = "Requests and tunnels that were sent to a replica.";
+            metrics.counter("nova_replica_calls_total", help, &labels, address.calls());
+            if let Some(reason) = address.failure().map(|failure| failure.reason.as_str()) {
+                let labels = [&labels[..], &[("reason", &reason)]].concat();
+                metrics.gauge("nova_replica_ejected", "A replica that is out of use. Always 1.", &labels, 1);
+            }
+        }
     }
 }
 
@@ -128,18 +134,42 @@ impl DestinationMap {
     }
 }
 
-impl Default for Destination {
-    fn default() -> Self {
+impl Destination {
+    fn new(addresses: AddressSet) -> Self {
         Self {
+            addresses,
             probe: Arc::new(Semaphore::new(1)),
             state: Mutex::new(BreakerState::Unknown),
             open: AtomicUsize::new(0),
+            max_open: AtomicUsize::new(usize::MAX),
             closed: Notify::new(),
         }
     }
-}
 
-impl Destination {
+    /// Waits for permission to dial. Returns immediately if the destination is healthy.
+    ///
+    /// # Errors
+    /// Returns an earlier dial's failure if the destination is unhealthy.
+    pub(crate) async fn begin_attempt(self: &Arc<Self>) -> Result<DialAttempt, UpstreamDialError> {
+        let destination = Arc::clone(self);
+        let since = Instant::now();
+        if let Some(outcome) = destination.cached_outcome(since) {
+            return outcome.map(|()| DialAttempt { destination, probe_permit: None, started_at: since });
+        }
+        // The semaphore is never closed, so this cannot fail.
+        let probe_permit = Arc::clone(&destination.probe).acquire_owned().await.ok();
+        match destination.cached_outcome(since) {
+            Some(Err(failure)) => Err(failure),
+            Some(Ok(())) => Ok(DialAttempt { destination, probe_permit: None, started_at: Instant::now() }),
+            None => Ok(DialAttempt { destination, probe_permit, started_at: Instant::now() }),
+        }
+    }
+
+    /// Returns whether a dial would have to wait for a connection to close.
+    pub(crate) fn is_full(&self) -> bool {
+        self.open.load(Ordering::Relaxed) >= self.max_open.load(Ordering::Relaxed)
+    }
+
     /// Returns the cached outcome for a dial that has been waiting since `since`, or `None` if it must probe.
     fn cached_outcome(&self, since: Instant) -> Option<Result<(), UpstreamDialError>> {
         match *lock(&self.state) {
@@ -180,6 +210,7 @@ impl Drop for DestinationPermit {
 impl DialAttempt {
     /// Reserves a connection to the destination, waiting while `max` are open. The caller must apply a timeout.
     pub(crate) async fn acquire_permit(&self, max: usize) -> DestinationPermit {
+        self.destination.max_open.store(max, Ordering::Relaxed);
         let increment = |open: usize| (open < max).then_some(open + 1);
         while self.destination.open.fetch_update(Ordering::Acquire, Ordering::Relaxed, increment).is_err() {
             // `Notify` stores one permit, so a close just before this wait is not missed.
@@ -212,11 +243,12 @@ mod tests {
     use futures_util::FutureExt;
 
     use super::*;
+    use crate::reason::Reason;
 
     const REFUSED: UpstreamDialError = UpstreamDialError { reason: Reason::UpstreamRefused, detail: "", addr: None };
 
     fn try_begin(breakers: &CircuitBreakers, key: &str) -> Option<Result<DialAttempt, UpstreamDialError>> {
-        breakers.begin_attempt(key).now_or_never()
+        breakers.get(key).begin_attempt().now_or_never()
     }
 
     fn begin(breakers: &CircuitBreakers, key: &str) -> DialAttempt {
@@ -253,7 +285,8 @@ mod tests {
     fn fails_waiters_when_probe_fails() {
         let breakers = CircuitBreakers::default();
         let mut first = begin(&breakers, "a:1");
-        let mut others: Vec<_> = (0..50).map(|_| Box::pin(breakers.begin_attempt("a:1"))).collect();
+        let mut others: Vec<_> =
+            (0..50).map(|_| Box::pin(async { breakers.get("a:1").begin_attempt().await })).collect();
         let all_wait = others.iter_mut().all(|other| other.as_mut().now_or_never().is_none());
         assert!(all_wait, "other dials should wait for the probe");
         assert!(matches!(try_begin(&breakers, "b:1"), Some(Ok(_))), "a different destination should not wait");
@@ -270,7 +303,7 @@ mod tests {
     fn releases_waiters_when_probe_succeeds() {
         let breakers = CircuitBreakers::default();
         let mut first = begin(&breakers, "a:1");
-        let mut other = Box::pin(breakers.begin_attempt("a:1"));
+        let mut other = Box::pin(async { breakers.get("a:1").begin_attempt().await });
         assert!(other.as_mut().now_or_never().is_none());
         first.record_success();
         let held: Vec<_> = (0..50).map(|_| begin(&breakers, "a:1")).collect();
@@ -282,7 +315,7 @@ mod tests {
     fn passes_abandoned_probe_to_next_waiter() {
         let breakers = CircuitBreakers::default();
         let first = begin(&breakers, "a:1");
-        let mut other = Box::pin(breakers.begin_attempt("a:1"));
+        let mut other = Box::pin(async { breakers.get("a:1").begin_attempt().await });
         assert!(other.as_mut().now_or_never().is_none());
         drop(first);
         assert!(other.now_or_never().unwrap().unwrap().probe_permit.is_some());

@@ -17,6 +17,10 @@ use crate::sync::lock;
 const MAX_ENTRIES: usize = 256;
 /// Upper bound on TTLs, so that address changes are picked up within this time.
 const MAX_TTL: Duration = Duration::from_mins(5);
+/// How long after its TTL an answer may be served while DNS is unavailable (RFC 8767).
+const MAX_STALE: Duration = Duration::from_mins(5);
+/// How long a stale answer is served before DNS is tried again: the failure recheck timer of RFC 8767.
+const STALE_RECHECK: Duration = Duration::from_secs(5);
 /// Maximum time a lookup may be delayed by the rate limit.
 const MAX_LOOKUP_DELAY: Duration = Duration::from_secs(20);
 
@@ -41,6 +45,8 @@ struct CacheEntry {
     resolved: ResolvedName,
     inserted_at: Instant,
     expires_at: Instant,
+    /// The time after which the answer is unusable even during an outage.
+    stale_until: Instant,
 }
 
 impl DnsCache {
@@ -52,6 +58,21 @@ impl DnsCache {
     /// Caches a result for `ttl`, capped at five minutes.
     pub fn insert(&self, name: &str, resolved: &ResolvedName, ttl: Duration) {
         self.insert_at(name, resolved, ttl, Instant::now());
+    }
+
+    /// Returns whether `name` has an answer that [`Self::serve_stale`] would return.
+    pub(crate) fn has_stale(&self, name: &str) -> bool {
+        lock(&self.entries).get(name).is_some_and(|entry| Instant::now() < entry.stale_until)
+    }
+
+    /// Returns the last answer for `name` after a failed lookup, and treats it as fresh until the next recheck.
+    pub(crate) fn serve_stale(&self, name: &str) -> Option<ResolvedName> {
+        self.serve_stale_at(name, Instant::now())
+    }
+
+    /// Forgets a name that no longer resolves, so that it is never served stale.
+    pub(crate) fn remove(&self, name: &str) {
+        lock(&self.entries).remove(name);
     }
 
     /// Charges one lookup against `rate` per second and returns how long it must wait, or `None` if that is too long.
@@ -80,6 +101,15 @@ impl DnsCache {
         lock(&self.entries).get(name).filter(|entry| now < entry.expires_at).map(|entry| entry.resolved.clone())
     }
 
+    fn serve_stale_at(&self, name: &str, now: Instant) -> Option<ResolvedName> {
+        let mut entries = lock(&self.entries);
+        let entry = entries.get_mut(name).filter(|entry| now < entry.stale_until)?;
+        if entry.expires_at <= now {
+            entry.expires_at = entry.stale_until.min(now + STALE_RECHECK);
+        }
+        Some(entry.resolved.clone())
+    }
+
     fn insert_at(&self, name: &str, resolved: &ResolvedName, ttl: Duration, now: Instant) {
         let mut entries = lock(&self.entries);
         if entries.len() >= MAX_ENTRIES && !entries.contains_key(name) {
@@ -90,7 +120,10 @@ impl DnsCache {
             }
         }
         let expires_at = now + ttl.min(MAX_TTL);
-        entries.insert(name.into(), CacheEntry { resolved: resolved.clone(), inserted_at: now, expires_at });
+        // A zero TTL forbids any reuse (RFC 8767, section 7).
+        let stale_until = if ttl.is_zero() { now } else { expires_at + MAX_STALE };
+        let entry = CacheEntry { resolved: resolved.clone(), inserted_at: now, expires_at, stale_until };
+        entries.insert(name.into(), entry);
         drop(entries);
         self.inserted.notify_waiters();
     }
@@ -116,6 +149,20 @@ mod tests {
         assert!(!is_cached("none.test", Duration::ZERO), "a zero TTL should not be cached");
         assert!(is_cached("short.test", SECOND / 2) && !is_cached("short.test", SECOND));
         assert!(is_cached("long.test", SECOND * 299) && !is_cached("long.test", SECOND * 300));
+    }
+
+    #[test]
+    fn bounds_age_of_stale_answer() {
+        let (cache, now) = (DnsCache::default(), Instant::now());
+        cache.insert_at("none.test", &resolved_name(), Duration::ZERO, now);
+        assert_eq!(cache.serve_stale_at("none.test", now), None);
+        cache.insert_at("a.test", &resolved_name(), SECOND, now);
+        let is_cached = |seconds| cache.get_at("a.test", now + SECOND * seconds).is_some();
+        let serves_stale = |seconds| cache.serve_stale_at("a.test", now + SECOND * seconds).is_some();
+        assert!(!is_cached(2) && serves_stale(2));
+        assert!(is_cached(6) && !is_cached(7), "DNS is tried again after five seconds");
+        assert!(serves_stale(300), "serving a stale answer must not renew its age");
+        assert!(!is_cached(301) && !serves_stale(301));
     }
 
     #[test]

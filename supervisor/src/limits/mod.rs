@@ -1,5 +1,6 @@
 //! Limiters for the resources that endpoints and their clients consume.
 
+pub(crate) mod addresses;
 pub(crate) mod arrival;
 pub(crate) mod budget;
 pub(crate) mod circuit_breaker;

@@ -32,6 +32,7 @@ const MAX_PARTIAL_TTL: Duration = Duration::from_secs(1);
 const STAGGER_DIVISOR: u32 = 10;
 
 /// A DNS resolver for one data-plane thread. It has no cache: endpoints cache their own results.
+#[derive(Clone)]
 pub struct Resolver {
     hosts: Arc<StaticHosts>,
     /// One client per server, in configured order. A shared hickory client would query two servers at once and take the

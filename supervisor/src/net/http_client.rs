@@ -15,7 +15,9 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use rustls::sign::SingleCertAndKey;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout_at};
@@ -23,7 +25,7 @@ use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
 use crate::config::{ServiceTransport, ServiceUrl};
-use crate::identity::RootSet;
+use crate::identity::{RootSet, read_client_certificate};
 use crate::net::direct;
 use crate::net::ssrf_guard::AddressGuard;
 use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_external};
@@ -36,6 +38,8 @@ pub(crate) struct RemoteService {
     pub url: ServiceUrl,
     /// PEM file with the CA to verify the server against, or `None` for the system roots. Reloaded for each connection.
     pub ca: Option<PathBuf>,
+    /// Chain and key files of the client certificate. Reloaded for each connection.
+    pub client: Option<(PathBuf, PathBuf)>,
     /// SSRF guard for the resolved addresses. `None` allows any address.
     pub guard: Option<AddressGuard>,
     /// Required UID of a Unix socket's server. Root is always accepted, and `None` accepts any user.
@@ -68,6 +72,9 @@ pub(crate) enum FetchError {
     /// The CA file could not be loaded.
     #[error("{0}")]
     Ca(String),
+    /// The client certificate or its key could not be loaded.
+    #[error("{0}")]
+    ClientCertificate(String),
     /// The connection failed, the response was not valid HTTP, or the SSRF guard rejected the address.
     #[error("{0}")]
     Unreachable(String),
@@ -129,8 +136,7 @@ impl RemoteService {
             }
             ServiceTransport::Plain { host, port } => handshake(self.connect_tcp(host, *port).await?).await,
             ServiceTransport::Tls { host, port } => {
-                let config = client_config_for_external(&self.roots()?, &[ALPN_HTTP1], TlsVersions::Tls12And13)
-                    .map_err(|error| FetchError::Ca(error.to_string()))?;
+                let config = self.tls_config()?;
                 let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(unreachable_error)?;
                 let stream = TlsConnector::from(config).connect(name, self.connect_tcp(host, *port).await?).await;
                 handshake(stream.map_err(unreachable_error)?).await
@@ -144,6 +150,17 @@ impl RemoteService {
             Some(guard) => direct::connect_tcp_guarded(host, port, guard).await,
         };
         stream.map_err(unreachable_error)
+    }
+
+    fn tls_config(&self) -> Result<Arc<ClientConfig>, FetchError> {
+        let mut config = client_config_for_external(&self.roots()?, &[ALPN_HTTP1], TlsVersions::Tls12And13)
+            .map_err(|error| FetchError::Ca(error.to_string()))?;
+        if let Some((chain, key)) = &self.client {
+            let certificate = read_client_certificate(chain, key)
+                .map_err(|error| FetchError::ClientCertificate(error.to_string()))?;
+            Arc::make_mut(&mut config).client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certificate));
+        }
+        Ok(config)
     }
 
     fn roots(&self) -> Result<ExternalRoots, FetchError> {

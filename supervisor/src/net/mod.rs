@@ -9,6 +9,7 @@ pub mod guest;
 pub(crate) mod hosts;
 pub(crate) mod http_client;
 pub mod listen;
+pub(crate) mod liveness;
 pub(crate) mod outbound;
 pub mod pair;
 pub(crate) mod ping;

@@ -23,7 +23,8 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Delay between attempts while the process is out of file descriptors or memory.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// How long pending data may go unacknowledged before the peer is considered dead.
+/// How long pending data may go unacknowledged, or wait for a zero window to open, before the peer is considered dead.
+/// Tunnels therefore survive a short partition. Pooled HTTP connections give up sooner; see [`super::liveness`].
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Buffer size for one netlink route message, which is about 100 bytes, or more for a tunnel route.

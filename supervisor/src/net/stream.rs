@@ -1,7 +1,6 @@
 //! A single stream type for all transports, so that the proxy code needs no type parameters.
 
 use std::io;
-use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,6 +15,9 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::{client, server};
 
+use super::liveness::{PeerMonitor, SendBacklog};
+use super::outbound::set_socket_options;
+use crate::limits::addresses::Address;
 use crate::limits::circuit_breaker::DestinationPermit;
 use crate::limits::links::LinkPermit;
 use crate::limits::memory;
@@ -27,7 +29,7 @@ pub enum Stream {
     Tcp(TcpStream),
     /// TCP to an upstream, with its reservation against the endpoint's limit for that destination, and the address that
     /// audit records show.
-    Dialled(TcpStream, DestinationPermit, SocketAddr),
+    Dialled(TcpStream, Arc<DestinationPermit>, Arc<Address>),
     /// TLS terminated by the supervisor.
     TlsServer(Box<server::TlsStream<TcpStream>>),
     /// An app's outbound TLS, terminated by the supervisor in place of the destination.
@@ -74,12 +76,12 @@ impl Stream {
         callee.as_ref()
     }
 
-    /// Returns the peer's address, if the transport has one.
-    pub fn peer_addr(&self) -> Option<SocketAddr> {
+    /// Returns the upstream address that was dialed, if this is an egress connection.
+    pub(crate) fn address(&self) -> Option<&Arc<Address>> {
         match self {
-            Self::Dialled(.., addr) => Some(*addr),
-            Self::TlsClient(tls, _) => tls.get_ref().0.peer_addr(),
-            _ => self.tcp()?.peer_addr().ok(),
+            Self::Dialled(.., address) => Some(address),
+            Self::TlsClient(tls, _) => tls.get_ref().0.address(),
+            _ => None,
         }
     }
 
@@ -213,6 +215,7 @@ pub struct PrefixedStream {
     prefix: Bytes,
     inner: Stream,
     stall_timer: LazyTimer,
+    monitor: Option<Box<PeerMonitor>>,
 }
 
 /// How long a write may make no progress before the peer is considered dead. Matches the `TCP_USER_TIMEOUT` on TCP
@@ -222,7 +225,25 @@ const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 impl PrefixedStream {
     /// Creates a stream that yields `prefix` before reading from `inner`.
     pub fn new(prefix: Bytes, inner: Stream) -> Self {
-        Self { prefix, inner, stall_timer: LazyTimer::default() }
+        Self { prefix, inner, stall_timer: LazyTimer::default(), monitor: None }
+    }
+
+    /// Creates a stream that fails within seconds if its TCP peer vanishes, and keeps `backlog` up to date.
+    pub(crate) fn monitored(inner: Stream, backlog: SendBacklog) -> Self {
+        let monitor = inner.tcp().map(|tcp| Box::new(PeerMonitor::start(tcp, backlog)));
+        Self { monitor, ..Self::from(inner) }
+    }
+
+    /// Resolves to an error if the stream is monitored and its peer has vanished.
+    fn poll_vanished<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
+        let (Some(monitor), Some(tcp)) = (&mut self.monitor, self.inner.tcp()) else { return Poll::Pending };
+        ready!(monitor.poll_vanished(tcp, cx));
+        if let Some(address) = self.inner.address() {
+            address.report_dead();
+        }
+        // Discard the send queue, or a request that has already failed would arrive when the partition heals.
+        set_reset_on_close(tcp, true);
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the peer has stopped acknowledging")))
     }
 
     /// Passes a write result through, or fails it if writes have been pending for [`WRITE_STALL_TIMEOUT`].
@@ -232,7 +253,10 @@ impl PrefixedStream {
             return written;
         }
         self.stall_timer.start(WRITE_STALL_TIMEOUT);
-        self.stall_timer.poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
+        if self.stall_timer.poll(cx).is_ready() {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        self.poll_vanished(cx)
     }
 
     /// Returns the unconsumed part of the prefix.
@@ -255,8 +279,12 @@ impl PrefixedStream {
         self.inner.plaintext()
     }
 
-    /// Returns the unconsumed prefix and the underlying stream.
+    /// Returns the unconsumed prefix and the underlying stream, which is no longer monitored.
     pub fn into_parts(self) -> (Bytes, Stream) {
+        if let Some(tcp) = self.monitor.and(self.inner.tcp()) {
+            // Restores the slow keepalive. Fails only if the socket is already dead.
+            let _ = set_socket_options(tcp);
+        }
         (self.prefix, self.inner)
     }
 
@@ -285,7 +313,8 @@ impl AsyncRead for PrefixedStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.prefix.is_empty() {
-            return Pin::new(&mut this.inner).poll_read(cx, buf);
+            let read = Pin::new(&mut this.inner).poll_read(cx, buf);
+            return if read.is_pending() { this.poll_vanished(cx) } else { read };
         }
         let chunk = this.prefix.split_to(this.prefix.len().min(buf.remaining()));
         buf.put_slice(&chunk);

@@ -48,7 +48,7 @@ impl PolicyCell {
     /// calls move to the peer only if inbound traffic already has.
     pub fn serves(&self, endpoint: &Endpoint) -> bool {
         let spec = endpoint.spec();
-        let is_known = || self.load().is_some_and(|policy| policy.has_workload(spec.workload.id.as_str()));
+        let is_known = || self.load().is_some_and(|policy| policy.has_workload(&spec.workload.key().to_string()));
         let defers_to_peer = *endpoint.defers_to_peer.borrow();
         self.can_decide()
             && (endpoint.share.is_sole_instance() || is_known())
@@ -132,8 +132,9 @@ pub(crate) mod testing {
         budget.set_live_slots(2);
         assert!(!cell.serves(&endpoint), "the policy lacks the workload");
         let (tenant, spiffe_id) = ("t".to_owned(), spec.workload.spiffe_id.clone());
-        let entry = WorkloadEntry { tenant, spiffe_id, labels: BTreeMap::new(), ports: BTreeMap::new() };
-        let workloads = BTreeMap::from([(spec.workload.id.to_string(), entry)]);
+        let entry =
+            WorkloadEntry { tenant, spiffe_id, groups: Vec::new(), labels: BTreeMap::new(), ports: BTreeMap::new() };
+        let workloads = BTreeMap::from([(spec.workload.key().to_string(), entry)]);
         cell.activate(Some(policy(2, NodeData { workloads, ..NodeData::default() })));
         assert!(cell.serves(&endpoint), "external hosts are reachable without an SVID");
         endpoint.defers_to_peer.send_replace(true);

@@ -4,5 +4,6 @@ pub mod client_hello;
 pub mod dns;
 pub mod framing;
 pub mod headers;
+pub mod preamble;
 pub mod proxy_v2;
 pub mod socks5;

@@ -12,6 +12,8 @@ use crate::identity::CertUsage;
 pub struct Callee {
     identity: PeerIdentity,
     trust: Arc<TrustCell>,
+    /// Whether the callee's supervisor has confirmed that its app can neither read nor write `x-nova-*` headers.
+    pub(crate) filters_headers: bool,
 }
 
 impl Callee {
@@ -23,7 +25,7 @@ impl Callee {
         let (leaf, intermediates) = chain.split_first().ok_or(HandshakeError::Protocol)?;
         let identity = identify_cached(leaf, intermediates, &trust.load_full(), CertUsage::Server, UnixTime::now());
         let identity = identity.map_err(|error| HandshakeError::from(&error))?;
-        Ok(Arc::new(Self { identity, trust: Arc::clone(trust) }))
+        Ok(Arc::new(Self { identity, trust: Arc::clone(trust), filters_headers: false }))
     }
 
     /// Returns whether the callee's chain is no longer trusted.

@@ -44,6 +44,8 @@ pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
 pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// ALPN protocol ID for HTTP/1.0, for clients that offer nothing newer.
 pub(crate) const ALPN_HTTP1_0: &[u8] = b"http/1.0";
+/// ALPN protocol ID by which two supervisors agree to exchange a preamble before the payload.
+pub(crate) const ALPN_NOVA: &[u8] = b"nova/1";
 
 fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> =

@@ -564,7 +564,7 @@ fn lists_open_connections() {
     let info = ConnectionInfo {
         decision_id: "00aa-6".into(),
         direction: nova_engine::input::Direction::Egress,
-        workload: "x".into(),
+        workload: "t/x".parse().unwrap(),
         peer: "\u{1b}[2Jdb.example".into(),
         target: "db.example:5432".into(),
         opened_at: std::time::Instant::now(),

@@ -481,7 +481,7 @@ fn throttles_endpoint_over_byte_budget() {
     let mut responses = busy.duplicate();
     busy.send((0..30).map(get).collect::<String>());
     let reader = std::thread::spawn(move || (0..30).take_while(|_| read_response(&mut responses).is_ok()).count());
-    node.wait_for_warning("calls of x are throttled");
+    node.wait_for_warning("calls of t/x are throttled");
     let mut neighbor = node.connect_proxy(POD_B);
     for n in 0..20 {
         neighbor.send(format!("GET http://plain.test:8080/{n} HTTP/1.1\r\nHost: plain.test\r\n\r\n"));

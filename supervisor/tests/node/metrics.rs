@@ -31,7 +31,10 @@ fn start(options: NodeOptions) -> (Node, String) {
 #[test]
 fn exports_documented_metrics() {
     let options = NodeOptions { audit: "denials_per_second = 2", ..NodeOptions::default() };
-    let (node, address) = start(options.edit_rule("partner-to-a", json!({"audit": true})));
+    let options = options.edit_rule("partner-to-a", json!({"audit": true})).with_host("service-a.t.nova", "NET.81");
+    let (node, address) = start(options);
+    // Nothing listens on this replica's address.
+    assert_eq!(node.connect_proxy(POD_X).round_trip(ORDER.replace("/v1", "http://service-a:8443/v1")).status, 502);
     let raw = node.addr(21, RAW_PORT);
     // Most of these denials get no audit record of their own.
     for _ in 0..50 {
@@ -56,23 +59,24 @@ fn exports_documented_metrics() {
     wait_for(
         &address,
         &[
-            r#"nova_tls_handshakes_in_flight{workload="b",pod="pod-b",kind="ingress"} 1"#,
-            r#"nova_tls_handshakes_in_flight{workload="service-a",pod="pod-a",kind="ingress"} 0"#,
-            r#"nova_tls_handshake_failures_total{workload="service-a",pod="pod-a",kind="ingress",reason="no_client_cert"} 1"#,
-            r#"nova_connections_total{workload="service-a",direction="ingress",verdict="deny",reason="no_grant"} 50"#,
-            r#"nova_streams_total{workload="service-a",direction="ingress",verdict="allow",reason="rule"} 1"#,
-            r#"nova_requests_total{workload="service-a",direction="ingress",verdict="allow",reason="rule"} 3"#,
-            r#"nova_denials_total{workload="service-a",direction="ingress",verdict="deny",reason="l7_mismatch",rule=""} 1"#,
-            r#"nova_denials_total{workload="service-a",direction="ingress",verdict="would_deny",reason="would_deny",rule="partner-to-a"} 1"#,
-            r#"nova_request_duration_seconds_count{workload="service-a",direction="ingress"} 4"#,
-            r#"nova_endpoint_healthy{workload="service-a",pod="pod-a"} 1"#,
+            r#"nova_tls_handshakes_in_flight{workload="b",tenant="t",pod="pod-b",kind="ingress"} 1"#,
+            r#"nova_tls_handshakes_in_flight{workload="service-a",tenant="t",pod="pod-a",kind="ingress"} 0"#,
+            r#"nova_tls_handshake_failures_total{workload="service-a",tenant="t",pod="pod-a",kind="ingress",reason="no_client_cert"} 1"#,
+            r#"nova_connections_total{workload="service-a",tenant="t",direction="ingress",verdict="deny",reason="no_grant"} 50"#,
+            r#"nova_streams_total{workload="service-a",tenant="t",direction="ingress",verdict="allow",reason="rule"} 1"#,
+            r#"nova_requests_total{workload="service-a",tenant="t",direction="ingress",verdict="allow",reason="rule"} 3"#,
+            r#"nova_denials_total{workload="service-a",tenant="t",direction="ingress",verdict="deny",reason="l7_mismatch",rule=""} 1"#,
+            r#"nova_denials_total{workload="service-a",tenant="t",direction="ingress",verdict="would_deny",reason="would_deny",rule="partner-to-a"} 1"#,
+            r#"nova_request_duration_seconds_count{workload="service-a",tenant="t",direction="ingress"} 4"#,
+            r#"nova_endpoint_healthy{workload="service-a",tenant="t",pod="pod-a"} 1"#,
+            r#"nova_upstream_ejections_total{workload="x",tenant="t",pod="pod-x",reason="upstream_refused"} 1"#,
             r#"nova_bundle_rejections_total{reason="bad_archive"} 1"#,
             "nova_bundle_last_load_failed 1",
             "nova_bundle_serial 1",
         ],
     );
     assert!(value(&address, "nova_decision_duration_seconds_count").unwrap() >= 55.0);
-    let latency = r#"nova_request_duration_seconds_sum{workload="service-a",direction="ingress"}"#;
+    let latency = r#"nova_request_duration_seconds_sum{workload="service-a",tenant="t",direction="ingress"}"#;
     assert!(value(&address, latency).unwrap() > 0.0);
     let response = get(&address, "/metrics");
     assert!(response.header("content-type").unwrap().starts_with("text/plain; version=0.0.4"));
@@ -86,7 +90,7 @@ fn exports_documented_metrics() {
     assert_documented("nova-supervisor", &shared.join("\n"));
 
     node.drain("service-a");
-    wait_for(&address, &[r#"nova_endpoint_healthy{workload="service-a",pod="pod-a"} 0"#]);
+    wait_for(&address, &[r#"nova_endpoint_healthy{workload="service-a",tenant="t",pod="pod-a"} 0"#]);
 }
 
 #[test]
@@ -103,8 +107,8 @@ fn counts_outbound_handshake_failures() {
     wait_for(
         &address,
         &[
-            r#"nova_tls_handshake_failures_total{workload="x",pod="pod-x",kind="egress",reason="unknown_issuer"} 1"#,
-            r#"nova_tls_handshake_failures_total{workload="x",pod="pod-x",kind="intercept",reason="client_rejected_ca"} 1"#,
+            r#"nova_tls_handshake_failures_total{workload="x",tenant="t",pod="pod-x",kind="egress",reason="unknown_issuer"} 1"#,
+            r#"nova_tls_handshake_failures_total{workload="x",tenant="t",pod="pod-x",kind="intercept",reason="client_rejected_ca"} 1"#,
         ],
     );
 }

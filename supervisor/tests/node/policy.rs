@@ -210,7 +210,7 @@ fn revokes_connections_when_target_changes() {
         node.publish(RULES);
         let [external, internal, download] = open_all(&node);
         node.publish_modified(RULES, |data| {
-            data.targets.get_mut("x").unwrap().values_mut().flatten().for_each(change);
+            data.targets.get_mut("t/x").unwrap().values_mut().flatten().for_each(change);
         });
         let (revokes_external, revokes_internal) = match field {
             "intercept" => (true, true),
@@ -244,7 +244,7 @@ fn keeps_connections_when_rule_is_widened() {
     );
     node.publish(&widened);
     node.publish_modified(&widened, |data| {
-        for target in data.targets.get_mut("x").unwrap().values_mut().flatten() {
+        for target in data.targets.get_mut("t/x").unwrap().values_mut().flatten() {
             if let EgressTarget::Workload { aliases, .. } = target {
                 aliases.push("another-name".to_owned());
             }

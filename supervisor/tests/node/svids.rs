@@ -49,7 +49,7 @@ fn reports_svid_source_and_ttl() {
     assert_eq!((&ready["ready"], &ready["identity"]["source"]), (&json!(true), &json!("spire")), "{ready}");
     assert!(node.warnings().contains("longer than max_ttl (10m)"), "{ready}");
     let metrics = run_command(&node, "metrics");
-    assert!(metrics.contains("nova_svid_ttl_seconds{workload=\"b\",pod=\"pod-b\"} 3"), "{metrics}");
+    assert!(metrics.contains("nova_svid_ttl_seconds{workload=\"b\",tenant=\"t\",pod=\"pod-b\"} 3"), "{metrics}");
     assert!(metrics.contains("nova_trust_roots_age_seconds "), "{metrics}");
     assert!(run_command(&node, "ready").contains("identity: spire, trust domain nova.test"));
     assert!(run_command(&node, "endpoints").contains(" min "));

@@ -7,7 +7,8 @@ use std::time::Duration;
 use nova_testkit::h2::{Event, GOAWAY, H2Conn, find_field};
 use nova_testkit::tls_upstream::{LeafCert, TlsUpstream, dns, serve_h2};
 use nova_testkit::{
-    GuestStream, Node, NodeOptions, POD_B, POD_X, RULES, Upstream, assert_fields, read_head, read_response,
+    GuestStream, Node, NodeOptions, POD_B, POD_X, RULES, Upstream, assert_fields, read_head, read_response, wait_until,
+    yaml_patch,
 };
 use serde_json::json;
 
@@ -15,6 +16,11 @@ const H2_FIRST: &[&str] = &["h2", "http/1.1"];
 
 fn get(host: &str, path: &str) -> String {
     format!("GET http://{host}{path} HTTP/1.1\r\nHost: {host}\r\n\r\n")
+}
+
+/// Makes x and b dial `api.test` anew, by publishing `rules` with an address range that depends on `round`.
+fn flush_pools(node: &Node, rules: &str, round: usize) {
+    node.publish(&rules.replace("NET.80/32", &format!("NET.80/{}", 31 - round)));
 }
 
 #[test]
@@ -74,7 +80,7 @@ fn coalesces_concurrent_dials() {
 fn falls_back_to_http1() {
     let node = Node::start();
     let host = node.api_upstream(&["http/1.1"]);
-    for alpn in [&["http/1.1"][..], &[]] {
+    for (round, alpn) in [&["http/1.1"][..], &[]].into_iter().enumerate() {
         host.set_config(node.web_tls_config("api.test", alpn));
         let before = host.upstream.accepted();
         let mut links: Vec<_> = (0..8).map(|_| node.connect_proxy(POD_X)).collect();
@@ -85,11 +91,10 @@ fn falls_back_to_http1() {
         assert_eq!(request.alpn, alpn.first().copied().unwrap_or_default());
         assert!(request.has_line("GET /v1/a HTTP/1.1") && request.has_line("host: api.test:9443"), "{request:?}");
         assert!(host.upstream.accepted() - before <= 2, "idle connections should be reused");
-        node.publish(RULES);
+        flush_pools(&node, RULES, round);
     }
     // Once the upstream enables HTTP/2, the next connection uses it.
     host.set_config(node.web_tls_config("api.test", H2_FIRST));
-    node.publish(RULES);
     assert_eq!(node.send_egress(get("api.test:9443", "/v1/a")).status, 200);
     assert_eq!(host.log.requests().pop().unwrap().alpn, "h2");
 }
@@ -99,9 +104,9 @@ fn isolates_pools_per_workload() {
     let rules = format!("{RULES}{}", api_rule("b", "api.test"));
     let node = Node::start_with(NodeOptions { rules: rules.clone(), ..NodeOptions::default() });
     let host = node.api_upstream(H2_FIRST);
-    for alpn in [H2_FIRST, &["http/1.1"]] {
+    for (round, alpn) in [H2_FIRST, &["http/1.1"]].into_iter().enumerate() {
         host.set_config(node.web_tls_config("api.test", alpn));
-        node.publish(&rules);
+        flush_pools(&node, &rules, round);
         for _ in 0..6 {
             for pod in [POD_X, POD_B] {
                 let head = format!("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: a\r\nx-pod: {pod}\r\n\r\n");
@@ -160,21 +165,42 @@ fn never_coalesces_across_hosts() {
 }
 
 #[test]
-fn flushes_pool_on_new_bundle() {
-    let node = Node::start();
-    let host = node.api_upstream(H2_FIRST);
-    for (round, alpn) in [H2_FIRST, &["http/1.1"]].into_iter().enumerate() {
-        host.set_config(node.web_tls_config("api.test", alpn));
-        for step in 0..2 {
-            node.publish(RULES);
-            let mut link = node.connect_proxy(POD_X);
-            let new_connection_id = (2 * round + step).to_string();
-            for _ in 0..3 {
-                assert_eq!(link.round_trip(get("api.test:9443", "/v1/a")).text(), new_connection_id);
-            }
-        }
+fn keeps_pool_across_unrelated_bundles() {
+    for alpn in [H2_FIRST, &["http/1.1"]] {
+        let node = Node::start();
+        let _host = node.api_upstream(alpn);
+        let mut link = node.connect_proxy(POD_X);
+        let mut connection_id = || link.round_trip(get("api.test:9443", "/v1/a")).text();
+        // A slow publication lets the connection expire.
+        wait_until("a connection outlives a bundle", || {
+            let before = connection_id();
+            node.publish(&yaml_patch::edit_rule(RULES, "x-to-api", json!({"http": {"methods": ["GET"]}})));
+            connection_id() == before
+        });
     }
-    assert_eq!(host.upstream.accepted(), 4);
+}
+
+#[test]
+fn replaces_pool_when_target_changes() {
+    let node = Node::start();
+    let _host = node.api_upstream(H2_FIRST);
+    let mut link = node.connect_proxy(POD_X);
+    let edit = |patch| yaml_patch::edit_rule(RULES, "x-to-api", patch);
+    for (rules, status) in [
+        (edit(json!({"to": {"ca": "partner-ca"}})), 502),
+        (RULES.replace("pem_file: web-ca.pem", "pem_file: partner-ca.pem"), 502),
+        (edit(json!({"to": {"ca": null}, "tls": "none"})), 502),
+    ] {
+        node.publish(RULES);
+        assert_eq!(link.round_trip(get("api.test:9443", "/v1/a")).status, 200);
+        node.publish(&rules);
+        assert_eq!(link.round_trip(get("api.test:9443", "/v1/a")).status, status, "{rules}");
+    }
+    node.publish(RULES);
+    let before = link.round_trip(get("api.test:9443", "/v1/a"));
+    node.publish(&edit(json!({"to": {"addresses": ["NET.80/31"]}})));
+    let after = link.round_trip(get("api.test:9443", "/v1/a"));
+    assert!(before.status == 200 && after.status == 200 && before.text() != after.text(), "{before:?} {after:?}");
 }
 
 #[test]

@@ -180,7 +180,7 @@ fn retries_unprocessed_request() {
 }
 
 #[test]
-fn retries_only_once_and_only_without_body() {
+fn retries_only_once_on_one_address() {
     let node = Node::start();
     let host = start_rejecting_host(&node, usize::MAX, false);
     let (status, record) = request_api(&node, "GET", "\r\n");
@@ -189,7 +189,7 @@ fn retries_only_once_and_only_without_body() {
     let node = Node::start();
     let host = start_rejecting_host(&node, 1, false);
     let (status, _) = request_api(&node, "POST", "Content-Length: 4\r\n\r\nbody");
-    assert_eq!((status, host.log.requests().len()), (502, 1));
+    assert_eq!((status, host.log.requests().len()), (204, 2));
 }
 
 #[test]

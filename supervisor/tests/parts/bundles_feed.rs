@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use nova_bundle::{Claims, KeyPair, SigningKey, build};
-use nova_proto::ids::WorkloadId;
 use nova_supervisor::policy::bundles::{BundleFeed, FeedOutcome, MAX_STORED_BUNDLES, StoreError};
 use nova_testkit::bundles::{
     ALSO_B, BundleFixture, HOUR, KEY_ID, NODE, ONLY_A, Signer, X_READS_A, X_READS_B, compile_rules, later, now,
@@ -111,12 +110,12 @@ fn limits_workload_bundle_to_its_supervisor() {
     assert_rejected(&node, &feed, &restricted, "for_one_workload");
     drop(feed);
     for (dedicated, outcome) in [("x", FeedOutcome::Rejected("for_one_workload")), ("b", FeedOutcome::Activated(6))] {
-        let feed = node.feed().dedicated_to(WorkloadId::new(dedicated).ok());
+        let feed = node.feed().dedicated_to(dedicated.parse().ok());
         assert_eq!(feed.start(now()), outcome, "{dedicated}");
     }
     // A node-wide bundle, the only kind that earlier releases write, is accepted too.
     node.publish(&node.bundle(7, ONLY_A));
-    assert_eq!(node.feed().dedicated_to(WorkloadId::new("b").ok()).start(now()), FeedOutcome::Activated(7));
+    assert_eq!(node.feed().dedicated_to("t/b".parse().ok()).start(now()), FeedOutcome::Activated(7));
 }
 
 #[test]

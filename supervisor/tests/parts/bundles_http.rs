@@ -78,7 +78,7 @@ impl BundleServer {
             authority: "localhost".to_owned(),
             path: "/bundles/node-1".to_owned(),
         };
-        let source = HttpSource { url, ca: None, poll_wait: Duration::from_secs(2) };
+        let source = HttpSource { url, ca: None, client: None, poll_wait: Duration::from_secs(2) };
         let listener = UnixListener::bind(&socket).unwrap();
         let requests = Arc::<Mutex<Vec<(Instant, String)>>>::default();
         let handler: Arc<Mutex<Handler>> = Arc::new(Mutex::new(Box::new(handler)));

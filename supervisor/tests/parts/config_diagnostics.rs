@@ -162,7 +162,7 @@ fn rejects_ineffective_keys() {
 fn validates_dedicated_workload_id() {
     let dedicated = |workload: &str| VALID.replace("[node]\n", &format!("[node]\ndedicated = \"{workload}\"\n"));
     assert!(parse(&dedicated("service-a")).is_ok() && VALID.contains("[node]\n"));
-    for invalid in ["", "Service-A", "127", "service-a.t.nova"] {
+    for invalid in ["", "Service-A", "127", "service-a.t.nova", "/a", "t/", "t/a/b"] {
         assert_reports(&dedicated(invalid), 1, &["node.dedicated: "]);
     }
 }
@@ -256,7 +256,7 @@ socket = "/run/nova/admin.sock"
     let config = parse(text).unwrap();
     assert_eq!((config.node.instance.as_str(), config.node.slot, config.node.workers), ("blue", 1, 2));
     assert_eq!(config.node.run_as, Some((64_000, 64_000)));
-    assert_eq!(config.node.dedicated.map(String::from).as_deref(), Some("service-a"));
+    assert_eq!(config.node.dedicated.map(|workload| workload.to_string()).as_deref(), Some("service-a"));
     assert!(matches!(config.endpoints, EndpointSource::Control { novalet_uid: 7, .. }));
     assert_eq!(config.policy.key_id.as_deref(), Some("release 2026"));
     let IdentityConfig::Files { trust_domain, .. } = &config.identity else { unreachable!("{:?}", config.identity) };

@@ -13,7 +13,6 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use nova_model::Port;
 use nova_proto::control as proto;
-use nova_proto::ids::WorkloadId;
 use nova_supervisor::control::client::{AgentClient, InstanceInfo};
 use nova_supervisor::control::{ControlHandle, DataPlane, PolicyView, RouteManager, Services, Timing};
 use nova_supervisor::endpoint::table::EndpointTable;
@@ -303,7 +302,7 @@ impl TestNode {
 
     /// Like `connect`, but optionally as the dedicated instance of one workload.
     pub(crate) fn connect_as(&self, dedicated: Option<&str>, socket: &Path, agent_uid: u32) -> JoinHandle<Infallible> {
-        let dedicated = dedicated.map(|workload| WorkloadId::new(workload).unwrap());
+        let dedicated = dedicated.map(|workload| workload.parse().unwrap());
         let client = AgentClient {
             socket: socket.to_owned(),
             agent_uid,

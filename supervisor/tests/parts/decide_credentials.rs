@@ -85,3 +85,13 @@ fn denies_credential_without_originated_tls() {
         assert_eq!([&record["verdict"], &record["detail"]], ["deny", "credential_plaintext"], "{record}");
     }
 }
+
+#[test]
+fn denies_credential_of_another_tenant() {
+    for (tenant, detail) in [("u", "credential_host"), ("t", "credential_missing")] {
+        let mut rules = rules(&json!(["pay.example"]));
+        rules.credentials.get_mut("pay-key").unwrap().tenant = tenant.to_owned();
+        let (_, record) = decide_with_rules(&rules, get_input());
+        assert_eq!(record["detail"], detail, "{record}");
+    }
+}

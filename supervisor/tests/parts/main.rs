@@ -10,6 +10,7 @@ mod config_diagnostics;
 mod control_faults;
 mod control_file;
 mod control_random;
+mod control_replicas;
 mod control_stream;
 mod control_support;
 mod credentials_login;

@@ -96,13 +96,14 @@ impl GuestHandler {
     /// Audits a rejected connection.
     pub(super) fn audit_rejection(&self, reason: &'static str) {
         tracing::debug!(reason, "rejected guest connection");
-        self.counters.count_rejected_connection(self.endpoint.app.workload.as_str(), reason);
+        self.counters.count_rejected_connection(&self.endpoint.app.key(), reason);
         self.journal.record(EventKey::new("connection", denial(reason)), 1, |event| event);
     }
 
     fn span(&self, connection_id: u64) -> Span {
+        let tenant = self.endpoint.app.tenant.as_str();
         let (workload, pod_uid) = (&self.endpoint.app.workload, self.endpoint.pod_uid.as_str());
-        tracing::debug_span!("connection", connection_id, workload = workload.to_string(), pod_uid)
+        tracing::debug_span!("connection", connection_id, workload = workload.to_string(), tenant, pod_uid)
     }
 
     /// Returns the stream together with the connection's span, in which its session runs.
@@ -230,14 +231,14 @@ impl GuestHandler {
         }
         // The count is guest-controlled, so cap it to keep the totals from overflowing.
         let count = count.min(u32::MAX.into());
-        self.counters.add(self.endpoint.app.workload.as_str(), call, &outcome, count);
+        self.counters.add(&self.endpoint.app.key(), call, &outcome, count);
         let key = EventKey { call, ..EventKey::new("syscall", outcome) };
         self.journal.record(key, count, |event| event.with_syscall(call.0, call.1));
     }
 
     fn audit(&self, call: &PendingCall, outcome: SyscallOutcome) {
         let number = (call.arch, call.number);
-        self.counters.add(self.endpoint.app.workload.as_str(), number, &outcome, 1);
+        self.counters.add(&self.endpoint.app.key(), number, &outcome, 1);
         self.journal.record(EventKey::for_call(call, outcome), 1, |event| event.with_call(call));
     }
 }

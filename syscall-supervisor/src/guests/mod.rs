@@ -298,9 +298,8 @@ impl Component for GuestRegistry {
         let guests = self.list();
         let connected = guests.iter().filter(|guest| guest.is_connected()).count() as u64;
         metrics.gauge("nova_syscall_guests", "Connected guests.", &[], connected);
-        let mut workloads: HashSet<String> = lock(&self.past_denials).removed_workloads().cloned().collect();
-        workloads.extend(guests.iter().map(|guest| guest.endpoint.app.workload.to_string()));
-        self.counters.collect_metrics(metrics, &workloads);
+        let removed: Vec<_> = lock(&self.past_denials).removed_workloads().cloned().collect();
+        self.counters.collect_metrics(metrics, guests.iter().map(|guest| guest.endpoint.app.key()).chain(removed));
         self.unknown_guests.collect_metrics(metrics);
     }
 

@@ -219,7 +219,7 @@ fn closes_connection_on_endpoint_change() {
     let denials = node.admin_json("denials", &[]);
     assert_eq!(denials["denials"][0]["call"], "getpid");
     assert_eq!(denials["denials"][0]["count"], 2);
-    assert!(node.admin_text("metrics").contains("workload=\"b\",call=\"getpid\""));
+    assert!(node.admin_text("metrics").contains("workload=\"b\",tenant=\"t\",call=\"getpid\""));
 }
 
 #[test]
@@ -245,8 +245,7 @@ fn lists_and_replays_denials() {
     assert_eq!((&replay["then"]["verdict"], &replay["now"]["verdict"]), (&Value::from("deny"), &Value::from("allow")));
     assert_eq!(node.admin("replay", &["1-1"]).status.code(), Some(1));
     let metrics = node.admin_text("metrics");
-    let expected_metric =
-        "nova_syscalls_total{workload=\"a\",call=\"syslog\",verdict=\"deny\",reason=\"call_not_listed\"} 2";
+    let expected_metric = "nova_syscalls_total{workload=\"a\",tenant=\"t\",call=\"syslog\",verdict=\"deny\",reason=\"call_not_listed\"} 2";
     assert!(metrics.contains(expected_metric), "{metrics}");
 }
 

@@ -17,7 +17,7 @@ fn exports_documented_metrics() {
     node.approve("a", 1, &["getpid"]);
     assert_eq!(node.connect_guest(POD_A).syscall(GETPID), 0);
     assert!(node.connect_guest_with(POD_A, [8; 16], HelloKind::Syscalls).is_closed());
-    let rejected = r#"nova_syscall_rejected_connections_total{workload="a",reason="wrong_token"} 1"#;
+    let rejected = r#"nova_syscall_rejected_connections_total{workload="a",tenant="t",reason="wrong_token"} 1"#;
     wait_for(&address, &["nova_syscall_decision_duration_seconds_count 1", rejected]);
     assert_documented("nova-syscall-supervisor", &get(&address, "/metrics").text());
 }

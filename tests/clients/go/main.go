@@ -30,7 +30,7 @@ func main() {
 
 func run(args []string) error {
 	if len(args) == 0 {
-		return errors.New("commands: http, proxy, grpc, calls, echo, grpc-app, https-app, origin, echo-server")
+		return errors.New("commands: http, proxy, grpc, calls, echo, grpc-app, https-app, origin, echo-server, replica, load")
 	}
 	flags := flag.NewFlagSet(args[0], flag.ExitOnError)
 	var dest target
@@ -46,6 +46,11 @@ func run(args []string) error {
 	address := flags.String("address", "", "listen address of the app")
 	file := flags.String("task", "", "task file listing the calls")
 	port := flags.String("port", "", "origin server port on 127.0.0.1")
+	name := flags.String("name", "", "name of the replica")
+	var calls load
+	flags.IntVar(&calls.workers, "workers", 2, "concurrent calls")
+	flags.DurationVar(&calls.timeout, "timeout", callTimeout, "timeout of each call")
+	flags.DurationVar(&calls.delay, "delay", 0, "time that the replica takes for a gRPC call")
 	if err := flags.Parse(args[1:]); err != nil {
 		return err
 	}
@@ -68,6 +73,10 @@ func run(args []string) error {
 		return serveGRPC(*address, *records)
 	case "https-app":
 		return serveHTTPS(*address, dest.cert, dest.key)
+	case "replica":
+		return serveReplica(*name, *address)
+	case "load":
+		return calls.run(dest)
 	default:
 		return fmt.Errorf("unknown command %q", args[0])
 	}

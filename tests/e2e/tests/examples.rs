@@ -84,29 +84,16 @@ fn node_example_and_readme_commands_run() {
     let extra_commands: Vec<String> =
         commands(usage).into_iter().filter(|line| !example_commands.contains(line.as_str())).collect();
     assert!(extra_commands.len() >= 4, "{extra_commands:?}");
-    let temp_dir = tempfile::Builder::new().prefix("nova-ex").tempdir().unwrap();
-    // The binaries are already built, so stub out cargo. On a loaded machine a relay may not be listening yet, so curl
-    // retries.
-    let prelude = format!(
-        "mount -t tmpfs none /run\nip link set lo up\ncargo() {{ :; }}\nexport PATH={}:$PATH\n\
-         curl() {{ command curl --retry 6 --retry-connrefused \"$@\"; }}\n",
-        programs().display()
-    );
-    let script = format!("set -eux\n{prelude}{example}\n{}\necho finished\n", extra_commands.join("\n"));
-    let output = Command::new("timeout")
-        .args(["--kill-after=10", TIMEOUT_SECONDS, "unshare", "--user", "--map-root-user", "--net", "--mount"])
-        // The PID namespace kills any remaining processes when the shell exits.
-        .args(["--pid", "--fork", "--kill-child", "--mount-proc", "bash", "-c", &script])
-        .current_dir(root())
-        .env("TMPDIR", temp_dir.path())
-        .env_remove("http_proxy")
-        .env_remove("no_proxy")
-        .stdin(Stdio::null())
-        .output()
-        .expect("failed to run timeout; is it installed?");
-    let (stdout, stderr) = stdout_stderr(&output);
-    assert!(output.status.success() && stdout.ends_with("finished\n"), "the example failed:\n{stdout}\n{stderr}");
+    // On a loaded machine a relay may not be listening yet, so curl retries.
+    let curl = "curl() { command curl --retry 6 --retry-connrefused \"$@\"; }";
+    let stdout = run_guide(&format!("{curl}\n{example}\n{}", extra_commands.join("\n")));
     assert!(stdout.contains("configuration is valid\n"), "{stdout}");
+}
+
+#[test]
+#[ignore = "e2e: needs user namespaces, curl, openssl and Python"]
+fn two_node_guide_runs() {
+    run_guide(&code_blocks(&read("docs/guides/two-nodes.md"), "sh").concat());
 }
 
 #[test]
@@ -299,6 +286,28 @@ fn documents_static_guest_builds() {
         assert_eq!(built.split(' ').collect::<BTreeSet<_>>(), programs, "{document}");
         assert!(loop_body.split("done").next().unwrap_or_default().contains("+crt-static"), "{document}");
     }
+}
+
+/// Runs documented commands as root of a private host, and returns their output. Panics if one fails.
+fn run_guide(commands: &str) -> String {
+    let temp_dir = tempfile::Builder::new().prefix("nova-ex").tempdir().unwrap();
+    // The binaries are already built, so stub out cargo.
+    let prelude = "set -eux\nmount -t tmpfs none /run\nip link set lo up\ncargo() { :; }";
+    let script = format!("{prelude}\nexport PATH={}:$PATH\n{commands}\necho finished\n", programs().display());
+    let output = Command::new("timeout")
+        .args(["--kill-after=10", TIMEOUT_SECONDS, "unshare", "--user", "--map-root-user", "--net", "--mount"])
+        // The PID namespace kills any remaining processes when the shell exits.
+        .args(["--pid", "--fork", "--kill-child", "--mount-proc", "bash", "-c", &script])
+        .current_dir(root())
+        .env("TMPDIR", temp_dir.path())
+        .env_remove("http_proxy")
+        .env_remove("no_proxy")
+        .stdin(Stdio::null())
+        .output()
+        .expect("failed to run timeout; is it installed?");
+    let (stdout, stderr) = stdout_stderr(&output);
+    assert!(output.status.success() && stdout.ends_with("finished\n"), "the commands failed:\n{stdout}\n{stderr}");
+    stdout
 }
 
 /// Checks a documented command line and returns an error message if it is invalid. Ignores third-party commands.

@@ -4,6 +4,7 @@
 
 mod architecture;
 mod chaos;
+mod cluster;
 mod conventions;
 mod deputy;
 mod e2e;

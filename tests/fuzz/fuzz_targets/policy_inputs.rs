@@ -1,4 +1,4 @@
-//! Fuzzes the policy crate's text inputs: decision inputs, queries, audit log excerpts, approvals, verification keys
+//! Fuzzes the policy crate's text inputs: decision inputs, queries, gate states, approvals, verification keys
 //! and caller maps. Nothing may panic, and `decide` and `explain` must agree.
 #![no_main]
 
@@ -12,10 +12,13 @@ use nova_engine::explain::explain;
 use nova_engine::input::Input;
 use nova_engine::query::Query;
 use nova_engine::verify;
+use nova_model::Table;
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
 use nova_policy::import::{AllowedCallers, generate_rules};
 use nova_policy::publish::{PublishOptions, build_bundle};
-use nova_policy::review::{Approval, InUse};
+use nova_policy::review::{Approval, Gate, Held};
+use nova_policy::rules::{RuleSet, parse_sources};
+use nova_policy::simulate::Simulation;
 
 const RULES: &str = include_str!("../../../policy/compiler/tests/data/decision-rules.yaml");
 const WORKLOADS: &str = include_str!("../../../policy/compiler/tests/data/decision-workloads.yaml");
@@ -29,9 +32,11 @@ fuzz_target!(|text: &str| {
     if let Ok(Ok(inputs)) = text.parse::<Query>().map(|query| query.inputs(policy, &|_| Vec::new())) {
         inputs.iter().for_each(|input| check_decision(policy, input));
     }
-    let _ = InUse::parse(text);
+    let _ = serde_json::from_str::<Gate>(text);
+    let _ = serde_json::from_str::<Held>(text);
     let _ = serde_json::from_str::<Approval>(text);
     let _ = VerifyKeys::from_json(text);
+    simulate(text);
     if let Ok(callers) = AllowedCallers::from_json(text) {
         let _ = generate_rules(&callers, "t", "https");
     }
@@ -43,6 +48,18 @@ fn check_decision(policy: &Policy, input: &Input) {
     assert!(decision.reason == DecisionReason::EngineError || explain(policy, input).decision == decision);
     let text = serde_json::to_string(input).unwrap();
     assert_eq!(serde_json::from_str::<Input>(&text).ok().as_ref(), Some(input));
+}
+
+fn simulate(log: &str) {
+    static SOURCES: OnceLock<(RuleSet, Table)> = OnceLock::new();
+    let (rules, table) = SOURCES.get_or_init(|| {
+        let load = |_: &str| Ok(include_bytes!("../../../policy/compiler/tests/data/partner-ca.pem").to_vec());
+        let rules = parse_sources(&[SourceText { file: "r", text: RULES }], false, &load).rules;
+        (rules, nova_model::parse("w", WORKLOADS).unwrap())
+    });
+    let (mut simulation, _) = Simulation::new(rules, table.clone());
+    log.lines().for_each(|line| simulation.replay(line.as_bytes()));
+    assert!(serde_json::to_string(&simulation.finish()).unwrap().is_ascii());
 }
 
 fn policy() -> &'static Policy {

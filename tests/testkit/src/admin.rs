@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::TIMEOUT;
 
 /// Sends `request` and returns the `result` field of the response, or `None` if there is no valid response.
-pub(crate) fn send_request(socket: &Path, request: &Value) -> Option<Value> {
+pub fn send_request(socket: &Path, request: &Value) -> Option<Value> {
     let mut stream = UnixStream::connect(socket).ok()?;
     stream.set_read_timeout(Some(TIMEOUT)).ok()?;
     writeln!(stream, "{request}").ok()?;
@@ -21,5 +21,9 @@ pub(crate) fn send_request(socket: &Path, request: &Value) -> Option<Value> {
 /// Returns the entry for `workload` in the endpoint list.
 pub(crate) fn endpoint(socket: &Path, workload: &str) -> Option<Value> {
     let endpoints = send_request(socket, &serde_json::json!({"op": "endpoints"}))?;
-    endpoints.as_array()?.iter().find(|entry| entry["workload"] == workload).cloned()
+    let is_named = |entry: &&Value| match workload.split_once('/') {
+        Some((tenant, name)) => entry["tenant"] == tenant && entry["workload"] == name,
+        None => entry["workload"] == workload || entry["pod_uid"] == workload,
+    };
+    endpoints.as_array()?.iter().find(is_named).cloned()
 }

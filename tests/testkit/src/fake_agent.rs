@@ -184,7 +184,17 @@ pub fn port(name: &str, number: u32) -> proto::Port {
 }
 
 pub fn snapshot(endpoints: Vec<proto::Endpoint>) -> Op {
-    Op::Snapshot(proto::Snapshot { endpoints })
+    Op::Snapshot(proto::Snapshot { endpoints, replicas: Vec::new() })
+}
+
+/// Returns an update that sets the ready addresses of workloads, which are written `tenant/name`.
+pub fn replicas(entries: &[(&str, &[&str])]) -> Op {
+    let upsert = entries.iter().map(|(workload, addresses)| replica_entry(workload, addresses)).collect();
+    Op::Replicas(proto::ReplicaUpdate { upsert, remove: Vec::new() })
+}
+
+pub fn replica_entry(workload: &str, addresses: &[&str]) -> proto::Replicas {
+    proto::Replicas { workload: workload.into(), addresses: addresses.iter().map(ToString::to_string).collect() }
 }
 
 pub fn remove(pod: &str, generation: u64) -> Op {

@@ -70,7 +70,7 @@ impl SupervisorControl for FileAgent {
             let send_updates = async {
                 for revision in 1.. {
                     let live_slots = *live_rx.borrow_and_update();
-                    let op = Some(Op::Snapshot(Snapshot { endpoints: endpoints.clone() }));
+                    let op = Some(Op::Snapshot(Snapshot { endpoints: endpoints.clone(), replicas: Vec::new() }));
                     let update = EndpointUpdate { op, revision, epoch: 1, live_slots };
                     if updates.send(Ok(update)).await.is_err() || live_rx.changed().await.is_err() {
                         return;

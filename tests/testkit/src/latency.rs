@@ -11,7 +11,7 @@ pub fn is_pending(socket: &impl AsRawFd) -> bool {
     recv(socket.as_raw_fd(), &mut [0], MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT) == Err(Errno::EAGAIN)
 }
 
-/// Prints a measurement. Only `cargo xtask bench isolation`, which runs one scenario at a time, enforces `budget`.
+/// Prints a measurement. Only `cargo xtask bench`, which runs one scenario at a time, enforces `budget`.
 #[track_caller]
 pub fn report(label: &str, measured: Duration, budget: Duration) {
     println!("{label}: {measured:.1?} (budget {budget:.1?})");

@@ -18,7 +18,7 @@ mod wait;
 pub mod yaml_patch;
 
 #[cfg(feature = "node")]
-mod admin;
+pub mod admin;
 #[cfg(feature = "node")]
 mod audit_log;
 #[cfg(feature = "node")]

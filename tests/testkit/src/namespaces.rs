@@ -37,6 +37,11 @@ pub fn enter_own_host<T: Fn()>(test: &T) -> bool {
     reexec(test, "true", OWN_HOST)
 }
 
+/// Like [`enter_own_host`], but in a user namespace, so that it needs no root.
+pub fn enter_unprivileged_host<T: Fn()>(test: &T) -> bool {
+    reexec(test, "true", &format!("-Ur {OWN_HOST}"))
+}
+
 /// Re-executes `test` under `unshare`. Panics unless the child runs exactly that test and passes.
 fn reexec<T: Fn()>(test: &T, prepare: &str, namespaces: &str) -> bool {
     // libtest names omit the leading crate name.
@@ -55,6 +60,7 @@ fn reexec<T: Fn()>(test: &T, prepare: &str, namespaces: &str) -> bool {
         .unwrap();
     let text = combined_output(&output);
     assert!(output.status.success() && text.contains(" 1 passed"), "test failed under `unshare {namespaces}`:\n{text}");
+    print!("{text}");
     false
 }
 

@@ -139,8 +139,10 @@ impl Node {
         link
     }
 
+    /// Issues an SVID for `TENANT/NAME`, or for a name in tenant `t`.
     pub fn svid(&self, workload: &str) -> IssuedCertificate {
-        issue_cert(&self.ca, &format!("spiffe://dev.invalid/t/t/w/{workload}"), &format!("{workload}.t.nova"))
+        let (tenant, name) = workload.split_once('/').unwrap_or(("t", workload));
+        issue_cert(&self.ca, &format!("spiffe://dev.invalid/t/{tenant}/w/{name}"), &format!("{name}.{tenant}.nova"))
     }
 
     /// Opens an mTLS connection from `NET.99` to a port of `service-a`.
@@ -210,7 +212,8 @@ impl Node {
         publish::build_bundle_with_engine(&self.compile(rules), EngineKind::Wasm, &options).unwrap()
     }
 
-    fn compile(&self, rules: &str) -> NodeData {
+    /// Compiles `rules` for this node.
+    pub fn compile(&self, rules: &str) -> NodeData {
         let load = |name: &str| match name {
             "partner-ca.pem" => Ok(self.partner_ca.certificate_pem().into_bytes()),
             "web-ca.pem" => Ok(self.web_ca.certificate_pem().into_bytes()),
@@ -275,6 +278,7 @@ impl Node {
         admin::send_request(&self.dir.path().join("admin.sock"), request)
     }
 
+    /// Returns the admin socket's entry for `workload`, which is a name, `TENANT/NAME` or a pod UID.
     pub fn endpoint(&self, workload: &str) -> Option<Value> {
         admin::endpoint(&self.dir.path().join("admin.sock"), workload)
     }

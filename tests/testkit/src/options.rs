@@ -195,6 +195,12 @@ impl NodeOptions {
         Self { endpoints: yaml_patch::edit_endpoint(&self.endpoints, workload, patch), ..self }
     }
 
+    /// Makes `pod` an endpoint of `workload`, given as `TENANT/NAME`.
+    pub fn with_workload(self, pod: &str, workload: &str) -> Self {
+        let (tenant, name) = workload.split_once('/').unwrap();
+        self.edit_endpoint(pod, json!({"tenant": tenant, "workload_id": name}))
+    }
+
     /// Adds port 8080 to `service-a`, on which `NET.96/28` may read orders over plaintext HTTP.
     pub fn with_plain_port(self) -> Self {
         let rule = "  - {id: outside-to-a-plain, tenant: t, from: {cidr: NET.96/28}, \

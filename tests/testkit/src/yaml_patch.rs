@@ -6,7 +6,7 @@ use saphyr_parser::{Event, Parser, ScalarStyle};
 use serde_json::{Value, json};
 
 /// Keys that identify a list entry.
-const NAME_KEYS: [&str; 4] = ["id", "workload_id", "name", "host"];
+const NAME_KEYS: [&str; 5] = ["id", "workload_id", "pod_uid", "name", "host"];
 
 /// Applies a JSON merge patch (RFC 7396) to `text`: objects merge, `null` removes, and other values replace.
 ///

@@ -17,8 +17,9 @@ use crate::files;
 pub(super) const MAX_LINE_LEN: usize = 256 * 1024;
 /// Number of bytes searched at a time.
 const BLOCK_SIZE: u64 = 8 * 1024 * 1024;
-/// Half the admin request timeout, so that the client always gets a response and a search never outlives its request.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(REQUEST_TIMEOUT.as_secs() / 2);
+/// Two searches fit in the admin request timeout, so that the client always gets a response and a search never outlives
+/// its request.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(REQUEST_TIMEOUT.as_secs() * 2 / 5);
 
 #[derive(Debug, PartialEq)]
 enum SearchOutcome {

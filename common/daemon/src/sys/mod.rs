@@ -3,6 +3,7 @@
 
 mod memory;
 mod socket;
+mod tcp;
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -13,6 +14,7 @@ use nix::libc;
 pub use self::memory::SecretBytes;
 pub(crate) use self::socket::recv_without_descriptors;
 pub use self::socket::{Socket, unix_socket};
+pub use self::tcp::{TcpInfo, tcp_info};
 
 /// Takes ownership of a descriptor that was inherited from the parent process and is specified by number in the
 /// configuration.

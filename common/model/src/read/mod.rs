@@ -6,6 +6,8 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nova_daemon::report::Report;
+
 use self::deserialize::deserialize;
 use crate::spec::{Checker, MAX_POLICIES, Segment, SpecError, Validator, check_label};
 use crate::workload::{parse_trust_domain, parse_workload_id};
@@ -14,11 +16,11 @@ use crate::{MAX_ENDPOINTS, Table};
 
 pub(crate) fn table(reader: &mut Reader<'_>, root: &Node, table: &mut Table) {
     let Some(map) = reader.map(root, "the file", &["trust_domain", "endpoints", "socket_policies"]) else { return };
-    if let Some(node) = map.get("trust_domain")
-        && let Some(domain) =
-            reader.parse_with(node, "trust_domain", "use a name like prod.example", parse_trust_domain)
-    {
-        table.trust_domain = domain;
+    let remedy = "use a name like prod.example";
+    let domain =
+        map.get("trust_domain").map(|node| reader.parse_with(node, "trust_domain", remedy, parse_trust_domain));
+    if let Some(Some(domain)) = &domain {
+        table.trust_domain.clone_from(domain);
     }
     let mut validator = Validator::new(&table.trust_domain);
     for node in map.get("socket_policies").map_or(&[][..], |list| reader.list(list, "socket_policies", MAX_POLICIES)) {
@@ -29,14 +31,25 @@ pub(crate) fn table(reader: &mut Reader<'_>, root: &Node, table: &mut Table) {
     }
     let Some(list) = reader.require(&map, "endpoints", "[]") else { return };
     for node in reader.list(list, "endpoints", MAX_ENDPOINTS) {
-        reader.subject = match &locate(node, &[Segment::Key("workload_id")]).1.value {
-            Value::Scalar { text, .. } if parse_workload_id(text).is_ok() => format!("endpoint {text}"),
-            _ => String::new(),
-        };
-        let (spec, malformed) = deserialize(reader, node, "the endpoint");
-        let mut checker = Checker::default();
-        table.endpoints.extend(validator.check(&mut checker, spec, node.position));
-        report(reader, node, &malformed, SpecError(checker.errors));
+        // A report of its own tells whether the row is valid even after the file's report is full.
+        let mut row_report = Report::default();
+        let mut row = Reader { file: reader.file, subject: subject(node), report: &mut row_report };
+        let (spec, malformed) = deserialize(&mut row, node, "the endpoint");
+        let (mut checker, mut conflicts) = (Checker::default(), Checker::default());
+        let mut placement = validator.check(&mut checker, spec, node.position);
+        report(&mut row, node, &malformed, SpecError(checker.errors));
+        let is_valid = row.report.is_empty() && domain != Some(None);
+        placement.iter_mut().for_each(|placement| validator.register(&mut conflicts, placement));
+        report(&mut row, node, &malformed, SpecError(conflicts.errors));
+        table.endpoints.extend(placement.filter(|_| is_valid));
+        reader.report.append(row_report);
+    }
+}
+
+fn subject(row: &Node) -> String {
+    match &locate(row, &[Segment::Key("workload_id")]).1.value {
+        Value::Scalar { text, .. } if parse_workload_id(text).is_ok() => format!("endpoint {text}"),
+        _ => String::new(),
     }
 }
 

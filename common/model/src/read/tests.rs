@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use crate::{HealthCheck, HealthPlan, Placement, parse};
+use crate::{HealthCheck, HealthPlan, Placement, parse, parse_all};
 
 fn file(protocol: &str, health_yaml: &str) -> String {
     format!(
@@ -204,4 +204,52 @@ fn reports_each_error_once() {
 #[test]
 fn reports_type_and_value_errors_together() {
     assert_eq!(diagnostics("color: red, generation: x, state: redy, guest: {identity_front: true}").len(), 4);
+}
+
+fn row(tenant: &str, n: usize, extra: &str) -> String {
+    let ip = format!("10.0.{}.{}", n / 250, n % 250 + 1);
+    format!("- {{workload_id: w, tenant: {tenant}, pod_uid: p{n}, workload_ip: {ip}, {extra}}}\n")
+}
+
+/// Returns the pod UIDs of the rows that `parse_all` keeps, and the number of diagnostics.
+fn kept(header: &str, rows: &[String]) -> (Vec<String>, usize) {
+    let (table, report) = parse_all("e.yaml", &format!("{header}endpoints:\n{}", rows.concat()), "td");
+    (table.endpoints.iter().map(|row| row.endpoint.pod_uid.to_string()).collect(), report.problems.len())
+}
+
+#[test]
+fn accepts_shared_names_and_differing_replicas() {
+    let rollout = "labels: {v: '2'}, ports: [{name: p, port: 1, mode: tcp}]";
+    let (pods, errors) = kept("", &[row("a", 1, "labels: {v: '1'}"), row("a", 2, rollout), row("b", 3, "")]);
+    assert_eq!((pods.len(), errors), (3, 0));
+}
+
+#[test]
+fn drops_only_invalid_rows() {
+    // More errors than a report holds.
+    let errors = ["color: red", "labels: {a: [b]}", "state: redy", "generation: x"];
+    let mut rows: Vec<_> = (1..300).map(|n| row("a", n, errors[n % errors.len()])).collect();
+    rows.extend([row("b", 300, ""), "- not a map\n".to_owned()]);
+    assert_eq!(kept("", &rows).0, ["p300"]);
+}
+
+#[test]
+fn conflicting_row_displaces_no_other() {
+    let squatter = row("a", 1, "").replace("p1", "p9");
+    assert_eq!(kept("", &[squatter, row("b", 1, "")]), (vec!["p9".into(), "p1".into()], 1));
+    assert_eq!(kept("", &[row("a", 1, "state: redy"), row("b", 1, "")]).0, ["p1"]);
+}
+
+#[test]
+fn invalid_trust_domain_keeps_no_row() {
+    assert_eq!(kept("trust_domain: A_\n", &[row("a", 1, "")]), (vec![], 1));
+}
+
+#[test]
+fn socket_policy_applies_to_one_tenant() {
+    let rows = format!("endpoints:\n{}{}", row("a", 1, ""), row("b", 2, ""));
+    let file = |workload| format!("socket_policies: [{{name: s, workload_id: {workload}, uds_socket: u/s}}]\n{rows}");
+    let table = parse("e.yaml", &file("b/w")).unwrap();
+    assert_eq!(table.endpoints.iter().map(|row| row.socket.policy.is_some()).collect::<Vec<_>>(), [false, true]);
+    assert!(parse("e.yaml", &file("w")).unwrap_err().to_string().contains("socket policy s is ambiguous"));
 }

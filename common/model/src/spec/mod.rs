@@ -8,18 +8,17 @@ mod port;
 mod socket;
 mod types;
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap};
 
-use nova_proto::ids::WorkloadId;
-use nova_proto::uds;
+use nova_proto::ids::TenantId;
 
 pub use self::checker::SpecError;
 pub(crate) use self::checker::{Checker, Segment};
 pub(crate) use self::pod::check_label;
 pub use self::types::*;
 use crate::yaml::Position;
-use crate::{Backend, MAX_ENDPOINTS, Mode, Placement, Port, PortTls, Protocol, Workload, parse_workload_id};
+use crate::{Backend, MAX_ENDPOINTS, Placement, WorkloadRef};
 
 /// Maximum number of socket policies per table.
 pub(crate) const MAX_POLICIES: usize = 10_000;
@@ -29,12 +28,14 @@ pub(crate) const MAX_POLICIES: usize = 10_000;
 #[derive(Default)]
 pub struct Validator {
     trust_domain: String,
-    policies: Vec<SocketPolicySpec>,
+    /// The names and sockets of the socket policies for each workload. The first one applies.
+    policies: HashMap<WorkloadRef, BTreeSet<(String, String)>>,
+    policy_count: usize,
+    /// The tenant that each bare name in a socket policy has turned out to mean.
+    policy_tenants: HashMap<WorkloadRef, TenantId>,
     pod_count: usize,
     /// A description of the pod that first used each unique value, by kind of value.
-    owners: BTreeMap<(&'static str, String), String>,
-    /// The first pod of each workload, and its origin.
-    workloads: BTreeMap<WorkloadId, (Workload, String)>,
+    owners: HashMap<(&'static str, String), String>,
 }
 
 impl Validator {
@@ -49,11 +50,13 @@ impl Validator {
     /// Fails if the policy is invalid, or if there are too many policies.
     pub fn add_policy(&mut self, policy: SocketPolicySpec) -> Result<(), SpecError> {
         let mut checker = Checker::default();
-        checker.count("socket_policies", self.policies.len() + 1, MAX_POLICIES);
+        checker.count("socket_policies", self.policy_count + 1, MAX_POLICIES);
         socket::name(&mut checker, &policy.name);
-        checker.parse("workload_id", &policy.workload_id, "use the workload_id of an endpoint", parse_workload_id);
+        let workload = checker.parse("workload_id", &policy.workload_id, "use TENANT/NAME of a workload", str::parse);
         socket::request(&mut checker, &policy.uds_socket);
-        checker.finish(Some(policy)).map(|policy| self.policies.push(policy))
+        self.policies.entry(checker.finish(workload)?).or_default().insert((policy.name, policy.uds_socket));
+        self.policy_count += 1;
+        Ok(())
     }
 
     /// Validates the next pod.
@@ -62,30 +65,40 @@ impl Validator {
     /// Returns all errors in `spec`, including conflicts with earlier pods.
     pub fn validate(&mut self, spec: PodSpec) -> Result<Placement, SpecError> {
         let mut checker = Checker::default();
-        let placement = self.check(&mut checker, spec, Position::default());
+        let mut placement = self.check(&mut checker, spec, Position::default());
+        placement.iter_mut().for_each(|placement| self.register(&mut checker, placement));
         checker.finish(placement)
     }
 
-    /// Like [`Self::validate`], but also returns a pod with errors if its identity is valid.
+    /// Checks a pod by itself. Also returns a pod with errors if its identity is valid.
     pub(crate) fn check(&mut self, checker: &mut Checker, spec: PodSpec, position: Position) -> Option<Placement> {
         self.pod_count += 1;
         checker.count("endpoints", self.pod_count, MAX_ENDPOINTS);
-        let mut placement = pod::placement(checker, spec, &self.trust_domain, position)?;
-        let policies = self.policies.iter().filter(|policy| policy.workload_id == placement.spec.workload_id);
-        let policies = policies.map(|policy| (policy.name.as_str(), policy.uds_socket.as_str()));
-        if let Some((uds::Origin::Policy(name), request)) = uds::select_request(None, policies) {
-            placement.socket.policy = Some((name.to_owned(), request.to_owned()));
+        pod::placement(checker, spec, &self.trust_domain, position)
+    }
+
+    /// Checks a pod against the earlier ones, and applies its socket policy.
+    pub(crate) fn register(&mut self, checker: &mut Checker, placement: &mut Placement) {
+        self.check_unique(checker, placement);
+        let key = placement.endpoint.workload.key();
+        let bare = WorkloadRef { tenant: None, name: key.name.clone() };
+        let mut bare_policy = self.policies.get(&bare).and_then(BTreeSet::first);
+        if let Some((name, _)) = bare_policy
+            && *self.policy_tenants.entry(bare).or_insert_with(|| key.tenant.clone()) != key.tenant
+        {
+            let message = format!("socket policy {name} is ambiguous: several tenants have a workload {}", key.name);
+            checker.fail("", message, "write the policy's workload_id as TENANT/NAME");
+            bare_policy = None;
         }
-        let origin = match position.line {
+        let policy = self.policies.get(&key.into()).and_then(BTreeSet::first);
+        placement.socket.policy = policy.into_iter().chain(bare_policy).min().cloned();
+    }
+
+    fn check_unique(&mut self, checker: &mut Checker, placement: &Placement) {
+        let origin = match placement.position.line {
             0 => format!("pod {}", placement.endpoint.pod_uid),
             line => format!("line {line}"),
         };
-        self.check_unique(checker, &placement, &origin);
-        self.check_replica(checker, &placement.endpoint.workload, origin);
-        Some(placement)
-    }
-
-    fn check_unique(&mut self, checker: &mut Checker, placement: &Placement, origin: &str) {
         let (endpoint, node) = (&placement.endpoint, placement.node.as_deref().unwrap_or("this node"));
         let cid = match placement.backend {
             Some(Backend::Vsock { cid }) => Some(format!("{cid} on {node}")),
@@ -107,24 +120,4 @@ impl Validator {
             }
         }
     }
-
-    /// Checks that all pods of one workload look the same to policy.
-    fn check_replica(&mut self, checker: &mut Checker, workload: &Workload, origin: String) {
-        let id = &workload.id;
-        let (first, origin) = self.workloads.entry(id.clone()).or_insert_with(|| (workload.clone(), origin));
-        if first.tenant != workload.tenant {
-            let message = format!("workload {id} also belongs to tenant {} ({origin})", first.tenant);
-            checker.fail("", message, "rename one: a node's policy is keyed by workload id");
-        } else if first.labels != workload.labels || policy_view(&first.ports) != policy_view(&workload.ports) {
-            let message = format!("workload {id} has different labels or ports than its first pod ({origin})");
-            checker.fail("", message, "use the same values for all pods of a workload");
-        }
-    }
-}
-
-fn policy_view(ports: &[Port]) -> Vec<(&str, u16, Mode, Protocol, &PortTls)> {
-    let mut view: Vec<_> =
-        ports.iter().map(|port| (port.name.as_str(), port.port, port.mode, port.protocol, &port.tls)).collect();
-    view.sort_unstable();
-    view
 }

@@ -168,6 +168,7 @@ pub struct VolumeSpec {
 #[serde(default, deny_unknown_fields)]
 pub struct SocketPolicySpec {
     pub name: String,
+    /// `TENANT/NAME`, or a name that only one tenant uses.
     pub workload_id: String,
     pub uds_socket: String,
 }

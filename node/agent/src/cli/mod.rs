@@ -162,6 +162,11 @@ pub struct RunOptions {
     /// YAML placements file, reloaded when it changes
     #[arg(long, required_unless_present = "controller")]
     pub placements: Option<PathBuf>,
+    /// Workload table of all nodes [default: the placements file]
+    ///
+    /// Supervisors resolve workloads by its ready rows instead of by DNS. It is reloaded when it changes.
+    #[arg(long, value_name = "FILE", requires = "node")]
+    pub workloads: Option<PathBuf>,
     /// Socket for supervisors, in a directory not writable by others
     #[arg(long)]
     pub control_socket: PathBuf,
@@ -208,7 +213,7 @@ pub struct RunOptions {
     ///
     /// Specifies the user and group that it runs as, and the socket on which it receives its endpoints, SVIDs and
     /// credentials.
-    #[arg(long, value_name = "WORKLOAD=UID:GID:SOCKET")]
+    #[arg(long, value_name = "TENANT/NAME=UID:GID:SOCKET")]
     pub dedicated: Vec<DedicatedInstance>,
     /// SPIRE agent admin socket, used to fetch SVIDs for dedicated pods
     #[arg(long)]
@@ -263,7 +268,7 @@ impl RunOptions {
         let paths = [&mut self.control_socket, &mut self.guest_root, &mut self.run_dir];
         let optional = [&mut self.placements, &mut self.guest_bin_dir, &mut self.syscalls, &mut self.uds_root];
         let images = [&mut self.images.state_dir, &mut self.images.crun, &mut self.images.virtiofsd];
-        let lists = self.hide.iter_mut().chain(&mut self.images.protect);
+        let lists = self.hide.iter_mut().chain(&mut self.images.protect).chain(&mut self.workloads);
         for path in paths.into_iter().chain(optional.into_iter().chain(images).flatten()).chain(lists) {
             *path = std::path::absolute(&*path)?;
         }

@@ -8,6 +8,7 @@
 //! never exercised is reported as such.
 
 mod check;
+mod replicas;
 mod responses;
 mod rules;
 mod simulator;
@@ -34,7 +35,7 @@ pub struct ConformOptions {
     /// UID of the agent, if it is neither root nor the current user
     #[arg(long, value_name = "UID")]
     pub agent_uid: Option<u32>,
-    /// Act as the dedicated supervisor of this workload
+    /// Act as the dedicated supervisor of this workload (TENANT/NAME)
     #[arg(long, value_name = "WORKLOAD", default_value = "", hide_default_value = true)]
     pub dedicated: String,
     /// Scenario to simulate besides normal serving (repeatable)

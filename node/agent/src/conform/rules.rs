@@ -16,6 +16,7 @@ pub enum Rule {
     LiveSlots,
     NoDuplicates,
     ValidEndpoints,
+    ValidReplicas,
     EndpointIsolation,
     ReadyAfterHealthy,
     StateMonotonic,
@@ -68,6 +69,11 @@ impl Rule {
                 "endpoints are valid",
                 "correct the field; a supervisor would respond REJECTED with this reason",
                 PLACE_POD,
+            ),
+            Self::ValidReplicas => (
+                "replica addresses are valid and were requested",
+                "send `tenant/name` with IP addresses, and send a ReplicaUpdate only if the hello sets accepts_replicas",
+                "connect",
             ),
             Self::EndpointIsolation => (
                 "a supervisor receives only its own endpoints",

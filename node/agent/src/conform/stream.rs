@@ -14,6 +14,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use super::ConformOptions;
+use super::replicas::accepts_replicas;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum message size in bytes, the same as the supervisor's.
@@ -61,6 +62,7 @@ impl SyncStream {
             dedicated_workload: options.dedicated.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             bundle_revision: String::new(),
+            accepts_replicas: accepts_replicas(slot),
         };
         acks.send(SupervisorAck { kind: Some(Kind::Hello(hello)) }).await?;
         let reader = tokio::spawn(async move {

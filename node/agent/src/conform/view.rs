@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use nova_proto::control::endpoint_update::Op;
-use nova_proto::control::{Endpoint, EndpointKey, EndpointUpdate, Phase, State};
+use nova_proto::control::{Endpoint, EndpointKey, EndpointUpdate, Phase, Replicas, State};
 
 use super::rules::{Rule, RuleResults};
 use super::validate;
 use crate::generation::changed_immutable_field;
+use crate::table::is_served_by;
 
 /// Default drain timeout, the same as the supervisor's.
 const DRAIN_TIMEOUT_MS: u32 = 10_000;
@@ -53,6 +54,8 @@ pub(super) struct SlotView {
     revision: Option<u64>,
     epoch: u64,
     live_slots: u32,
+    /// The replica addresses in the last snapshot, or `None` if they have changed since.
+    replicas: Option<Vec<Replicas>>,
     pods: BTreeMap<String, TrackedEndpoint>,
     /// The latest generation and boot token of each pod.
     boots: BTreeMap<String, (u64, Vec<u8>)>,
@@ -107,6 +110,7 @@ impl SlotView {
         match op {
             Some(Op::Snapshot(snapshot)) => {
                 let is_same_table = self.epoch == *epoch;
+                let replicas = self.replicas.replace(snapshot.replicas.clone());
                 if self.revision.is_none() {
                     self.apply_first_snapshot(&snapshot.endpoints, is_same_table, cx);
                     // A newly connected supervisor reports a status for every endpoint.
@@ -114,6 +118,7 @@ impl SlotView {
                 } else {
                     self.apply_snapshot(&snapshot.endpoints, cx, &mut delta);
                     let is_same = is_same_table && self.live_slots == live_slots && delta == EndpointDelta::default();
+                    let is_same = is_same && replicas == self.replicas;
                     let violation = is_same.then(|| "received a snapshot without changes".to_owned());
                     cx.results.record(Rule::NoDuplicates, violation);
                 }
@@ -125,6 +130,7 @@ impl SlotView {
                 self.endpoint(endpoint, false, cx, &mut delta);
             }
             Some(Op::Remove(key)) => self.remove(key, cx, &mut delta),
+            Some(Op::Replicas(_)) => self.replicas = None,
             None => cx.results.record(Rule::ValidEndpoints, Some(format!("revision {revision} has no operation"))),
         }
         (self.revision, self.epoch, self.live_slots) = (Some(*revision), (*epoch).max(self.epoch), live_slots);
@@ -165,8 +171,7 @@ impl SlotView {
         let diagnostics = validate::diagnostics(endpoint);
         let violation = (!diagnostics.is_empty()).then(|| format!("{}: {diagnostics}", label(endpoint)));
         cx.results.record(Rule::ValidEndpoints, violation);
-        let dedicated_to = if endpoint.isolation == "dedicated" { endpoint.workload_id.as_str() } else { "" };
-        let is_foreign = dedicated_to != cx.expected.dedicated;
+        let is_foreign = !is_served_by(&cx.expected.dedicated, endpoint);
         let violation = is_foreign.then(|| format!("{} is {}", label(endpoint), endpoint.isolation));
         cx.results.record(Rule::EndpointIsolation, violation);
         let same_boot = tracked.filter(|tracked| tracked.endpoint.generation == endpoint.generation);

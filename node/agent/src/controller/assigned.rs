@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use nova_proto::ids::WorkloadId;
+use nova_proto::ids::WorkloadKey;
 use nova_proto::node::assignments::Op;
 use nova_proto::node::{Assignments, PodAssignment, PodKey, Snapshot, SocketPolicy};
 
@@ -35,7 +35,7 @@ pub(super) struct RejectedPod {
 pub(super) struct NodeCapabilities<'a> {
     pub(super) missing: &'a [MissingCapability],
     /// Returns whether a dedicated workload can get a supervisor on this node.
-    pub(super) has_supervisor_for: &'a dyn Fn(&WorkloadId) -> bool,
+    pub(super) has_supervisor_for: &'a dyn Fn(&WorkloadKey) -> bool,
     pub(super) has_syscalls: bool,
 }
 
@@ -208,7 +208,7 @@ mod tests {
         assert!(placed.is_empty(), "{placed:?}");
         let failures: Vec<FailureReason> = rejected.iter().map(|rejected| rejected.failure).collect();
         assert_eq!(failures, [FailureReason::SupervisorUnavailable, FailureReason::SyscallProfileMissing]);
-        let has_supervisor_for = |workload: &WorkloadId| workload.as_str() == "a";
+        let has_supervisor_for = |workload: &WorkloadKey| workload.name.as_str() == "a";
         let capable = NodeCapabilities { has_supervisor_for: &has_supervisor_for, has_syscalls: true, ..HEALTHY_NODE };
         let (placed, _) = assigned.partition(&capable);
         assert_eq!(uids(&placed), ["a", "b"]);

@@ -19,7 +19,7 @@ use clap::Args;
 use nova_daemon::backoff::Backoff;
 use nova_daemon::error_chain;
 use nova_daemon::grpc::UnixConnector;
-use nova_proto::ids::WorkloadId;
+use nova_proto::ids::WorkloadKey;
 use nova_proto::node::node_control_client::NodeControlClient;
 use nova_proto::node::node_report::Kind;
 use nova_proto::node::{Applied, Node, NodeReport};
@@ -198,7 +198,7 @@ impl ControllerClient {
     /// Splits the assignments into those that can be placed now and those that are rejected.
     fn partition(&mut self, missing: &[MissingCapability]) -> (Vec<Placement>, Vec<RejectedPod>) {
         let node = self.agent.node();
-        let has_supervisor_for = |workload: &WorkloadId| node.has_supervisor_for(workload);
+        let has_supervisor_for = |workload: &WorkloadKey| node.has_supervisor_for(workload);
         let has_syscalls = node.syscalls.is_some();
         self.assigned.partition(&NodeCapabilities { missing, has_supervisor_for: &has_supervisor_for, has_syscalls })
     }

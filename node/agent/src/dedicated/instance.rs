@@ -4,13 +4,12 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use nova_model::{ValueError, parse_workload_id};
-use nova_proto::ids::WorkloadId;
+use nova_model::{DedicatedWorkload, ValueError, WorkloadRef};
 
-/// A dedicated supervisor, written as `service-a=1002:1002:/run/nova-service-a/agent.sock`.
+/// A dedicated supervisor, written as `t/service-a=1002:1002:/run/nova-service-a/agent.sock`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DedicatedInstance {
-    pub workload: WorkloadId,
+    pub workload: DedicatedWorkload,
     /// UID of the supervisor, which no other process may share.
     pub uid: u32,
     /// GID that is given access to the directories of the workload's pods.
@@ -22,7 +21,7 @@ pub struct DedicatedInstance {
 /// An error in a `--dedicated` option.
 #[derive(Debug, thiserror::Error)]
 pub enum InstanceError {
-    #[error("expected WORKLOAD=UID:GID:SOCKET, such as service-a=1002:1002:/run/nova-service-a/agent.sock")]
+    #[error("expected TENANT/NAME=UID:GID:SOCKET, such as t/service-a=1002:1002:/run/nova-service-a/agent.sock")]
     Syntax,
     #[error(transparent)]
     Workload(#[from] ValueError),
@@ -30,11 +29,13 @@ pub enum InstanceError {
         "--dedicated {workload}: {kind} {id} is shared with another supervisor, so each could access the other's \
          resources: assign a unique one"
     )]
-    SharedId { workload: WorkloadId, kind: &'static str, id: u32 },
+    SharedId { workload: WorkloadRef, kind: &'static str, id: u32 },
+    #[error("--dedicated {0} and {1} may be the same workload: write each as TENANT/NAME, and only once")]
+    Overlap(WorkloadRef, WorkloadRef),
 }
 
 impl DedicatedInstance {
-    /// Rejects instances that share a UID or GID with each other or with the shared supervisor.
+    /// Rejects instances that share a workload, or a UID or GID with each other or with the shared supervisor.
     ///
     /// The agent's own UID is not checked, so that a lab without isolation can use it.
     pub(crate) fn check_unique_ids(
@@ -43,10 +44,13 @@ impl DedicatedInstance {
         shared_gid: Option<u32>,
     ) -> Result<(), InstanceError> {
         let (mut uids, mut gids) = (BTreeSet::from_iter(shared_uids), BTreeSet::from_iter(&shared_gid));
-        for Self { workload, uid, gid, .. } in instances {
+        for (index, Self { workload, uid, gid, .. }) in instances.iter().enumerate() {
+            if let Some(other) = instances[..index].iter().find(|other| other.workload.name.overlaps(&workload.name)) {
+                return Err(InstanceError::Overlap(other.workload.name.clone(), workload.name.clone()));
+            }
             for (is_unique, kind, &id) in [(uids.insert(uid), "user", uid), (gids.insert(gid), "group", gid)] {
                 if !is_unique {
-                    return Err(InstanceError::SharedId { workload: workload.clone(), kind, id });
+                    return Err(InstanceError::SharedId { workload: workload.name.clone(), kind, id });
                 }
             }
         }
@@ -64,7 +68,7 @@ impl FromStr for DedicatedInstance {
         if socket.is_empty() {
             return Err(InstanceError::Syntax);
         }
-        Ok(Self { workload: parse_workload_id(workload)?, uid: number(uid)?, gid: number(gid)?, socket: socket.into() })
+        Ok(Self { workload: workload.parse()?, uid: number(uid)?, gid: number(gid)?, socket: socket.into() })
     }
 }
 
@@ -75,13 +79,25 @@ mod tests {
     #[test]
     fn parses_instance() {
         let instance: DedicatedInstance = "service-a=1002:1003:/run/a:b.sock".parse().unwrap();
-        assert_eq!((instance.workload.as_str(), instance.uid, instance.gid), ("service-a", 1002, 1003));
+        assert_eq!(
+            (instance.workload.name.to_string().as_str(), instance.uid, instance.gid),
+            ("service-a", 1002, 1003)
+        );
         assert_eq!(instance.socket, PathBuf::from("/run/a:b.sock"));
         for invalid in
             ["", "service-a", "service-a=1002", "service-a=1002:1003:", "service-a=x:1:/s", "A=1:1:/s", "=1:1:/s"]
         {
             assert!(invalid.parse::<DedicatedInstance>().is_err(), "{invalid:?}");
         }
+    }
+
+    #[test]
+    fn rejects_overlapping_workloads() {
+        let is_valid = |first: &str| {
+            let instances = [format!("{first}=1:1:/a").parse().unwrap(), "t/a=2:2:/b".parse().unwrap()];
+            DedicatedInstance::check_unique_ids(&instances, &[], None).is_ok()
+        };
+        assert_eq!(["u/a", "t/a", "a"].map(is_valid), [true, false, false]);
     }
 
     #[test]

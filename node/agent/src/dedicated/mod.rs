@@ -54,7 +54,7 @@ pub async fn serve(
     sources: SecretSources,
     table: Arc<EndpointTable>,
 ) {
-    let workload = instance.workload.to_string();
+    let workload = instance.workload.name.to_string();
     let identity = IdentityProxy::new(workload.clone(), Arc::clone(&table), sources.spire.as_deref());
     let router = Router {
         control: server::control_server(Arc::clone(&table), workload.clone()),

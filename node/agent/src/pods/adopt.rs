@@ -100,7 +100,7 @@ impl Node {
         let guests = self.runtime(placement).name();
         let mut link = json!({"host": ports.host, "guest": ports.guest, "syscalls": ports.syscalls, "guests": guests});
         let workload = self.managed_workload(placement);
-        if let Some(network) = workload.and_then(|workload| self.supervisors.network_of(workload)) {
+        if let Some(network) = workload.and_then(|workload| self.supervisors.network_of(&workload)) {
             link[NETWORK_KEY] = json!(network);
         }
         link
@@ -121,6 +121,7 @@ impl Node {
         let token = token.ok_or("invalid stored boot token")?;
         let published_state = State::try_from(boot.published_state).ok().filter(|state| *state != State::Unspecified);
         let published_state = published_state.ok_or("invalid stored endpoint state")?;
+        self.check_external_supervisor(&placement).map_err(|error| error.to_string())?;
         if boot.link != self.link_record(&placement) {
             return Err("this agent uses different ports or a different guest backend".into());
         }
@@ -142,7 +143,8 @@ impl Node {
         // Its supervisors are still serving it but have not reconnected yet. An external dedicated supervisor has at
         // least slot 0.
         let slots = if placement.dedicated { 1 } else { self.ports.host.len() };
-        let dedicated = placement.dedicated_workload().map(ToString::to_string).unwrap_or_default();
+        let name = |key| self.external_supervisor(&key).map_or(key.to_string(), |own| own.workload.name.to_string());
+        let dedicated = placement.dedicated_workload().map(name).unwrap_or_default();
         for slot in (0..2).take(slots) {
             self.table.register_disconnected(SlotKey { dedicated: dedicated.clone(), slot });
         }

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nova_model::Backend;
-use nova_proto::ids::WorkloadId;
+use nova_proto::ids::WorkloadKey;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -161,9 +161,9 @@ impl Node {
         // Access to a guest's socket is access to its relay, so a dedicated pod's directory is restricted to its own
         // supervisor's group.
         let gid = match placement.dedicated_workload() {
-            Some(workload) => match self.dedicated.iter().find(|instance| instance.workload == *workload) {
+            Some(workload) => match self.external_supervisor(&workload) {
                 Some(instance) => Some(instance.gid),
-                None => self.supervisors.dedicated_for(workload).map(|(supervisor, _)| supervisor.gid),
+                None => self.supervisors.dedicated_for(&workload).map(|(supervisor, _)| supervisor.gid),
             },
             None => self.gid,
         };
@@ -171,27 +171,38 @@ impl Node {
     }
 
     /// Returns the pod's workload if the agent is responsible for running its dedicated supervisor.
-    fn managed_workload<'a>(&self, placement: &'a Placement) -> Option<&'a WorkloadId> {
-        let workload = placement.dedicated_workload()?;
-        self.dedicated.iter().all(|instance| instance.workload != *workload).then_some(workload)
+    fn managed_workload(&self, placement: &Placement) -> Option<WorkloadKey> {
+        placement.dedicated_workload().filter(|workload| self.external_supervisor(workload).is_none())
+    }
+
+    fn external_supervisor(&self, workload: &WorkloadKey) -> Option<&DedicatedInstance> {
+        self.dedicated.iter().find(|instance| instance.workload.name.matches(workload))
+    }
+
+    /// Fails if the pod's external supervisor has a bare name and serves another tenant. Such a pod must not enter the
+    /// endpoint table, which would show it to that supervisor.
+    fn check_external_supervisor(&self, placement: &Placement) -> Result<(), StartError> {
+        let is_taken = |key: &WorkloadKey| self.external_supervisor(key).is_some_and(|own| !own.workload.admits(key));
+        placement.dedicated_workload().filter(is_taken).map_or(Ok(()), |key| Err(StartError::AmbiguousName(key)))
     }
 
     /// Ensures that the pod's supervisor is running, if the agent manages it.
     async fn ensure_supervisor(&self, placement: &Placement) -> Result<(), StartError> {
-        self.supervisors.assign(placement.pod_uid(), self.managed_workload(placement)).await
+        self.check_external_supervisor(placement)?;
+        self.supervisors.assign(placement.pod_uid(), self.managed_workload(placement).as_ref()).await
     }
 
     /// Returns the link ports between the pod's guest and its supervisor.
     fn link_ports(&self, placement: &Placement) -> LinkPorts {
-        match self.managed_workload(placement).and_then(|workload| self.supervisors.dedicated_for(workload)) {
+        match self.managed_workload(placement).and_then(|workload| self.supervisors.dedicated_for(&workload)) {
             Some((_, ports)) => LinkPorts { host: vec![ports.host], guest: ports.guest, syscalls: self.ports.syscalls },
             None => self.ports.clone(),
         }
     }
 
     /// Returns whether a dedicated supervisor, managed or external, is available for `workload`.
-    pub(crate) fn has_supervisor_for(&self, workload: &WorkloadId) -> bool {
-        self.supervisors.manages_dedicated() || self.dedicated.iter().any(|instance| instance.workload == *workload)
+    pub(crate) fn has_supervisor_for(&self, workload: &WorkloadKey) -> bool {
+        self.supervisors.manages_dedicated() || self.external_supervisor(workload).is_some()
     }
 
     /// Returns the backend through which supervisors reach and identify the pod's guest.

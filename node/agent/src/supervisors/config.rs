@@ -7,16 +7,19 @@
 use std::net::Ipv4Addr;
 use std::path::Path;
 
+use nova_proto::ids::WorkloadKey;
 use toml::{Table, Value};
 
 use super::SupervisorPorts;
 use crate::dedicated::DedicatedInstance;
 
-/// Template placeholder for the workload ID, for example in the bundle path.
+/// Template placeholders for the workload, for example in the bundle path.
 const WORKLOAD_PLACEHOLDER: &str = "{workload}";
+const TENANT_PLACEHOLDER: &str = "{tenant}";
 
 /// Per-instance settings.
 pub(super) struct InstanceParams<'a> {
+    pub(super) workload: &'a WorkloadKey,
     pub(super) instance: &'a DedicatedInstance,
     pub(super) ports: SupervisorPorts,
     /// Management address, if the instance has its own network.
@@ -43,18 +46,23 @@ pub(crate) enum TemplateError {
     ManagedRoutes,
 }
 
+/// Returns whether the template would give workloads of the same name in different tenants the same private settings.
+pub(super) fn ignores_tenant(template: &str) -> bool {
+    template.lines().any(|line| line.contains(WORKLOAD_PLACEHOLDER) && !line.contains(TENANT_PLACEHOLDER))
+}
+
 /// Renders the instance's `supervisor.toml`.
 pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<String, TemplateError> {
-    let workload = params.instance.workload.as_str();
-    let expanded = template.replace(WORKLOAD_PLACEHOLDER, workload);
+    let WorkloadKey { tenant, name } = params.workload;
+    let expanded = template.replace(WORKLOAD_PLACEHOLDER, name.as_str()).replace(TENANT_PLACEHOLDER, tenant.as_str());
     let mut table = expanded.parse::<Table>()?;
     let agent_uid = nix::unistd::geteuid().as_raw();
     let socket = || path_value(&params.instance.socket);
     let private_path = |name: &str| path_value(&params.private_dir.join(name));
 
     let mut node: Vec<(&str, Value)> = vec![
-        ("dedicated", workload.into()),
-        ("instance", workload.into()),
+        ("dedicated", params.workload.to_string().into()),
+        ("instance", name.as_str().into()),
         ("slot", 0.into()),
         ("run_dir", private_path("run")),
     ];
@@ -115,7 +123,7 @@ id = \"node-1\"
 [endpoints]
 file = \"not this one\"
 [policy]
-bundle = \"/etc/nova/{workload}.tar.gz\"
+bundle = \"/etc/nova/{tenant}/{workload}.tar.gz\"
 keys = \"/etc/nova/keys.json\"
 [identity]
 source = \"spire\"
@@ -135,6 +143,7 @@ bind = \"10.64.99.2\"
         let instance =
             DedicatedInstance { workload, uid: 1002, gid: 1002, socket: "/run/own/service-a/agent.sock".into() };
         let params = InstanceParams {
+            workload: &"t/service-a".parse().unwrap(),
             instance: &instance,
             ports: SupervisorPorts { host: 15_100, guest: 15_101 },
             address: Some(Ipv4Addr::new(10, 64, 99, 130)),
@@ -150,9 +159,9 @@ bind = \"10.64.99.2\"
     fn overrides_per_instance_settings() {
         let table = render_table(TEMPLATE).unwrap();
         let expected: Table = "
-node = {id = \"node-1\", dedicated = \"service-a\", instance = \"service-a\", slot = 0, run_dir = \"/run/own/service-a/own/run\", uid = 1002, gid = 1002}
+node = {id = \"node-1\", dedicated = \"t/service-a\", instance = \"service-a\", slot = 0, run_dir = \"/run/own/service-a/own/run\", uid = 1002, gid = 1002}
 endpoints = {control = \"/run/own/service-a/agent.sock\", novalet_uid = AGENT}
-policy = {bundle = \"/etc/nova/service-a.tar.gz\", keys = \"/etc/nova/keys.json\", store = \"/run/own/service-a/own/store\"}
+policy = {bundle = \"/etc/nova/t/service-a.tar.gz\", keys = \"/etc/nova/keys.json\", store = \"/run/own/service-a/own/store\"}
 identity = {source = \"spire\", trust_domain = \"prod.example\", socket = \"/run/own/service-a/agent.sock\", agent_uid = AGENT}
 credentials = {vault = \"unix:///run/own/service-a/agent.sock\", vault_uid = AGENT}
 routes = {mode = \"external\"}
@@ -165,6 +174,11 @@ admin = {socket = \"/run/own/service-a/own/admin.sock\"}
         .parse()
         .unwrap();
         assert_eq!(table, expected);
+    }
+
+    #[test]
+    fn detects_path_without_tenant() {
+        assert!(!ignores_tenant(TEMPLATE) && ignores_tenant(&format!("{TEMPLATE}dir = '/secrets/{{workload}}'")));
     }
 
     #[test]

@@ -50,9 +50,9 @@ impl SupervisorLauncher {
 /// The status of a managed supervisor.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SupervisorStatus {
-    /// `shared-<slot>`, or the workload ID of a dedicated instance.
+    /// `shared-<slot>`, or `<workload>.<tenant>` for a dedicated instance.
     pub name: String,
-    /// The workload served, if this is a dedicated instance.
+    /// The workload served, as `TENANT/NAME`, if this is a dedicated instance.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub dedicated: String,
     /// PID, or 0 while waiting to be started.

@@ -6,9 +6,9 @@
 //!
 //! | Path | Contents |
 //! |---|---|
-//! | `<dir>/<workload>/supervisor.toml` | The template plus per-instance settings |
-//! | `<dir>/<workload>/agent.sock` | Socket that serves its endpoints, SVIDs and credentials |
-//! | `<dir>/<workload>/own/` | Its private bundle store, logs and admin socket |
+//! | `<dir>/<workload>.<tenant>/supervisor.toml` | The template plus per-instance settings |
+//! | `<dir>/<workload>.<tenant>/agent.sock` | Socket that serves its endpoints, SVIDs and credentials |
+//! | `<dir>/<workload>.<tenant>/own/` | Its private bundle store, logs and admin socket |
 //! | `/run/netns/nova-<address>` | Its network namespace, if workloads are behind Open vSwitch |
 
 mod config;
@@ -22,7 +22,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
-use nova_proto::ids::WorkloadId;
+use nova_proto::ids::WorkloadKey;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use dedicated::{DedicatedSupervisors, StartError};
@@ -33,6 +33,7 @@ use crate::children::ProcessRecord;
 use crate::dedicated::DedicatedInstance;
 use crate::lock;
 use crate::net::flows::DedicatedNetwork;
+use dedicated::instance_name;
 use managed::ManagedSupervisor;
 
 /// The persisted state of a managed supervisor.
@@ -102,12 +103,12 @@ impl Supervisors {
     }
 
     /// Returns a workload's managed supervisor, or `None` if no pod needs it yet or it is external.
-    pub(crate) fn dedicated_for(&self, workload: &WorkloadId) -> Option<(DedicatedInstance, SupervisorPorts)> {
+    pub(crate) fn dedicated_for(&self, workload: &WorkloadKey) -> Option<(DedicatedInstance, SupervisorPorts)> {
         self.dedicated.as_ref()?.lookup(workload)
     }
 
     /// Returns the dedicated network of a workload's supervisor, or `None` if it uses the shared one.
-    pub(crate) fn network_of(&self, workload: &WorkloadId) -> Option<DedicatedNetwork> {
+    pub(crate) fn network_of(&self, workload: &WorkloadKey) -> Option<DedicatedNetwork> {
         self.dedicated.as_ref()?.network_of(workload)
     }
 
@@ -119,7 +120,7 @@ impl Supervisors {
 
     /// Assigns `pod_uid` to the supervisor of `workload`, starting it if necessary, and stops supervisors that no pod
     /// needs any longer.
-    pub(crate) async fn assign(&self, pod_uid: &str, workload: Option<&WorkloadId>) -> Result<(), StartError> {
+    pub(crate) async fn assign(&self, pod_uid: &str, workload: Option<&WorkloadKey>) -> Result<(), StartError> {
         let Some(dedicated) = &self.dedicated else { return Ok(()) };
         let Some(workload) = workload else {
             let _shared_guard = dedicated.lifecycle_lock.read().await;
@@ -129,7 +130,7 @@ impl Supervisors {
         // Exclusive, because a starting supervisor may reuse the directory or UID of a stopping one.
         let _exclusive_guard = dedicated.lifecycle_lock.write().await;
         dedicated.reassign(pod_uid, Some(workload)).await;
-        dedicated.ensure_running(workload, &self.launcher, || self.take_orphan(workload.as_str())).await
+        dedicated.ensure_running(workload, &self.launcher, || self.take_orphan(&instance_name(workload))).await
     }
 
     /// Stops orphaned supervisors that are no longer needed. One whose workload still has pods keeps serving them, even

@@ -3,11 +3,15 @@
 //! The table does no I/O, and each session is a bounded channel. A session receives a snapshot on joining, then deltas
 //! with increasing revisions. A session that falls behind is closed and receives a new snapshot when it reconnects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Mutex;
 
+use nova_model::Replicas;
+use nova_proto::control as proto;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Endpoint, EndpointKey, EndpointStatus, EndpointUpdate, Hello, Phase, Snapshot, State};
+use nova_proto::ids::WorkloadKey;
 use tokio::sync::{mpsc, watch};
 
 use crate::lock;
@@ -18,7 +22,7 @@ const SESSION_QUEUE_LEN: usize = 1024;
 /// Identifies a slot of the shared supervisor or of a dedicated one.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SlotKey {
-    /// Workload of a dedicated instance, or empty for the shared supervisor.
+    /// Workload of a dedicated instance, as `TENANT/NAME` or `NAME`, or empty for the shared supervisor.
     pub dedicated: String,
     /// 0 is slot A, 1 is slot B.
     pub slot: u32,
@@ -64,6 +68,7 @@ struct Inner {
     epoch: u64,
     revision: u64,
     endpoints: BTreeMap<String, Endpoint>,
+    replicas: Replicas,
     sessions: BTreeMap<SessionId, Session>,
     slots: BTreeMap<SlotKey, SlotInfo>,
     acks: BTreeMap<(String, SlotKey), EndpointStatus>,
@@ -73,6 +78,8 @@ struct Inner {
 #[derive(Debug)]
 struct Session {
     key: SlotKey,
+    /// False for an older supervisor, which would close the stream on a `ReplicaUpdate`.
+    accepts_replicas: bool,
     updates: mpsc::Sender<EndpointUpdate>,
 }
 
@@ -93,7 +100,7 @@ impl EndpointTable {
         }
         let previous = inner.endpoints.insert(endpoint.pod_uid.clone(), endpoint.clone());
         inner.revision += 1;
-        inner.publish(|key| {
+        inner.publish(|Session { key, .. }| {
             if is_visible(key, &endpoint) {
                 return Some(Op::Upsert(endpoint.clone()));
             }
@@ -111,11 +118,28 @@ impl EndpointTable {
         }
         let Some(old) = inner.endpoints.remove(pod_uid) else { return false };
         inner.revision += 1;
-        inner.publish(|key| is_visible(key, &old).then(|| Op::Remove(endpoint_key(&old))));
+        inner.publish(|Session { key, .. }| is_visible(key, &old).then(|| Op::Remove(endpoint_key(&old))));
         inner.acks.retain(|(uid, _), _| uid != pod_uid);
         drop(inner);
         self.notify();
         true
+    }
+
+    /// Sets the ready addresses of all workloads, and publishes the difference as one update.
+    pub fn set_replicas(&self, replicas: Replicas) {
+        let mut inner = lock(&self.inner);
+        let changed = replicas.iter().filter(|(workload, ips)| inner.replicas.get(workload) != Some(ips));
+        let removed = inner.replicas.keys().filter(|workload| !replicas.contains_key(workload));
+        let (upsert, remove) = (changed.map(to_replicas).collect(), removed.map(ToString::to_string).collect());
+        let update = proto::ReplicaUpdate { upsert, remove };
+        if update == proto::ReplicaUpdate::default() {
+            return;
+        }
+        inner.replicas = replicas;
+        inner.revision += 1;
+        inner.publish(|session| session.accepts_replicas.then(|| Op::Replicas(update.clone())));
+        drop(inner);
+        self.notify();
     }
 
     /// Starts a session, replacing any existing one for the same slot. The first update is a snapshot.
@@ -136,7 +160,8 @@ impl EndpointTable {
         inner.acks.retain(|(_, slot), _| *slot != key);
         inner.next_session += 1;
         let id = SessionId(inner.next_session);
-        inner.sessions.insert(id, Session { key: key.clone(), updates: updates.clone() });
+        let session = Session { key: key.clone(), accepts_replicas: hello.accepts_replicas, updates: updates.clone() };
+        inner.sessions.insert(id, session);
         if inner.live_slots(&key) == previous_count {
             let _ = updates.try_send(inner.snapshot(&key));
         } else {
@@ -239,7 +264,9 @@ impl Inner {
     }
 
     fn snapshot(&self, key: &SlotKey) -> EndpointUpdate {
-        self.update(Op::Snapshot(Snapshot { endpoints: self.visible_to(key) }), key)
+        // An older supervisor ignores the unknown field.
+        let replicas = self.replicas.iter().map(to_replicas).collect();
+        self.update(Op::Snapshot(Snapshot { endpoints: self.visible_to(key), replicas }), key)
     }
 
     fn update(&self, op: Op, to: &SlotKey) -> EndpointUpdate {
@@ -282,9 +309,9 @@ impl Inner {
     }
 
     /// Sends each session its view of a change, and closes sessions whose queue is full.
-    fn publish(&mut self, op_for: impl Fn(&SlotKey) -> Option<Op>) {
-        let overflows = |Session { key, updates }: &Session| {
-            op_for(key).is_some_and(|op| updates.try_send(self.update(op, key)).is_err())
+    fn publish(&mut self, op_for: impl Fn(&Session) -> Option<Op>) {
+        let overflows = |session: &Session| {
+            op_for(session).is_some_and(|op| session.updates.try_send(self.update(op, &session.key)).is_err())
         };
         let overflowed = self.sessions.iter().filter(|(_, session)| overflows(session));
         let overflowed: Vec<SessionId> = overflowed.map(|(id, _)| *id).collect();
@@ -301,7 +328,20 @@ impl SlotEndpointStatus {
 /// Returns whether a slot may see an endpoint. A dedicated instance sees only its own workload, and the shared one sees
 /// no dedicated workloads.
 fn is_visible(key: &SlotKey, endpoint: &Endpoint) -> bool {
-    if endpoint.isolation == "dedicated" { key.dedicated == endpoint.workload_id } else { key.dedicated.is_empty() }
+    is_served_by(&key.dedicated, endpoint)
+}
+
+/// Like [`is_visible`], given the slot's [`SlotKey::dedicated`].
+pub(crate) fn is_served_by(dedicated: &str, endpoint: &Endpoint) -> bool {
+    match dedicated.split_once('/') {
+        _ if endpoint.isolation != "dedicated" => dedicated.is_empty(),
+        Some((tenant, name)) => endpoint.spiffe_id.ends_with(&format!("/t/{tenant}/w/{name}")),
+        None => !dedicated.is_empty() && dedicated == endpoint.workload_id,
+    }
+}
+
+fn to_replicas((workload, ips): (&WorkloadKey, &BTreeSet<IpAddr>)) -> proto::Replicas {
+    proto::Replicas { workload: workload.to_string(), addresses: ips.iter().map(ToString::to_string).collect() }
 }
 
 fn endpoint_key(endpoint: &Endpoint) -> EndpointKey {

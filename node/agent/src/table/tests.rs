@@ -159,3 +159,23 @@ fn closes_replaced_and_stalled_sessions() {
     table.acknowledge(id, status("p", SESSION_QUEUE_LEN as u64, Phase::Healthy));
     assert!(table.slots().values().all(|slot| !slot.live));
 }
+
+#[test]
+fn sends_replica_changes_only_to_supervisors_that_accept_them() {
+    let replicas = |entries: &[(&str, &str)]| -> Replicas {
+        entries.iter().map(|(workload, ip)| (workload.parse().unwrap(), [ip.parse().unwrap()].into())).collect()
+    };
+    let table = EndpointTable::new(1);
+    table.set_replicas(replicas(&[("t/kept", "10.0.0.1"), ("t/moved", "10.0.0.2"), ("t/removed", "10.0.0.3")]));
+    let (_, mut old) = table.join(hello(0, ""));
+    let (_, mut new) = table.join(Hello { accepts_replicas: true, ..hello(1, "") });
+    assert!(matches!(&drain(&mut new)[0].op, Some(Op::Snapshot(snapshot)) if snapshot.replicas.len() == 3));
+    drain(&mut old);
+    for _ in 0..2 {
+        table.set_replicas(replicas(&[("t/kept", "10.0.0.1"), ("t/moved", "10.0.0.4")]));
+    }
+    let upsert = vec![proto::Replicas { workload: "t/moved".into(), addresses: vec!["10.0.0.4".into()] }];
+    let expected = Op::Replicas(proto::ReplicaUpdate { upsert, remove: vec!["t/removed".into()] });
+    assert_eq!(drain(&mut new).into_iter().map(|update| update.op).collect::<Vec<_>>(), [Some(expected)]);
+    assert_eq!(drain(&mut old), []);
+}

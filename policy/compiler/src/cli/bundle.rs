@@ -9,14 +9,11 @@ use clap::{Args, Subcommand};
 use nova_bundle::{BundleError, Claims, SigningKey, VerifyOptions};
 use nova_engine::engine::Policy;
 use nova_engine::verify;
-use nova_model::parse_workload_id;
-use nova_policy::publish::{EngineKind, PublishOptions, build_bundle_with_engine, is_bundle_file};
-use nova_proto::ids::WorkloadId;
+use nova_model::WorkloadRef;
+use nova_policy::controller::NodeId;
+use nova_policy::publish::{EngineKind, MAX_SERIAL, PublishOptions, build_tested_bundle, is_bundle_file};
 
 use super::{files, print_rejection, sources, time};
-
-/// The largest integer that is exact in JSON parsers that use doubles. Far above any timestamp in milliseconds.
-const MAX_SERIAL: u64 = (1 << 53) - 1;
 
 #[derive(Subcommand)]
 pub(super) enum BundleCommand {
@@ -68,11 +65,11 @@ pub(super) struct BuildArgs {
     #[command(flatten)]
     sources: sources::SourceArgs,
     /// ID of the node; also the scope of the signature
-    #[arg(long, value_parser = sources::parse_node_id)]
-    node: String,
-    /// Include only the rules for this workload's dedicated supervisor
-    #[arg(long, value_name = "WORKLOAD", value_parser = parse_workload_id)]
-    only: Option<WorkloadId>,
+    #[arg(long)]
+    node: NodeId,
+    /// Include only the rules for this workload's dedicated supervisor (NAME or TENANT/NAME)
+    #[arg(long, value_name = "WORKLOAD")]
+    only: Option<WorkloadRef>,
     /// Serial number, or `auto`
     ///
     /// `auto` uses the current time in milliseconds, but always exceeds the serial of the bundle being replaced.
@@ -136,15 +133,17 @@ pub(super) fn run(command: BundleCommand) -> anyhow::Result<ExitCode> {
 
 fn build(args: &BuildArgs) -> anyhow::Result<ExitCode> {
     let signer = &args.signer;
-    let data = match args.sources.compile_for(&args.node)? {
+    let data = match args.sources.compile_for(args.node.as_str())? {
         Ok(data) => data,
         Err(report) => return Ok(sources::print_diagnostics(&report)),
     };
-    let data = match &args.only {
-        Some(workload) if !data.workloads.contains_key(workload.as_str()) => {
-            anyhow::bail!("workload {workload} is not placed on node {}: check --only and --node", args.node)
-        }
-        Some(workload) => data.restrict_to(workload.as_str()),
+    let data = match args.only.as_ref().map(ToString::to_string) {
+        Some(workload) if data.find(&workload).is_none() => anyhow::bail!(
+            "workload {workload} is not placed on node {}, or several tenants have it there: check --node, and \
+             write --only TENANT/NAME",
+            args.node
+        ),
+        Some(workload) => data.restrict_to(&workload),
         None => data,
     };
     let key = SigningKey::from_file(&signer.key)?;
@@ -155,9 +154,7 @@ fn build(args: &BuildArgs) -> anyhow::Result<ExitCode> {
         now: time::now(),
         expires_in: signer.expires,
     };
-    let bytes = build_bundle_with_engine(&data, args.engine, &options)?;
-    let self_test = Policy::load(nova_engine::dangerous_unverified(&bytes)?).and_then(|policy| policy.self_test());
-    self_test.context("bundle failed its self-test and was not written")?;
+    let bytes = build_tested_bundle(&data, args.engine, &options)?;
     files::write(&signer.output, &bytes)?;
     signer.print_summary(&format!("{}@{}: {} bytes", args.node, options.serial, bytes.len()));
     Ok(ExitCode::SUCCESS)

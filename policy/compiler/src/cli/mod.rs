@@ -1,12 +1,14 @@
 //! The `nova-policy` command line.
 
 mod bundle;
+mod controller;
 mod decide;
 mod files;
 mod import;
 mod keys;
 mod profile;
 mod review;
+mod simulate;
 mod sources;
 mod time;
 
@@ -16,6 +18,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use nova_engine::method_guard;
 use nova_engine::path::CanonicalPath;
+use nova_policy::controller::NodeId;
 
 /// Exit code for validation errors in the input files.
 const EXIT_INVALID: u8 = 3;
@@ -51,8 +54,8 @@ enum Command {
         #[command(flatten)]
         sources: sources::SourceArgs,
         /// ID of the node to compile for
-        #[arg(long, value_parser = sources::parse_node_id)]
-        node: String,
+        #[arg(long)]
+        node: NodeId,
         /// Write to this file instead of standard output
         #[arg(short, long)]
         output: Option<PathBuf>,
@@ -60,6 +63,10 @@ enum Command {
     /// Build, sign, verify and inspect bundles
     #[command(subcommand)]
     Bundle(bundle::BundleCommand),
+    /// Keep a directory of signed bundles in line with rules and workloads
+    ///
+    /// With --once, exits with 3 if an object is held or invalid, and with 1 if a bundle could not be published.
+    Controller(controller::ControllerArgs),
     /// Generate a signing key
     Keygen(keys::KeygenArgs),
     /// Evaluate an input and print the decision
@@ -67,11 +74,16 @@ enum Command {
     Decide(decide::DecideArgs),
     /// Print the decision for an input and why each rule did not match
     Explain(decide::DecideArgs),
-    /// Compare a bundle with the live one and list changes to approve
+    /// List the calls in audit logs that other rules would deny or allow
     ///
-    /// Exits with 0 if the bundle may be published, 3 if it is held for approval, and 2 if it is rejected.
+    /// Exits with 0 if no decision changes, 2 if a call would be newly denied, and 4 if calls would only be newly
+    /// allowed.
+    Simulate(simulate::SimulateArgs),
+    /// Compare two sets of rules and list the changes that need approval
+    ///
+    /// Exits with 0 if the rules may be published, 3 if a change is held for approval, and 2 if they are invalid.
     Review(review::ReviewArgs),
-    /// Approve the changes held by a review
+    /// Approve the changes held by a review or by the controller
     ///
     /// The approval must be signed with a different key than the bundle.
     Approve(review::ApproveArgs),
@@ -102,11 +114,13 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
             Ok(ExitCode::SUCCESS)
         }
         Command::Import(import) => import::run(&import),
-        Command::Compile { sources, node, output } => sources::compile(&sources, &node, output.as_deref()),
+        Command::Compile { sources, node, output } => sources::compile(&sources, node.as_str(), output.as_deref()),
         Command::Bundle(command) => bundle::run(command),
+        Command::Controller(args) => controller::run(args),
         Command::Keygen(keygen) => keys::run(&keygen),
         Command::Decide(args) => decide::decide(&args),
         Command::Explain(args) => decide::explain(&args),
+        Command::Simulate(args) => simulate::run(&args),
         Command::Review(review) => review::review(&review),
         Command::Approve(approve) => review::approve(&approve),
         Command::Profile(command) => profile::run(command),

@@ -5,215 +5,169 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
-use nova_bundle::{SigningKey, VerifiedBundle, VerifyKeys, VerifyOptions};
-use nova_engine::verify;
-use nova_policy::review::{self, Approval, Comparison, InUse};
+use nova_bundle::{SigningKey, VerifyKeys};
+use nova_model::{DEV_TRUST_DOMAIN, Table};
+use nova_policy::review::{Approval, Approvals, BundleSigner, Gate, Held, Review};
+use serde::Deserialize;
+use serde_json::json;
 
-use super::{EXIT_HELD, files, print_rejection, time};
+use super::{EXIT_HELD, EXIT_REJECTED, files, print_rejection, sources};
 
-/// The two bundles to compare.
-#[derive(Args)]
-struct ChangeArgs {
-    /// Bundle that is currently active
-    #[arg(long)]
-    live: PathBuf,
-    /// Bundle that will replace it
-    #[arg(long)]
-    next: PathBuf,
-    /// File of verification keys: {kid: [algorithm, PEM]}
-    ///
-    /// If omitted, signatures are not checked and approvals cannot be used.
-    #[arg(long)]
-    keys: Option<PathBuf>,
-    /// Traffic in use, as an audit log excerpt or a list of pairs
-    ///
-    /// If omitted, every rule counts as used.
-    #[arg(long)]
-    in_use: Option<PathBuf>,
-}
+/// Width of the text output.
+const COLUMNS: usize = 80;
 
 #[derive(Args)]
 pub(super) struct ReviewArgs {
-    #[command(flatten)]
-    change: ChangeArgs,
-    /// Require both bundles to be signed by this key
+    /// Rules file or directory that is currently published
+    #[arg(long)]
+    live: PathBuf,
+    /// Rules file or directory that will replace it
+    #[arg(long)]
+    next: PathBuf,
+    /// Current workload table, to review port changes
+    #[arg(long, requires = "next_workloads")]
+    live_workloads: Option<PathBuf>,
+    /// Workload table that will replace it
+    #[arg(long, requires = "live_workloads")]
+    next_workloads: Option<PathBuf>,
+    /// Unique ID of this change, such as the number of its pull request
     ///
-    /// If omitted, each bundle's token selects its key.
-    #[arg(long, requires = "keys")]
-    key_id: Option<String>,
-    /// Approval file written by `approve`
-    #[arg(long, requires = "approvers")]
-    approval: Option<PathBuf>,
+    /// Approvals are valid only for the same ID, so they cannot be used again for a later change.
+    #[arg(long, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    change: Option<String>,
+    /// Approval file written by `approve`; may be repeated
+    #[arg(long, requires_all = ["approvers", "keys", "change"])]
+    approval: Vec<PathBuf>,
     /// File of approver keys: {kid: [algorithm, PEM]}
-    #[arg(long, requires = "approval")]
+    #[arg(long)]
     approvers: Option<PathBuf>,
-    /// Print JSON
+    /// File of the keys that sign bundles, which may not approve
+    #[arg(long)]
+    keys: Option<PathBuf>,
+    /// Lab mode: allow loopback destinations
+    #[arg(long)]
+    lab: bool,
+    /// Print JSON, which `approve` reads
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Args)]
 pub(super) struct ApproveArgs {
-    #[command(flatten)]
-    change: ChangeArgs,
+    /// Output of `review --json`, or the controller's status file
+    #[arg(long)]
+    held: PathBuf,
+    /// Approve only this object, such as rule/TENANT/ID; may be repeated
+    #[arg(long)]
+    object: Vec<String>,
     /// Approver's private key file (PKCS#8 PEM, mode 0600)
     ///
-    /// Must differ from the key that signed the next bundle.
+    /// Must differ from the key that signs bundles.
     #[arg(long)]
     key: PathBuf,
     /// ID of the key in the approvers file
     #[arg(long)]
     key_id: String,
-    /// File to write the approval to, or - for standard output
+    /// File to write the approvals to, or - for standard output
     #[arg(short, long)]
     output: PathBuf,
 }
 
-/// A comparison and the bytes of the next bundle, or the reason code and message of a rejection.
-type ComparisonOutcome = Result<(Comparison, Vec<u8>), (&'static str, String)>;
-
-pub(super) fn review(args: &ReviewArgs) -> anyhow::Result<ExitCode> {
-    if args.approval.is_some() {
-        args.change.require_keys()?;
-    }
-    let (comparison, next) = match args.change.compare(args.key_id.as_deref())? {
-        Ok(outcome) => outcome,
-        Err((reason, message)) => return Ok(print_rejection(reason, &message)),
-    };
-    let approved = match (&args.approval, &args.approvers) {
-        (Some(approval), Some(approvers)) if comparison.needs_approval() => {
-            let approvers = files::read_keys(approvers)?;
-            let approval: Result<Approval, _> = serde_json::from_str(&files::read_text(approval)?);
-            Some(approval.map_err(|error| ("bad_form", format!("not an approval: {error}"))).and_then(|approval| {
-                let checked = review::check(&approval, &comparison, &next, &approvers);
-                checked.map_err(|error| (error.reason(), error.to_string()))
-            }))
-        }
-        _ => None,
-    };
-    let approver = match &approved {
-        Some(Ok(approver)) => Some(approver.as_str()),
-        // A change without risks needs no approver.
-        None if !comparison.needs_approval() => Some("auto"),
-        _ => None,
-    };
-    if args.json {
-        let approval_error = approved.as_ref().and_then(|approved| approved.as_ref().err());
-        let approval_error =
-            approval_error.map(|(reason, message)| serde_json::json!({ "reason": reason, "message": message }));
-        let verdict = if approver.is_some() { "publish" } else { "held" };
-        let verified = args.change.keys.is_some();
-        let report = serde_json::json!({
-            "verdict": verdict, "approved_by": approver, "approval_refused": approval_error, "verified": verified,
-            "node": comparison.node, "live": comparison.live, "next": comparison.next,
-            "risks": comparison.risks, "risks_sha256": comparison.risks_sha256(),
-        });
-        println!("{}", serde_json::to_string_pretty(&report)?);
-    } else {
-        print_risks(&comparison, approver);
-        if let Some(Err((reason, message))) = &approved {
-            println!("approval rejected ({reason}): {message}");
-        }
-    }
-    Ok(if approver.is_some() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_HELD) })
+/// The part that the output of `review --json` and the controller's status file have in common.
+#[derive(Deserialize)]
+struct HeldList {
+    held: Vec<Held>,
 }
 
-fn print_risks(comparison: &Comparison, approver: Option<&str>) {
-    let Comparison { live, next, risks, .. } = comparison;
-    let verdict = match approver {
-        Some("auto") => "PUBLISH".to_owned(),
-        Some(approver) => format!("PUBLISH, approved by {approver}"),
-        None => "HELD".to_owned(),
-    };
-    println!("{verdict}: {} -> {}, {} risk(s)", live.revision, next.revision, risks.len());
-    for risk in risks {
-        let rule = if risk.rule.is_empty() { String::new() } else { format!("  rule {}", risk.rule) };
-        println!("{:<24} {}{rule}", risk.kind, risk.pair);
-        println!("    before: {}\n    after:  {}", risk.before, risk.after);
+pub(super) fn review(args: &ReviewArgs) -> anyhow::Result<ExitCode> {
+    let (live, next) = (sources::read_proposal(&args.live, args.lab)?, sources::read_proposal(&args.next, args.lab)?);
+    // The gate skips an invalid object, but a pipeline publishes files as a whole. An unread live rule could also hide
+    // a widening.
+    if let Some(report) = [&next.report, &live.report].into_iter().find(|report| !report.is_empty()) {
+        eprintln!("{report}\nfailed to review: fix these errors first");
+        return Ok(ExitCode::from(EXIT_REJECTED));
     }
-    if approver.is_none() {
-        println!(
-            "approval by someone other than the author is required:\n  nova-policy approve --live A --next B \
-             --keys KEYS --key K --key-id ID -o F"
-        );
+    let read_keys = |path: &Option<PathBuf>| path.as_deref().map_or(Ok(VerifyKeys::default()), files::read_keys);
+    let (approvers, keys) = (read_keys(&args.approvers)?, read_keys(&args.keys)?);
+    let approvals = args.approval.iter().map(|path| read_json(path, "an approval file"));
+    let approvals: Vec<Approval> = approvals.collect::<anyhow::Result<Vec<Vec<_>>>>()?.concat();
+    let signed = Approvals::Signed { approvals: &approvals, approvers: &approvers, signer: BundleSigner::Keys(&keys) };
+
+    let mut gate = Gate::new(args.change.as_deref().unwrap_or_default());
+    let _ = gate.review(&live, &read_table(args.live_workloads.as_deref())?, Approvals::NotRequired);
+    let Review { held, approved, .. } = gate.review(&next, &read_table(args.next_workloads.as_deref())?, signed);
+    if args.json {
+        let approved: serde_json::Map<_, _> = approved.into_iter().map(|(object, key)| (object, key.into())).collect();
+        let verdict = if held.is_empty() { "publish" } else { "held" };
+        println!("{:#}", json!({ "verdict": verdict, "held": held, "approved": approved }));
+    } else {
+        print_review(&held, &approved);
     }
+    Ok(if held.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_HELD) })
 }
 
 pub(super) fn approve(args: &ApproveArgs) -> anyhow::Result<ExitCode> {
-    args.change.require_keys()?;
-    let (comparison, next) = match args.change.compare(None)? {
-        Ok(outcome) => outcome,
-        Err((reason, message)) => return Ok(print_rejection(reason, &message)),
-    };
-    let id = args.key_id.as_str();
-    let key = SigningKey::from_file(&args.key)?;
-    match review::approve(&comparison, &next, &key, id) {
-        Ok(approval) => {
-            files::write(&args.output, serde_json::to_string_pretty(&approval)?.as_bytes())?;
-            if !files::is_stdio(&args.output) {
-                print_risks(&comparison, Some(id));
-            }
-            Ok(ExitCode::SUCCESS)
-        }
-        Err(error) => Ok(print_rejection(error.reason(), &error)),
+    let HeldList { mut held } = read_json(&args.held, "the output of `review --json` or a controller's status file")?;
+    held.retain(|held| !held.risks.is_empty() && (args.object.is_empty() || args.object.contains(&held.object)));
+    let missing = args.object.iter().find(|object| !held.iter().any(|held| held.object == **object));
+    if held.is_empty() || missing.is_some() {
+        let message = format!("no change to {} needs approval", missing.map_or("any object", String::as_str));
+        return Ok(print_rejection("nothing_held", &message));
     }
-}
-
-impl ChangeArgs {
-    /// Requires `--keys`, since approving unauthenticated bundles would be meaningless.
-    fn require_keys(&self) -> anyhow::Result<()> {
-        anyhow::ensure!(
-            self.keys.is_some(),
-            "approvals require verified bundles: add --keys FILE with the keys that may sign bundles, {{kid: \
-             [algorithm, PEM]}}"
-        );
-        Ok(())
-    }
-
-    fn compare(&self, key_id: Option<&str>) -> anyhow::Result<ComparisonOutcome> {
-        let keys = self.keys.as_deref().map(files::read_keys).transpose()?;
-        if keys.is_none() {
-            eprintln!("nova-policy: no signature was checked: specify --keys");
-        }
-        let in_use = self.in_use.as_deref().map(read_in_use).transpose()?;
-        let (live, next) = (files::read(&self.live)?, files::read(&self.next)?);
-        let load = |bytes: &[u8], grace, path: &Path| {
-            let bundle = load_bundle(bytes, keys.as_ref(), key_id, grace);
-            bundle.map_err(|error| (error.reason(), format!("{}: {error}", path.display())))
-        };
-        // Accept an expired live bundle: it is still the one in force, or the last that was.
-        let bundles = load(&live, u64::MAX, &self.live).and_then(|live| Ok((live, load(&next, 0, &self.next)?)));
-        let comparison = bundles.and_then(|(live, next)| {
-            review::compare(&live, &next, in_use.as_ref()).map_err(|error| (error.reason(), error.to_string()))
-        });
-        Ok(comparison.map(|comparison| (comparison, next)))
-    }
-}
-
-/// Verifies a bundle against its own scope, since a review may be for any node. Skips verification if `keys` is `None`.
-fn load_bundle(
-    bytes: &[u8],
-    keys: Option<&VerifyKeys>,
-    key_id: Option<&str>,
-    stale_grace: u64,
-) -> Result<VerifiedBundle, nova_bundle::BundleError> {
-    let Some(keys) = keys else { return nova_engine::dangerous_unverified(bytes) };
-    let scope = nova_bundle::inspect(bytes)?.scope.unwrap_or_default();
-    let options = VerifyOptions { keys, key_id, scope: &scope, now: time::now(), stale_grace, newer_than: None };
-    verify(bytes, &options)
-}
-
-/// Reads the `--in-use` file. An empty file is rejected: it is usually a rotated log, and would make every grant look
-/// unused and safe to remove.
-fn read_in_use(path: &Path) -> anyhow::Result<InUse> {
-    let (text, name) = (files::read_text(path)?, path.display());
     anyhow::ensure!(
-        !text.trim().is_empty(),
-        "{name} is empty, so no grant would count as in use: pass an audit log excerpt, or omit --in-use"
+        !held.iter().any(|held| held.nonce.starts_with('/')),
+        "the review has no change ID, so no approval can match it: run `review --json` again with --change ID"
     );
-    let in_use = InUse::parse(&text).with_context(|| name.to_string())?;
-    if in_use.truncated_lines() > 0 {
-        eprintln!("nova-policy: warning: ignored {} truncated line(s) in {name}", in_use.truncated_lines());
+    let key = SigningKey::from_file(&args.key)?;
+    let approvals = match held.iter().map(|held| held.approve(&key, &args.key_id)).collect::<Result<Vec<_>, _>>() {
+        Ok(approvals) => approvals,
+        Err(error) => return Ok(print_rejection(error.reason(), &error)),
+    };
+    files::write(&args.output, serde_json::to_string_pretty(&approvals)?.as_bytes())?;
+    if !files::is_stdio(&args.output) {
+        held.iter().for_each(|held| print_change("APPROVED", held));
     }
-    Ok(in_use)
+    Ok(ExitCode::SUCCESS)
+}
+
+fn read_json<T: serde::de::DeserializeOwned>(path: &Path, expected: &str) -> anyhow::Result<T> {
+    serde_json::from_slice(&files::read(path)?).with_context(|| format!("{} is not {expected}", path.display()))
+}
+
+fn read_table(path: Option<&Path>) -> anyhow::Result<Table> {
+    let Some(path) = path else {
+        return Ok(Table { trust_domain: DEV_TRUST_DOMAIN.to_owned(), endpoints: Vec::new() });
+    };
+    let table = nova_model::parse(&path.display().to_string(), &files::read_text(path)?);
+    table.map_err(|report| anyhow::anyhow!("invalid workload table:\n{report}"))
+}
+
+fn print_review(held: &[Held], approved: &[(String, String)]) {
+    approved.iter().for_each(|(object, key_id)| println!("APPROVED: {object}, by {key_id}"));
+    for held in held {
+        print_change("HELD", held);
+        held.refused.iter().for_each(|reason| print_wrapped(&format!("  approval refused: {reason}")));
+    }
+    match held.len() {
+        0 => println!("PUBLISH: nothing is held"),
+        count => println!("{count} held: save the output of --change ID --json, and run `nova-policy approve`"),
+    }
+}
+
+fn print_change(verdict: &str, held: &Held) {
+    print_wrapped(&format!("{verdict}: {}", held.object));
+    held.risks.iter().for_each(|risk| print_wrapped(&format!("  {}: {}", risk.kind, risk.detail)));
+    held.waits_for.iter().for_each(|object| print_wrapped(&format!("  waits for: {object}")));
+    print_wrapped(&format!("  before: {}", held.before.as_deref().unwrap_or("(none)")));
+    print_wrapped(&format!("  after:  {}", held.after));
+    held.credential.iter().for_each(|entry| print_wrapped(&format!("  credential: {}", json!(entry))));
+}
+
+/// Prints one line, continued with an indent. Control characters are replaced, since they could hide text from an
+/// approver.
+fn print_wrapped(text: &str) {
+    let chars: Vec<char> = text.chars().map(|char| if char.is_control() { '?' } else { char }).collect();
+    let (first, rest) = chars.split_at(chars.len().min(COLUMNS));
+    println!("{}", String::from_iter(first));
+    rest.chunks(COLUMNS - 4).for_each(|chunk| println!("    {}", String::from_iter(chunk)));
 }

@@ -3,20 +3,22 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use anyhow::Context;
 use clap::Args;
+use nova_daemon::files::parent_dir;
 use nova_daemon::report::{self, Report};
 use nova_engine::data::NodeData;
-use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
+use nova_model::{DEV_TRUST_DOMAIN, Table};
+use nova_policy::compile::Compiled;
+use nova_policy::controller::list_rule_files;
+use nova_policy::rules::{self, MAX_PEM_BYTES, Proposal, RuleSet, SourceText};
 
 use super::{EXIT_INVALID, files};
-
-/// Maximum size of a PEM file in bytes, far above any real CA list.
-const MAX_PEM_BYTES: u64 = 1024 * 1024;
 
 /// Input files shared by all commands that compile rules.
 #[derive(Args)]
 pub(super) struct SourceArgs {
-    /// Rules file (as for every input file, - reads standard input)
+    /// Rules file or directory (as for every input file, - reads standard input)
     #[arg(long)]
     rules: PathBuf,
     /// Workload table: endpoints.yaml or placements.yaml
@@ -27,51 +29,66 @@ pub(super) struct SourceArgs {
     lab: bool,
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("expected the supervisor's node.id: 1 to 253 characters of a-z 0-9 - .")]
-pub(super) struct InvalidNodeIdError;
-
-/// Validates a node ID with the same syntax as the supervisor's `node.id`. No supervisor would request a bundle for any
-/// other name.
-pub(super) fn parse_node_id(text: &str) -> Result<String, InvalidNodeIdError> {
-    let is_valid_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.');
-    let is_valid = (1..=253).contains(&text.len()) && text.bytes().all(is_valid_byte);
-    if is_valid { Ok(text.to_owned()) } else { Err(InvalidNodeIdError) }
-}
-
 impl SourceArgs {
-    /// Compiles for `node`, warning if it has no workloads, which usually means that the name is misspelled.
+    /// Compiles for `node`. The outer error is an I/O failure; the inner one holds the errors of the rules, or of a
+    /// table without any valid entry. Other problems are printed as warnings, because they are normal during a rollout.
     pub(super) fn compile_for(&self, node: &str) -> anyhow::Result<Result<NodeData, Report>> {
-        let compiled = self.compile(node)?;
-        if compiled.as_ref().is_ok_and(|data| data.workloads.is_empty()) {
+        let Proposal { rules, report: errors, .. } = read_proposal(&self.rules, self.lab)?;
+        let (table, mut report) = self.read_table()?;
+        if !errors.is_empty() || (table.endpoints.is_empty() && !report.is_empty()) {
+            report.append(errors);
+            return Ok(Err(report));
+        }
+        let compiled = Compiled::new(&rules, &table);
+        report.append(compiled.report());
+        report.problems.iter().for_each(|problem| eprintln!("nova-policy: warning: {problem}"));
+        let data = compiled.node_data(node);
+        // This usually means that the name is misspelled.
+        if data.workloads.is_empty() {
             eprintln!(
                 "nova-policy: warning: {} has no workloads on node {node}, so all traffic there is denied; \
                  check --node",
                 self.workloads.display()
             );
         }
-        Ok(compiled)
+        Ok(Ok(data))
     }
 
-    /// Compiles for `node`. The outer error is an I/O failure; the inner one holds the diagnostics.
-    fn compile(&self, node: &str) -> anyhow::Result<Result<NodeData, Report>> {
-        let (rules, workloads) = (files::read(&self.rules)?, files::read(&self.workloads)?);
-        let dir = self.rules.parent().unwrap_or(Path::new(".")).to_owned();
-        let load = |name: &str| nova_daemon::files::read(&dir.join(name), MAX_PEM_BYTES).map_err(Into::into);
-        let options = CompileOptions { node: node.to_owned(), lab: self.lab };
-        let (rules_name, workloads_name) = (self.rules.display().to_string(), self.workloads.display().to_string());
-        match (report::decode_utf8(&rules_name, &rules), report::decode_utf8(&workloads_name, &workloads)) {
-            (Ok(rules), Ok(workloads)) => {
-                let rules = SourceText { file: &rules_name, text: rules };
-                Ok(compile_texts(rules, SourceText { file: &workloads_name, text: workloads }, &options, &load))
-            }
-            (rules, workloads) => {
-                let mut diagnostics = rules.err().unwrap_or_default();
-                diagnostics.append(workloads.err().unwrap_or_default());
-                Ok(Err(diagnostics))
-            }
+    /// Returns the valid rules, the table if it is valid, and the errors of both.
+    pub(super) fn parse(&self) -> anyhow::Result<(RuleSet, Option<Table>, Report)> {
+        let Proposal { rules, report: rule_report, .. } = read_proposal(&self.rules, self.lab)?;
+        let (table, mut report) = self.read_table()?;
+        let table = report.is_empty().then_some(table);
+        report.append(rule_report);
+        Ok((rules, table, report))
+    }
+
+    fn read_table(&self) -> anyhow::Result<(Table, Report)> {
+        let (name, bytes) = (self.workloads.display().to_string(), files::read(&self.workloads)?);
+        Ok(match report::decode_utf8(&name, &bytes) {
+            Ok(text) => nova_model::parse_all(&name, text, DEV_TRUST_DOMAIN),
+            Err(report) => (Table { trust_domain: DEV_TRUST_DOMAIN.to_owned(), endpoints: Vec::new() }, report),
+        })
+    }
+}
+
+/// Parses a rules file, or all rules files of a directory.
+pub(super) fn read_proposal(path: &Path, lab: bool) -> anyhow::Result<Proposal> {
+    let (dir, paths) = match path.is_dir() {
+        true => (path, list_rule_files(path).with_context(|| format!("cannot read {}", path.display()))?),
+        false => (parent_dir(path), vec![path.to_owned()]),
+    };
+    let read = |path: &PathBuf| Ok((path.display().to_string(), files::read(path)?));
+    let contents = paths.iter().map(read).collect::<anyhow::Result<Vec<_>>>()?;
+    let (mut sources, mut unreadable) = (Vec::new(), Report::default());
+    for (file, bytes) in &contents {
+        match report::decode_utf8(file, bytes) {
+            Ok(text) => sources.push(SourceText { file, text }),
+            Err(report) => unreadable.problems.extend(report.problems),
         }
     }
+    let load = |name: &str| nova_daemon::files::read(&dir.join(name), MAX_PEM_BYTES as u64).map_err(Into::into);
+    Ok(rules::parse_available(&sources, unreadable, lab, &load))
 }
 
 /// Prints the diagnostics to stderr and returns the matching exit code.
@@ -82,8 +99,9 @@ pub(super) fn print_diagnostics(report: &Report) -> ExitCode {
 }
 
 pub(super) fn lint(sources: &SourceArgs, json: bool) -> anyhow::Result<ExitCode> {
-    let compiled = sources.compile("")?;
-    let report = compiled.err().unwrap_or_default();
+    let (rules, table, mut report) = sources.parse()?;
+    // If the table is invalid, "unknown workload" diagnostics would only be noise.
+    report.append(table.map(|table| Compiled::new(&rules, &table).report()).unwrap_or_default());
     if json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else if report.is_empty() {

@@ -1,143 +1,171 @@
 //! Builds per-node policy data from resolved rules.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_engine::data::{
-    DnsSuffix, Egress, EgressCidr, EgressTarget, ExternalPeers, IcmpRange, IngressCidr, IngressPort, NodeData,
-    PortEntry, PrefixEntry, RuleEntry, SCHEMA, SuffixEntry, WorkloadEntry,
+    CalleePort, DISABLED, DnsSuffix, Egress, EgressCidr, EgressTarget, ExternalPeers, IcmpRange, IngressCidr,
+    IngressPort, NodeData, Peers, PortEntry, PrefixEntry, RuleEntry, SCHEMA, SuffixEntry, WorkloadEntry,
 };
-use nova_model::{Port, Table, Workload};
+use nova_model::{Port, Workload};
+use nova_proto::ids::TenantId;
 
-use super::resolve::Resolved;
+use super::fleet::Fleet;
+use super::groups::Group;
+use super::resolve::{Resolution, Resolved};
 use crate::rules::{Destination, HostPattern, PeerPattern, Rule, RuleSet, Source, UriPattern};
 
 /// Supervisor feature required by rules that use a parent proxy.
 const FEATURE_VIA: &str = "via";
 
-/// Builds the data for each of `nodes`, visiting every rule only once.
-pub(super) fn build_node_data(
-    rules: &RuleSet,
-    resolved: &[Resolved<'_>],
-    table: &Table,
-    nodes: &[&str],
-) -> BTreeMap<String, NodeData> {
-    let mut node_data: Vec<NodeData> = nodes.iter().map(|node| base_node_data(rules, table, node)).collect();
-    let placements = place_workloads(table, nodes, &mut node_data);
-    let nodes_of = |workload: &Workload| placements.get(workload.id.as_str()).map(Vec::as_slice).unwrap_or_default();
-    for resolved in resolved {
-        let entry = rule_entry(resolved.rule, resolved.rank);
-        for source in &resolved.sources {
-            for node in nodes_of(source) {
-                let Some(data) = node_data.get_mut(*node) else { continue };
-                add_egress(data, resolved, source, &entry);
-                add_credential(data, rules, resolved.rule);
-            }
-        }
-        for (target, port) in &resolved.targets {
-            for node in nodes_of(target) {
-                let Some(data) = node_data.get_mut(*node) else { continue };
-                add_ingress(data, resolved, target, port, &entry);
-            }
-        }
-    }
-    node_data.iter_mut().for_each(sort);
-    node_data.into_iter().map(|data| (data.node.clone(), data)).collect()
+/// The part of a [`Resolution`] that concerns one node.
+pub(super) struct Local<'a, 'n> {
+    pub(super) node: &'n str,
+    /// The local replicas of each workload, and its groups.
+    pub(super) workloads: Vec<(Vec<&'a Workload>, Vec<usize>)>,
+    /// Each rule with the group of local workloads that is one of its sides.
+    pub(super) rules: BTreeSet<(usize, usize)>,
 }
 
-fn base_node_data(rules: &RuleSet, table: &Table, node: &str) -> NodeData {
+pub(super) fn node_data(
+    rules: &RuleSet,
+    trust_domain: &str,
+    fleet: &Fleet<'_>,
+    resolution: &Resolution<'_>,
+    local: Local<'_, '_>,
+) -> NodeData {
+    let groups = &resolution.groups.all;
+    let mut data = base_node_data(rules, trust_domain, local.node);
+    data.workloads.extend(local.workloads.iter().filter_map(|(replicas, own)| workload_entry(replicas, own, groups)));
+    // Ranks count only the tenant's rules on this node, so that no other rule shifts them.
+    let mut ranks: BTreeMap<&TenantId, BTreeMap<usize, u32>> = BTreeMap::new();
+    let mut peer_groups = BTreeMap::new();
+    for (index, subject) in local.rules {
+        let (resolved, subject) = (&resolution.rules[index], &groups[subject]);
+        let tenant = &resolved.rule.tenant;
+        let ranks = ranks.entry(tenant).or_default();
+        let next = u32::try_from(ranks.len()).unwrap_or(u32::MAX);
+        let mut entry = rule_entry(resolved, *ranks.entry(index).or_insert(next));
+        entry.audit &= !resolution.oversized.contains(tenant);
+        let peers =
+            if subject.port.is_some() { resolved.callers } else { resolved.callees }.map(|peers| &groups[peers]);
+        peer_groups.extend(peers.filter(|group| group.is_selector).map(|group| ((tenant, &group.id), group)));
+        if let Some(port) = subject.port {
+            let ingress = data.ingress.entry(subject.id.clone()).or_default().entry(port.name.to_string()).or_default();
+            add_ingress(ingress, resolved.rule, peers, fleet, &entry);
+            continue;
+        }
+        let targets =
+            add_egress(data.egress.entry(subject.id.clone()).or_default(), resolved.rule, peers, fleet, &entry);
+        if !resolved.is_disabled && !targets.is_empty() {
+            data.targets.entry(subject.id.clone()).or_default().insert(entry.id.clone(), targets);
+        }
+        if let Some(declared) = rules.credentials.get(&entry.credential) {
+            data.credentials.entry(entry.credential).or_insert_with(|| declared.clone());
+        }
+    }
+    for ((tenant, _), group) in peer_groups {
+        add_members(data.peers.entry(tenant.to_string()).or_default(), group, fleet);
+    }
+    sort(&mut data);
+    data
+}
+
+fn base_node_data(rules: &RuleSet, trust_domain: &str, node: &str) -> NodeData {
     let encode = |der: &Vec<u8>| STANDARD.encode(der);
     let cas = rules.external_cas.iter();
     NodeData {
         schema: SCHEMA,
         node: node.to_owned(),
-        trust_domain: table.trust_domain.clone(),
+        trust_domain: trust_domain.to_owned(),
         external_cas: cas.map(|ca| (ca.name.clone(), ca.certificates.iter().map(encode).collect())).collect(),
         revoked_profiles: rules.revoked_profiles.clone(),
         ..NodeData::default()
     }
 }
 
-/// Adds each workload to the data of its nodes, and returns the node indices by workload ID.
-fn place_workloads<'a>(table: &'a Table, nodes: &[&str], node_data: &mut [NodeData]) -> BTreeMap<&'a str, Vec<usize>> {
-    let node_indices: BTreeMap<&str, usize> = nodes.iter().enumerate().map(|(index, node)| (*node, index)).collect();
-    let mut placements: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-    for row in &table.endpoints {
-        let indices: Vec<usize> = match row.node.as_deref() {
-            Some(node) => node_indices.get(node).copied().into_iter().collect(),
-            // An endpoint without a node belongs to every requested node.
-            None => (0..nodes.len()).collect(),
-        };
-        let workload = &row.endpoint.workload;
-        for node in indices {
-            let Some(data) = node_data.get_mut(node) else { continue };
-            if data.workloads.insert(workload.id.to_string(), workload_entry(workload)).is_none() {
-                placements.entry(workload.id.as_str()).or_default().push(node);
-            }
+fn add_members(peers: &mut Peers, group: &Group<'_>, fleet: &Fleet<'_>) {
+    let Some(filter) = group.port else {
+        for &member in &group.members {
+            peers.callers.entry(fleet.workload(member).spiffe_id.to_string()).or_default().push(group.id.clone());
+        }
+        return;
+    };
+    for (workload, port) in callee_ports(group, fleet) {
+        let callees = peers.callees.entry(workload.tenant.to_string()).or_default();
+        let ports = callees.entry(workload.id.to_string()).or_default();
+        let key = (port.port, port.name.as_str(), port.protocol, filter.intercepts());
+        match ports.iter_mut().find(|own| (own.port, own.name.as_str(), own.protocol, own.intercept) == key) {
+            Some(own) => own.groups.push(group.id.clone()),
+            None => ports.push(CalleePort::new(key.0, key.1.to_owned(), key.2, key.3, group.id.clone())),
         }
     }
-    placements
 }
 
-fn add_credential(data: &mut NodeData, rules: &RuleSet, rule: &Rule) {
-    let declared = rules.credentials.get_key_value(&rule.entry.credential);
-    if let Some((name, entry)) = declared.filter(|(name, _)| !data.credentials.contains_key(*name)) {
-        data.credentials.insert(name.clone(), entry.clone());
-    }
+/// Returns the members of a group of callees, once for each port number under which a replica is reachable.
+fn callee_ports<'a>(group: &Group<'_>, fleet: &Fleet<'a>) -> impl Iterator<Item = (&'a Workload, &'a Port)> {
+    let members = group.port.iter().flat_map(|filter| group.members.iter().map(move |member| (filter, *member)));
+    members.flat_map(move |(filter, member)| {
+        let mut ports: Vec<_> = fleet.ports(member, filter.name.as_str()).filter(|port| filter.accepts(port)).collect();
+        ports.sort_by_key(|port| (port.port, port.protocol));
+        ports.dedup_by_key(|port| port.port);
+        ports.into_iter().map(move |port| (fleet.workload(member), port))
+    })
 }
 
-fn add_egress(data: &mut NodeData, resolved: &Resolved<'_>, source: &Workload, entry: &RuleEntry) {
-    let source = source.id.as_str();
-    let egress = data.egress.entry(source.to_owned()).or_default();
-    let egress = if resolved.rule.to.is_udp() { &mut **egress.udp.get_or_insert_default() } else { egress };
+/// Adds an egress entry, and returns its dial targets unless they are members of a group.
+fn add_egress(
+    egress: &mut Egress,
+    rule: &Rule,
+    callees: Option<&Group<'_>>,
+    fleet: &Fleet<'_>,
+    entry: &RuleEntry,
+) -> Vec<EgressTarget> {
+    let egress = if rule.to.is_udp() { &mut **egress.udp.get_or_insert_default() } else { egress };
     let mut targets = Vec::new();
-    let rules = vec![entry.clone()];
+    let rules = || vec![entry.clone()];
     let mut add_exact = |host: &str, port: u16| {
         add_rule(egress.exact.entry(format!("{host}:{port}")).or_default(), entry);
     };
-    match &resolved.rule.to {
-        Destination::Workload { .. } | Destination::Labels { .. } => {
-            for (target, port) in &resolved.targets {
-                for name in target.names() {
-                    add_exact(&name, port.port);
-                }
-                targets.push(workload_target(resolved.rule, target, port));
+    match (&rule.to, callees) {
+        (_, Some(group)) if group.is_selector => add_rule(egress.groups.entry(group.id.clone()).or_default(), entry),
+        (Destination::Workload { .. } | Destination::Labels { .. }, group) => {
+            for (target, port) in group.into_iter().flat_map(|group| callee_ports(group, fleet)) {
+                let [host, short_name] = target.names();
+                // A short name always refers to the caller's own tenant.
+                let aliases: Vec<String> = (target.tenant == rule.tenant).then_some(short_name).into_iter().collect();
+                aliases.iter().chain([&host]).for_each(|name| add_exact(name, port.port));
+                targets.push(EgressTarget::Workload {
+                    workload: target.id.to_string(),
+                    host,
+                    aliases,
+                    spiffe_id: target.spiffe_id.clone(),
+                    port: port.port,
+                    port_name: port.name.to_string(),
+                    mode: port.mode,
+                    protocol: port.protocol,
+                    intercept: rule.intercept,
+                });
             }
         }
-        Destination::External { host, port, .. } => {
+        (Destination::External { host, port, .. }, _) => {
             match host {
                 HostPattern::Exact(host) => add_exact(host.as_str(), *port),
                 HostPattern::Suffix(suffix) => {
-                    egress.suffix.push(SuffixEntry { suffix: suffix.clone(), port: *port, rules });
+                    egress.suffix.push(SuffixEntry { suffix: suffix.clone(), port: *port, rules: rules() });
                 }
             }
-            targets.extend(external_target(resolved.rule));
+            targets.extend(external_target(rule));
         }
-        Destination::Cidr { cidr, port, udp } => {
-            egress.cidr.push(EgressCidr { cidr: *cidr, port: *port, rules });
+        (Destination::Cidr { cidr, port, udp }, _) => {
+            egress.cidr.push(EgressCidr { cidr: *cidr, port: *port, rules: rules() });
             targets.push(EgressTarget::Cidr { cidr: *cidr, port: *port, udp: *udp });
         }
         // An ICMP rule has no dialable target.
-        Destination::Icmp { cidr } => egress.icmp.push(IcmpRange { cidr: *cidr, rules }),
+        (Destination::Icmp { cidr }, _) => egress.icmp.push(IcmpRange { cidr: *cidr, rules: rules() }),
     }
-    let rules = data.targets.entry(source.to_owned()).or_default();
-    rules.insert(entry.id.clone(), targets);
-}
-
-fn workload_target(rule: &Rule, target: &Workload, port: &Port) -> EgressTarget {
-    let [host, aliases @ ..] = target.names();
-    EgressTarget::Workload {
-        workload: target.id.to_string(),
-        host,
-        aliases: aliases.into(),
-        spiffe_id: target.spiffe_id.clone(),
-        port: port.port,
-        port_name: port.name.to_string(),
-        mode: port.mode,
-        protocol: port.protocol,
-        intercept: rule.intercept,
-    }
+    targets
 }
 
 fn external_target(rule: &Rule) -> Option<EgressTarget> {
@@ -159,14 +187,21 @@ fn external_target(rule: &Rule) -> Option<EgressTarget> {
     })
 }
 
-fn add_ingress(data: &mut NodeData, resolved: &Resolved<'_>, target: &Workload, port: &Port, entry: &RuleEntry) {
-    let ports = data.ingress.entry(target.id.to_string()).or_default();
-    let ingress: &mut IngressPort = ports.entry(port.name.to_string()).or_default();
-    match &resolved.rule.from {
-        Source::Workload(_) | Source::Labels(_) => {
-            for source in &resolved.sources {
-                add_rule(ingress.peer.entry(source.spiffe_id.to_string()).or_default(), entry);
+fn add_ingress(
+    ingress: &mut IngressPort,
+    rule: &Rule,
+    callers: Option<&Group<'_>>,
+    fleet: &Fleet<'_>,
+    entry: &RuleEntry,
+) {
+    match &rule.from {
+        Source::Workload(_) => {
+            for &member in callers.iter().flat_map(|group| &group.members) {
+                add_rule(ingress.peer.entry(fleet.workload(member).spiffe_id.to_string()).or_default(), entry);
             }
+        }
+        Source::Labels(_) => {
+            callers.iter().for_each(|group| add_rule(ingress.groups.entry(group.id.clone()).or_default(), entry));
         }
         Source::External { ca, name } => {
             add_external_peer(ingress.external.entry(ca.clone()).or_default(), name, entry)
@@ -192,28 +227,40 @@ fn add_external_peer(peers: &mut ExternalPeers, name: &PeerPattern, entry: &Rule
 }
 
 fn add_rule(rules: &mut Vec<RuleEntry>, entry: &RuleEntry) {
-    // Two selectors of the same rule may produce the same key.
-    if rules.last().is_none_or(|last| last.rank != entry.rank) {
-        rules.push(entry.clone());
-    }
+    rules.push(entry.clone());
 }
 
-fn rule_entry(rule: &Rule, rank: u32) -> RuleEntry {
-    let mut entry = RuleEntry { rank, ..rule.entry.clone() };
-    if let Destination::External { via: Some(_), .. } = &rule.to {
+fn rule_entry(resolved: &Resolved<'_>, rank: u32) -> RuleEntry {
+    let own = &resolved.rule.entry;
+    if resolved.is_disabled {
+        let (id, needs) = (own.id.clone(), vec![DISABLED.to_owned()]);
+        return RuleEntry { id, rank, needs, src: own.src, jwt: own.jwt.clone(), ..RuleEntry::default() };
+    }
+    let mut entry = RuleEntry { rank, ..own.clone() };
+    if let Destination::External { via: Some(_), .. } = &resolved.rule.to {
         entry.needs.push(FEATURE_VIA.to_owned());
     }
     entry
 }
 
-fn workload_entry(workload: &Workload) -> WorkloadEntry {
-    let port = |port: &Port| PortEntry { port: port.port, mode: port.mode, protocol: port.protocol };
-    WorkloadEntry {
+/// Returns the key and the entry of a workload, given its local replicas and the indices of its groups.
+fn workload_entry(replicas: &[&Workload], own: &[usize], groups: &[Group<'_>]) -> Option<(String, WorkloadEntry)> {
+    let workload = replicas.first()?;
+    let selectors = own.iter().map(|index| &groups[*index]).filter(|group| group.is_selector);
+    // Sorted, so that the order of the rows does not decide between replicas that differ.
+    let ports = replicas.iter().flat_map(|replica| &replica.ports);
+    let ports: BTreeSet<_> = ports.map(|port| (port.name.to_string(), port.port, port.mode, port.protocol)).collect();
+    let entry = WorkloadEntry {
         tenant: workload.tenant.to_string(),
         spiffe_id: workload.spiffe_id.clone(),
-        labels: workload.labels.clone(),
-        ports: workload.ports.iter().map(|spec| (spec.name.to_string(), port(spec))).collect(),
-    }
+        groups: selectors.map(|group| group.id.clone()).collect::<BTreeSet<_>>().into_iter().collect(),
+        labels: BTreeMap::new(),
+        ports: ports
+            .into_iter()
+            .map(|(name, port, mode, protocol)| (name, PortEntry { port, mode, protocol }))
+            .collect(),
+    };
+    Some((workload.key().to_string(), entry))
 }
 
 /// Sorts each list by key and merges entries with equal keys. Rules under one key stay in rank order.

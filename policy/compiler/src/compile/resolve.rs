@@ -1,177 +1,114 @@
-//! Resolves the workload IDs and label selectors in rules.
+//! Decides which rules are emitted, and for which groups. A problem with one rule never affects another tenant.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use nova_daemon::report::Report;
-use nova_model::{Port, Table, Workload};
+use nova_daemon::report::Diagnostic;
+use nova_proto::ids::TenantId;
 
-use crate::rules::{Destination, PeerPattern, Rule, RuleSet, Source, incompatibility, is_foreign_uri};
+use super::budget::Budget;
+use super::conflicts::Conflicts;
+use super::fleet::Fleet;
+use super::groups::{Group, Groups};
+use crate::rules::{PeerPattern, PeerTenant, Rule, Source, is_foreign_uri};
 
-/// Maximum number of (caller, callee) pairs across all rules. Selectors multiply, and each pair becomes a bundle entry.
-const MAX_PAIRS: usize = 2_000_000;
-/// Approximate limit on the total size of those entries. A rule with a thousand paths, copied into each entry, would
-/// exhaust memory, and nodes reject bundles over 64 MiB anyway.
-const MAX_COMPILED_BYTES: usize = 2 << 30;
-
-/// Estimated fixed size of an entry, and overhead per string in it.
-const ENTRY_BYTES: usize = 250;
-const STRING_OVERHEAD_BYTES: usize = 60;
-
-/// A rule with the workloads it selects. A list is empty if that side is not a workload.
+/// A rule with the groups that it connects. A group is `None` if that side is not a workload.
+#[derive(Clone, Copy)]
 pub(super) struct Resolved<'a> {
     pub(super) rule: &'a Rule,
-    pub(super) rank: u32,
-    pub(super) sources: Vec<&'a Workload>,
-    pub(super) targets: Vec<(&'a Workload, &'a Port)>,
+    pub(super) callers: Option<usize>,
+    pub(super) callees: Option<usize>,
+    /// Set if the rule grants nothing, and is emitted only because it keeps its pairs out of audit mode.
+    pub(super) is_disabled: bool,
 }
 
-/// Resolves every rule, adding failures to `report`.
-pub(super) fn resolve_rules<'a>(rules: &'a RuleSet, table: &'a Table, report: &mut Report) -> Vec<Resolved<'a>> {
-    let mut resolver =
-        Resolver { file: &rules.file, table, by_tenant: BTreeMap::new(), by_label: BTreeMap::new(), report };
-    resolver.build_indexes();
-    let (mut pairs, mut bytes) = (0usize, 0usize);
-    let mut resolved_rules = Vec::new();
-    for (rank, rule) in (0u32..).zip(&rules.rules) {
-        let resolved = resolver.resolve_rule(rule, rank);
-        let count = resolved.sources.len().max(1).saturating_mul(resolved.targets.len().max(1));
-        pairs = pairs.saturating_add(count);
-        bytes = bytes.saturating_add(count.saturating_mul(estimate_entry_size(rule)));
-        if resolver.report.is_full() {
-            break;
+/// The rules to emit, in rank order, and the problems with the others.
+#[derive(Default)]
+pub(super) struct Resolution<'a> {
+    pub(super) groups: Groups<'a>,
+    pub(super) rules: Vec<Resolved<'a>>,
+    pub(super) problems: Vec<(&'a Rule, Diagnostic)>,
+    /// Tenants over their size limit. Their audit mode is off, because it may depend on an omitted rule.
+    pub(super) oversized: BTreeSet<&'a TenantId>,
+}
+
+impl<'a> Resolution<'a> {
+    pub(super) fn new(rules: &'a [Rule], fleet: &Fleet<'a>, trust_domain: &str) -> Self {
+        let mut resolution = Self::default();
+        let (mut conflicts, mut budget) = (Conflicts::new(rules), Budget::default());
+        let audited: BTreeSet<&TenantId> =
+            rules.iter().filter(|rule| rule.entry.audit).map(|rule| &rule.tenant).collect();
+        for rule in rules {
+            let Some(resolved) = resolution.resolve(rule, fleet, trust_domain) else { continue };
+            // Omitting an enforcing rule would let an audit-mode rule of the same pair allow every request.
+            let guards_audit =
+                audited.contains(&rule.tenant) && !(rule.entry.audit && rule.entry.credential.is_empty());
+            let has_mismatch = resolution.sides(&resolved).any(|group| !group.mismatches.is_empty());
+            if guards_audit && rule.grpc && has_mismatch && resolved.callees.is_some() {
+                let callees = resolution.groups.callees(fleet, rule, true);
+                resolution.emit(Resolved { callees, is_disabled: true, ..resolved }, &mut budget);
+            }
+            let callers = resolved.callers.map_or(&[][..], |index| &resolution.groups.all[index].members);
+            let problem = budget.charge_evaluation(rule).err().or_else(|| conflicts.add(rule, callers).err());
+            let is_disabled = problem.is_some();
+            if let Some((message, remedy)) = problem {
+                resolution.report(rule, message, remedy);
+            }
+            if !is_disabled || guards_audit {
+                resolution.emit(Resolved { is_disabled, ..resolved }, &mut budget);
+            }
         }
-        if pairs > MAX_PAIRS {
-            let message = format!("this rule takes the file over the limit of {MAX_PAIRS} workload pairs");
-            resolver.fail(rule, message, "narrow its selectors, or split the table");
-            break;
-        }
-        if bytes > MAX_COMPILED_BYTES {
-            let message = "this rule takes the compiled size over the limit of 2 GiB".to_owned();
-            resolver.fail(rule, message, "narrow its selectors, list fewer paths, or split the table");
-            break;
-        }
-        resolved_rules.push(resolved);
+        resolution
     }
-    resolved_rules
-}
 
-/// Estimates the size in bytes of one entry for `rule`.
-fn estimate_entry_size(rule: &Rule) -> usize {
-    // Serialization cannot fail. The comma count approximates the number of values.
-    let json = serde_json::to_string(&rule.entry).unwrap_or_default();
-    ENTRY_BYTES + json.len() + json.matches(',').count() * STRING_OVERHEAD_BYTES
-}
-
-struct Resolver<'a, 'r> {
-    file: &'a str,
-    table: &'a Table,
-    /// Workloads by tenant, then by ID.
-    by_tenant: BTreeMap<&'a str, BTreeMap<&'a str, &'a Workload>>,
-    /// Workloads by (tenant, label name, label value).
-    by_label: BTreeMap<(&'a str, &'a str, &'a str), Vec<&'a Workload>>,
-    report: &'r mut Report,
-}
-
-impl<'a> Resolver<'a, '_> {
-    fn build_indexes(&mut self) {
-        for workload in self.table.endpoints.iter().map(|row| &row.endpoint.workload) {
-            let workloads = self.by_tenant.entry(workload.tenant.as_str()).or_default();
-            workloads.entry(workload.id.as_str()).or_insert(workload);
+    /// Returns, for each group, the indices of the rules that are stored on the nodes of its members.
+    pub(super) fn rules_by_group(&self) -> BTreeMap<usize, Vec<usize>> {
+        let mut rules: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+        for (index, resolved) in self.rules.iter().enumerate() {
+            // A tenant can grant only what its own workloads send and accept.
+            let own_sides = match resolved.rule.peer_tenant {
+                None => [resolved.callers, resolved.callees],
+                Some(PeerTenant::Caller(_)) => [None, resolved.callees],
+                Some(PeerTenant::Callee(_)) => [resolved.callers, None],
+            };
+            own_sides.into_iter().flatten().for_each(|group| rules.entry(group).or_default().push(index));
         }
-        for (tenant, workloads) in &self.by_tenant {
-            for workload in workloads.values() {
-                for (name, value) in &workload.labels {
-                    self.by_label.entry((tenant, name, value)).or_default().push(workload);
-                }
+        rules
+    }
+
+    fn resolve(&mut self, rule: &'a Rule, fleet: &Fleet<'a>, trust_domain: &str) -> Option<Resolved<'a>> {
+        let (callers, callees) = (self.groups.callers(fleet, rule), self.groups.callees(fleet, rule, false));
+        let resolved = Resolved { rule, callers, callees, is_disabled: false };
+        let mismatches: Vec<_> = self.sides(&resolved).flat_map(|group| group.mismatches.clone()).collect();
+        mismatches.into_iter().for_each(|(message, remedy)| self.report(rule, message, remedy));
+        if let Source::External { name: PeerPattern::Uri(uri), .. } = &rule.from
+            && !is_foreign_uri(uri, trust_domain)
+        {
+            let message = format!("an external CA cannot issue identities in the local trust domain {trust_domain}");
+            self.report(rule, message, "specify a workload, or an identity in the CA's own trust domain");
+            return None;
+        }
+        Some(resolved)
+    }
+
+    fn emit(&mut self, resolved: Resolved<'a>, budget: &mut Budget<'a>) {
+        if self.sides(&resolved).any(|group| group.members.is_empty()) {
+            return;
+        }
+        let sides: Vec<usize> = resolved.callers.into_iter().chain(resolved.callees).collect();
+        match budget.charge_size(resolved.rule, &sides, &self.groups) {
+            Ok(()) => self.rules.push(resolved),
+            Err((message, remedy)) => {
+                self.oversized.insert(&resolved.rule.tenant);
+                self.report(resolved.rule, message, remedy);
             }
         }
     }
 
-    fn resolve_rule(&mut self, rule: &'a Rule, rank: u32) -> Resolved<'a> {
-        let sources = match &rule.from {
-            Source::Workload(id) => self.resolve_workload(rule, id.as_str(), "from"),
-            Source::Labels(labels) => self.resolve_labels(rule, labels, "from"),
-            Source::Range(_) | Source::Token(_) => Vec::new(),
-            Source::External { name, .. } => {
-                let domain = &self.table.trust_domain;
-                if matches!(name, PeerPattern::Uri(uri) if !is_foreign_uri(uri, domain)) {
-                    let message = format!("an external CA cannot issue identities in the local trust domain {domain}");
-                    self.fail(rule, message, "specify a workload, or an identity in the CA's own trust domain");
-                }
-                Vec::new()
-            }
-        };
-        let (found, port) = match &rule.to {
-            Destination::Workload { workload, port } => {
-                (self.resolve_workload(rule, workload.as_str(), "to"), Some(port))
-            }
-            Destination::Labels { labels, port } => (self.resolve_labels(rule, labels, "to"), Some(port)),
-            Destination::External { .. } | Destination::Cidr { .. } | Destination::Icmp { .. } => (Vec::new(), None),
-        };
-        let mut targets = Vec::new();
-        if let Some(name) = port {
-            for workload in found {
-                match workload.port(name.as_str()) {
-                    Some(port) => {
-                        self.check_port(rule, workload, port);
-                        targets.push((workload, port));
-                    }
-                    None => self.report_unknown_port(rule, workload, name.as_str()),
-                }
-            }
-        }
-        Resolved { rule, rank, sources, targets }
+    fn sides(&self, resolved: &Resolved<'a>) -> impl Iterator<Item = &Group<'a>> {
+        [resolved.callers, resolved.callees].into_iter().flatten().map(|index| &self.groups.all[index])
     }
 
-    fn resolve_workload(&mut self, rule: &Rule, id: &str, side: &str) -> Vec<&'a Workload> {
-        let known = self.by_tenant.get(rule.tenant.as_str());
-        if let Some(workload) = known.and_then(|workloads| workloads.get(id)) {
-            return vec![workload];
-        }
-        let names: Vec<&str> = known.into_iter().flatten().map(|(name, _)| *name).take(8).collect();
-        let remedy = if names.is_empty() {
-            format!("tenant {:?} has no workloads: check the tenant name", rule.tenant.as_str())
-        } else {
-            format!("known workloads of the tenant: {}", names.join(", "))
-        };
-        self.fail(rule, format!("{side}: unknown workload {id:?} in tenant {:?}", rule.tenant.as_str()), remedy);
-        Vec::new()
-    }
-
-    fn resolve_labels(&mut self, rule: &Rule, labels: &BTreeMap<String, String>, side: &str) -> Vec<&'a Workload> {
-        let has_labels =
-            |workload: &&'a Workload| labels.iter().all(|(name, value)| workload.labels.get(name) == Some(value));
-        // Start from the rarest label and filter by the others.
-        let keys = labels.iter().map(|(name, value)| (rule.tenant.as_str(), name.as_str(), value.as_str()));
-        let candidates = keys.map(|key| self.by_label.get(&key).map_or(&[][..], Vec::as_slice));
-        let rarest = candidates.min_by_key(|workloads| workloads.len()).unwrap_or_default();
-        let found: Vec<&'a Workload> = rarest.iter().copied().filter(has_labels).collect();
-        if labels.is_empty() {
-            self.fail(rule, format!("{side}: an empty selector covers the whole tenant"), "name at least one label");
-        } else if found.is_empty() {
-            self.fail(rule, format!("{side}: no workload has these labels"), "check the labels of the endpoints");
-        }
-        found
-    }
-
-    fn report_unknown_port(&mut self, rule: &Rule, workload: &Workload, name: &str) {
-        let names: Vec<&str> = workload.ports.iter().map(|port| port.name.as_str()).collect();
-        let remedy = if names.is_empty() {
-            format!("add a port to the endpoint of {}", workload.id)
-        } else {
-            format!("ports of {}: {}", workload.id, names.join(", "))
-        };
-        self.fail(rule, format!("to: workload {} has no port {name:?}", workload.id), remedy);
-    }
-
-    /// Checks that the port's mode and protocol can identify the rule's callers.
-    fn check_port(&mut self, rule: &Rule, workload: &Workload, port: &Port) {
-        if let Some((message, remedy)) = incompatibility(rule, port.mode, port.protocol) {
-            self.fail(rule, format!("port {} of {} {message}", port.name, workload.id), remedy);
-        }
-    }
-
-    fn fail(&mut self, rule: &Rule, message: String, remedy: impl Into<String>) {
-        self.report.push(rule.diagnostic(self.file, message, remedy.into()));
+    fn report(&mut self, rule: &'a Rule, message: String, remedy: impl Into<String>) {
+        self.problems.push((rule, rule.diagnostic(message, remedy.into())));
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use nova_engine::condition::UNMATCHED_ADDR;
-use nova_engine::data::{Egress, IngressPort, NodeData, RuleEntry, StringSet, SuffixEntry};
+use nova_engine::data::{Egress, IngressPort, NodeData, RuleEntry, SuffixEntry};
 use nova_engine::engine::{MAX_VECTORS, TestVector};
 use nova_engine::input::{Input, Peer};
 use nova_engine::path::CanonicalPath;
@@ -13,30 +13,109 @@ use nova_engine::{condition, reference};
 use nova_model::host::Host;
 use nova_proto::ids::SpiffeId;
 
+use super::budget::{MAX_COST, RULE_COST, RequestCosts};
+
 #[derive(Default)]
 struct SampleInputs {
     all: Vec<Input>,
-    /// The most expensive input and its cost. A node that evaluates it in time can evaluate any input in time.
+    /// The most expensive input and its cost.
     costliest: Option<(usize, Input)>,
 }
 
 /// Generates the test vectors for a node's data.
 pub fn test_vectors(data: &NodeData) -> Vec<TestVector> {
     let mut inputs = SampleInputs::default();
-    for (source, egress) in &data.egress {
+    let members = Members::new(data);
+    for (subject, egress) in &data.egress {
+        let (source, tenant) = members.local(subject);
         add_egress_inputs(source, egress, &mut inputs);
+        for (group, rules) in &egress.groups {
+            let Some((host, port)) = members.callees.get(&(tenant, group)) else { continue };
+            add_variants(&Input::egress_connect(source, host, *port), rules, &mut inputs);
+        }
     }
-    for (target, ports) in &data.ingress {
+    for (subject, ports) in &data.ingress {
+        let (target, tenant) = members.local(subject);
         for (name, port) in ports {
-            add_ingress_inputs(target, name, port, data, &mut inputs);
+            let selected =
+                port.groups.iter().filter_map(|(id, rules)| Some((*members.callers.get(&(tenant, id))?, rules)));
+            let callers = port.peer.iter().chain(selected);
+            add_ingress_inputs(target, name, port, callers, data, &mut inputs);
         }
     }
     // If there are too many inputs, sample them evenly.
     let step = inputs.all.len().div_ceil(MAX_VECTORS - 1).max(1);
     let chosen = inputs.all.into_iter().step_by(step);
     let costliest = inputs.costliest.map(|(_, input)| input);
-    let to_vector = |input| TestVector { want: reference::decide(&reference::candidates(data, &input), &input), input };
-    costliest.into_iter().chain(chosen).map(to_vector).collect()
+    let to_vector = |input| {
+        let candidates = reference::candidates(data, &input);
+        // Overlapping rules can exceed the engine's limit. That denies their pair, but must not fail the whole bundle.
+        let is_affordable = estimate_cost(data, &input, &candidates) <= MAX_COST / 2;
+        is_affordable.then(|| TestVector { want: reference::decide(&candidates, &input), input })
+    };
+    costliest.into_iter().chain(chosen).filter_map(to_vector).collect()
+}
+
+/// Estimates the cost of deciding `input`: its candidates, and the tables and lists that are scanned to find them.
+fn estimate_cost(data: &NodeData, input: &Input, candidates: &[&RuleEntry]) -> usize {
+    let segments = input.path().map_or(0, |path| path.matches('/').count());
+    let patterns = candidates.iter().flat_map(|rule| rule.compared_lengths());
+    let patterns: usize = patterns.map(|length| if length <= segments { length + 2 } else { 2 }).sum();
+    let prefixes: usize = candidates.iter().map(|rule| rule.prefix.len()).sum();
+    let egress = data.egress_tables(input.workload()).flat_map(Egress::tables).map(|(table, _)| {
+        let scanned_names = if input.is_lookup() { table.exact.len() } else { 0 };
+        RULE_COST
+            + table.suffix.len()
+            + table.cidr.len()
+            + table.icmp.len()
+            + table.groups.len().min(100)
+            + scanned_names
+    });
+    let ingress = reference::port_tables(data, input).map(|port| {
+        let external: usize = port.external.values().map(|peers| peers.prefix.len() + peers.dns_suffix.len()).sum();
+        RULE_COST + port.cidr.len() + port.groups.len().min(100) + port.jwt.values().flatten().count() + external
+    });
+    let scanned: usize = if input.port().is_some() { ingress.sum() } else { egress.sum() };
+    RULE_COST * candidates.len() + (patterns + prefixes) * (1 + input.alternate_paths().count()) + 2 * scanned
+}
+
+/// One member of each group, which stands for all of them.
+#[derive(Default)]
+struct Members<'d> {
+    /// A local workload and its tenant, by subject.
+    local: BTreeMap<&'d String, (&'d str, &'d str)>,
+    /// A SPIFFE ID, by tenant and group.
+    callers: BTreeMap<(&'d str, &'d String), &'d String>,
+    /// A host and port, by tenant and group.
+    callees: BTreeMap<(&'d str, &'d String), (Host, u16)>,
+}
+
+impl<'d> Members<'d> {
+    fn new(data: &'d NodeData) -> Self {
+        let mut members = Self::default();
+        for (key, entry) in &data.workloads {
+            members.local.extend(entry.groups.iter().chain([key]).map(|subject| (subject, (&**key, &*entry.tenant))));
+        }
+        for (owner, peers) in &data.peers {
+            for (id, groups) in &peers.callers {
+                members.callers.extend(groups.iter().map(|group| ((&**owner, group), id)));
+            }
+            let callees = peers.callees.iter().flat_map(|(tenant, all)| all.iter().map(move |callee| (tenant, callee)));
+            for (tenant, (name, ports)) in callees {
+                let Ok(host) = Host::parse(&format!("{name}.{tenant}.nova")) else { continue };
+                for port in ports {
+                    members
+                        .callees
+                        .extend(port.groups.iter().map(|group| ((&**owner, group), (host.clone(), port.port))));
+                }
+            }
+        }
+        members
+    }
+
+    fn local(&self, subject: &'d String) -> (&'d str, &'d str) {
+        self.local.get(subject).copied().unwrap_or((subject, ""))
+    }
 }
 
 fn add_egress_inputs(source: &str, egress: &Egress, inputs: &mut SampleInputs) {
@@ -96,11 +175,18 @@ fn destinations(table: &Egress) -> impl Iterator<Item = (Host, u16)> {
     exact.chain(table.suffix.iter().filter_map(sample)).chain(ranges)
 }
 
-fn add_ingress_inputs(target: &str, name: &str, port: &IngressPort, data: &NodeData, inputs: &mut SampleInputs) {
+fn add_ingress_inputs<'d>(
+    target: &str,
+    name: &str,
+    port: &IngressPort,
+    callers: impl Iterator<Item = (&'d String, &'d Vec<RuleEntry>)>,
+    data: &NodeData,
+    inputs: &mut SampleInputs,
+) {
     let connect = |peer: &Peer| Input::ingress_connect(target, name, peer, UNMATCHED_ADDR);
     let mut add_peer = |peer: &Peer, rules: &[RuleEntry]| add_variants(&connect(peer), rules, inputs);
     let external_peer = |ca: &str, id: SpiffeId| Peer::External { ca: ca.into(), id };
-    for (id, rules) in &port.peer {
+    for (id, rules) in callers {
         let Ok(id) = SpiffeId::new(id) else { continue };
         add_peer(&Peer::Local(id.clone()), rules);
         // The same identity issued by an external CA must not match.
@@ -166,25 +252,12 @@ fn add_variants(connect: &Input, rules: &[RuleEntry], inputs: &mut SampleInputs)
             inputs.all.push(input);
         }
     }
-    if let Some((cost, rule, segments)) = costliest_request(rules)
+    let mut costs = RequestCosts::default();
+    rules.iter().for_each(|rule| _ = costs.add(rule));
+    if let Some((cost, rule, segments)) = costs.costliest()
         && inputs.costliest.as_ref().is_none_or(|(max_cost, _)| cost > *max_cost)
         && let Ok(path) = CanonicalPath::parse("/a".repeat(segments).as_bytes())
     {
         inputs.costliest = Some((cost, matching_input(rule).with_path(&path)));
     }
-}
-
-/// Finds the request that is most expensive to evaluate for a pair.
-///
-/// Returns its cost, a rule that has its method, and the number of segments in its path. Cost is measured in segment
-/// comparisons, plus 2 per pattern and 10 per rule.
-fn costliest_request(rules: &[RuleEntry]) -> Option<(usize, &RuleEntry, usize)> {
-    let mut costs: BTreeMap<(&StringSet, usize), (usize, &RuleEntry)> = BTreeMap::new();
-    for rule in rules {
-        for segments in rule.compared_lengths().chain([1]) {
-            costs.entry((&rule.methods, segments)).or_insert((0, rule)).0 += segments + 2;
-        }
-    }
-    let costliest = costs.into_iter().max_by_key(|(_, (cost, _))| *cost);
-    costliest.map(|((_, segments), (cost, rule))| (cost + 10 * rules.len(), rule, segments))
 }

@@ -85,6 +85,10 @@ fn rejects_overbroad_or_unmatchable_rules() {
         (format!("from: {{labels: {{app: zz}}}}, {a}"), "no workload has these labels"),
         (format!("from: {{labels: {{}}}}, {a}"), "empty selector"),
         (format!("from: {{}}, {a}"), "exactly one kind"),
+        ("from: {workload: x, tenant: u}, to: {workload: x, tenant: v, port: https}".into(), "neither side is a workload of tenant t"),
+        ("from: {workload: x, tenant: u}, to: {external: a.example.com, port: 443}".into(), "neither side is a workload of tenant t"),
+        ("from: {cidr: 10.0.0.0/8}, to: {workload: x, tenant: u, port: https}".into(), "neither side is a workload of tenant t"),
+        ("from: {workload: x}, to: {external: a.example.com, tenant: u, port: 443}".into(), "tenant only applies to workload or labels"),
         (format!("from: {{workload: x, jwt: {{issuer: i, subject: s}}}}, {a}"), "exactly one kind"),
         ("from: {workload: x, cidr: 10.0.0.0/8}, to: {external: a.example.com, port: 443}".into(), "requires a workload port as the destination"),
         (format!("from: {{external_ca: p, uri: 'spiffe://partner/*', dns: a.partner.example}}, {a}"), "more than one of uri, dns and cn"),
@@ -194,7 +198,7 @@ fn rejects_overbroad_or_unmatchable_rules() {
 fn reads_zero_padded_port_as_decimal() {
     let rules = "rules: [{id: r, tenant: t, from: {workload: x}, to: {external: a.example.com, port: 0443}}]";
     let compiled = data(rules, CASE_WORKLOADS, "node-1").unwrap();
-    assert_eq!(compiled.egress["x"].exact.keys().collect::<Vec<_>>(), ["a.example.com:443"]);
+    assert_eq!(compiled.egress["t/x"].exact.keys().collect::<Vec<_>>(), ["a.example.com:443"]);
 }
 
 #[test]
@@ -337,38 +341,14 @@ fn emits_deterministic_per_node_data() {
     assert_eq!(json("node-1"), json("node-1"));
     let one = data(CASE_RULES, CASE_WORKLOADS, "node-1").unwrap();
     let two = data(CASE_RULES, CASE_WORKLOADS, "node-2").unwrap();
-    assert_eq!(one.egress.keys().collect::<Vec<_>>(), ["service-a", "x"]);
-    assert_eq!(one.ingress.keys().collect::<Vec<_>>(), ["service-a"]);
+    assert_eq!(one.egress.keys().collect::<Vec<_>>(), ["t/service-a", "t/x", "t{app=a}"]);
+    assert_eq!(one.ingress.keys().collect::<Vec<_>>(), ["t/service-a"]);
     assert_eq!(two.egress.len(), 0);
-    assert_eq!(two.ingress.keys().collect::<Vec<_>>(), ["db", "new"]);
-    let egress = &one.egress["x"].exact["service-a.t.nova:443"];
-    let ingress = &one.ingress["service-a"]["https"].peer["spiffe://n/t/t/w/x"];
+    assert_eq!(two.workloads.keys().collect::<Vec<_>>(), ["t/db", "t/new"]);
+    assert!(two.workloads.keys().all(|key| two.ingress_tables(key).count() == 1) && two.ingress.len() == 2);
+    let egress = &one.egress["t/x"].exact["service-a.t.nova:443"];
+    let ingress = &one.ingress["t/service-a"]["https"].peer["spiffe://n/t/t/w/x"];
     assert_eq!(egress, ingress, "egress and ingress entries must be identical");
-}
-
-#[test]
-fn bounds_selector_expansion() {
-    use std::fmt::Write;
-    let mut workloads = "endpoints:\n".to_owned();
-    for index in 0..1000 {
-        let (high, low) = (index / 250, index % 250 + 1);
-        let _ = writeln!(
-            workloads,
-            "- {{workload_id: w{index}, tenant: t, labels: {{a: b}}, pod_uid: p{index}, workload_ip: 10.0.{high}.{low}, ports: [{{name: web, port: 443, mode: mtls}}]}}"
-        );
-    }
-    let rule = |id: &str| {
-        format!("- {{id: {id}, tenant: t, from: {{labels: {{a: b}}}}, to: {{labels: {{a: b}}, port: web}}}}\n")
-    };
-    let actual = compile_errors(&[rule("a"), rule("b"), rule("c")].concat(), &workloads);
-    assert!(actual.starts_with("rules.yaml:3:3: rule c: this rule takes the file over the limit of"), "{actual}");
-    // A million pairs are allowed, but not with a megabyte of paths in each.
-    let paths: String = (0..1000).map(|path| format!("/{}{path}, ", "p".repeat(1000))).collect();
-    let heavy = rule("a").replace("port: web}}", &format!("port: web}}, http: {{paths: [{paths}]}}}}"));
-    let workloads = workloads.replace("mode: mtls", "mode: mtls, protocol: http");
-    let actual = compile_errors(&heavy, &workloads);
-    let expected = "rules.yaml:1:3: rule a: this rule takes the compiled size over the limit of 2 GiB";
-    assert!(actual.starts_with(expected), "{actual}");
 }
 
 #[test]

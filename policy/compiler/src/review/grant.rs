@@ -1,201 +1,171 @@
-//! A compiled rule as parsed for review. Fields unknown to this build are kept verbatim.
+//! One form of a rule, and the requests and settings that it grants.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use ipnet::IpNet;
-use nova_bundle::canonical::Json;
-use nova_engine::condition::{ConditionScope, FieldEffect, ReviewField, find_field};
-use nova_engine::path::{Ambiguity, CanonicalPath};
-use nova_engine::risk::RiskKind;
+use nova_engine::condition::RuleEntry;
+use nova_engine::data::UpstreamTls;
 
-use super::pattern::CompiledPattern;
+use super::pattern::Pattern;
+use super::risk::{Risk, RiskKind};
+use crate::rules::{self, Declaration, Destination, ObjectId, Rule};
 
-/// Read-only methods. All others, including unknown ones, count as writes.
-const READ_METHODS: [&str; 3] = ["GET", "HEAD", "OPTIONS"];
-
-/// The access that one rule grants to a pair.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// A valid rule with its source. It is stored and compared as that source.
+#[derive(Debug)]
 pub(super) struct Grant {
-    pub(super) id: String,
-    pub(super) rank: u64,
-    pub(super) l4: bool,
-    pub(super) methods: BTreeSet<String>,
-    pub(super) paths: Vec<CompiledPattern>,
-    pub(super) audit: bool,
-    pub(super) credential: String,
-    /// Conditions, extra permissions and unknown fields, as canonical JSON.
-    pub(super) other_fields: BTreeMap<String, String>,
-    /// The dial target of an egress rule.
-    pub(super) target: GrantTarget,
-}
-
-/// The dial settings of a rule, without the fields that identify the destination.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct GrantTarget {
-    pub(super) fields: BTreeMap<String, String>,
-    /// Address ranges that the name may resolve to.
-    pub(super) addresses: Vec<IpNet>,
+    pub(super) id: ObjectId,
+    pub(super) declaration: Declaration,
+    pub(super) rule: Rule,
+    pub(super) paths: Vec<Pattern>,
 }
 
 impl Grant {
-    pub(super) fn from_json(fields: &BTreeMap<String, Json>) -> Self {
-        let mut grant = Self::default();
-        for (name, value) in fields {
-            if !grant.parse_field(name, value) {
-                grant.other_fields.insert(name.clone(), value.to_canonical());
-            }
-        }
-        grant
+    pub(super) fn new(rule: Rule, declaration: Declaration) -> Arc<Self> {
+        Arc::new(Self { id: rule.object_id(), paths: Pattern::all_of(&rule.entry), declaration, rule })
     }
 
-    /// Parses one field. Returns `false` if its name or shape is not recognized.
-    fn parse_field(&mut self, name: &str, value: &Json) -> bool {
-        match (name, value) {
-            ("id", Json::String(text)) => self.id.clone_from(text),
-            ("rank", Json::Number(text)) => match text.parse() {
-                Ok(rank) => self.rank = rank,
-                Err(_) => return false,
-            },
-            ("l4", Json::Bool(value)) => self.l4 = *value,
-            ("audit", Json::Bool(value)) => self.audit = *value,
-            ("credential", Json::String(text)) => self.credential.clone_from(text),
-            (_, Json::Bool(false)) if find_field(name).is_some() => {}
-            ("methods", Json::Object(map)) => match enabled_keys(map) {
-                Some(names) => self.methods.extend(names),
-                None => return false,
-            },
-            ("exact", Json::Object(map)) => match enabled_keys(map) {
-                Some(names) => self.paths.extend(names.into_iter().map(CompiledPattern::Exact)),
-                None => return false,
-            },
-            ("prefix", _) => match parse_strings(value) {
-                // The compiler never emits a prefix that ends mid-segment, and it could not be compared correctly.
-                Some(strings) if strings.iter().all(|text| text.starts_with('/') && text.ends_with('/')) => {
-                    self.paths.extend(strings.into_iter().map(CompiledPattern::Prefix));
-                }
-                _ => return false,
-            },
-            ("segs" | "segs_prefix", Json::Array(values)) => {
-                let lists: Option<Vec<_>> = values.iter().map(parse_strings).collect();
-                let Some(lists) = lists else { return false };
-                let path = if name == "segs" { CompiledPattern::Segments } else { CompiledPattern::SegmentsPrefix };
-                self.paths.extend(lists.into_iter().map(path));
-            }
-            _ => return false,
-        }
-        true
+    /// Parses a stored rule. Returns `None` if this release rejects it.
+    pub(super) fn restore(declaration: Declaration) -> Option<Arc<Self>> {
+        Some(Self::new(rules::restore([&declaration]).rules.rules.pop()?, declaration))
     }
 
-    /// Returns the write methods, which include `*`.
-    pub(super) fn write_methods(&self) -> BTreeSet<&str> {
-        self.methods.iter().map(String::as_str).filter(|name| !READ_METHODS.contains(name)).collect()
+    /// Returns this rule without audit mode.
+    pub(super) fn enforced(&self) -> Option<Arc<Self>> {
+        let mut source: serde_json::Value = serde_json::from_str(&self.declaration.source).ok()?;
+        source.pointer_mut("/rules/0")?.as_object_mut()?.remove("audit");
+        source.sort_all_objects();
+        Self::restore(Declaration { file: self.declaration.file.clone(), source: source.to_string() })
+    }
+
+    /// Returns the methods, where `*` stands for all.
+    pub(super) fn methods(&self) -> impl Iterator<Item = &str> {
+        self.rule.entry.methods.keys().map(String::as_str).chain(self.rule.entry.l4.then_some("*"))
     }
 
     pub(super) fn has_method(&self, name: &str) -> bool {
-        self.l4 || self.methods.contains("*") || self.methods.contains(name)
+        let entry = &self.rule.entry;
+        entry.l4 || entry.methods.contains_key("*") || entry.methods.contains_key(name)
     }
 
-    /// Returns whether the rule allows every ambiguity in `path` and matches all of its other interpretations.
-    pub(super) fn allows_ambiguities_in(&self, path: &str) -> bool {
-        let alternates = CanonicalPath::parse(path.as_bytes()).ok().and_then(|path| path.alternates().cloned());
-        let mut alternates = alternates.iter().flat_map(|alternates| alternates.values()).flatten();
-        Ambiguity::all_in(path).all(|ambiguity| self.other_fields.contains_key(ambiguity.option()))
-            && alternates.all(|path| self.covers_path(&CompiledPattern::Exact(path.clone())))
+    pub(super) fn covers_path(&self, path: &Pattern) -> bool {
+        self.paths.iter().any(|own| own.covers(path))
     }
 
-    pub(super) fn covers_path(&self, path: &CompiledPattern) -> bool {
-        self.l4 || self.paths.iter().any(|own| own.covers(path))
-    }
-
-    /// Returns whether this rule has no condition that `other` lacks, and all of its extra permissions.
-    pub(super) fn is_as_open_as(&self, other: &Self) -> bool {
-        let names: BTreeSet<&String> = self.other_fields.keys().chain(other.other_fields.keys()).collect();
-        names.into_iter().all(|name| self.is_as_open_in(name, other))
-    }
-
-    fn is_as_open_in(&self, name: &str, other: &Self) -> bool {
-        let field_info = find_field(name);
-        let has_effect = |effect| field_info.is_some_and(|(_, field)| field.effect == effect);
-        match (self.other_fields.get(name), other.other_fields.get(name)) {
-            (own, theirs) if own == theirs => true,
-            (None, Some(_)) => has_effect(FieldEffect::Narrows),
-            (Some(_), None) => has_effect(FieldEffect::Widens),
-            (Some(own), Some(theirs)) => field_info.is_some_and(|(condition, _)| condition.covers(own, theirs)),
-            (None, None) => true,
-        }
-    }
-
-    /// Returns whether this rule's `field` allows a request that needs `value`, or that does not involve the field if
-    /// `None`.
-    pub(super) fn allows_field_value(&self, field: &ReviewField, value: Option<&str>) -> bool {
-        let covers =
-            |own: &String, value| find_field(field.name).is_some_and(|(condition, _)| condition.covers(own, value));
-        let own = self.other_fields.get(field.name);
-        let is_covered = value.is_some_and(|value| own.is_some_and(|own| own == value || covers(own, value)));
-        match field.effect {
-            FieldEffect::Narrows => own.is_none() || is_covered,
-            FieldEffect::Widens => value.is_none() || self.l4 || is_covered,
-        }
-    }
-
-    /// Returns a risk for each field in which `other` is more permissive.
-    pub(super) fn widenings<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = (RiskKind, String, String)> + 'a {
-        let names: BTreeSet<&String> = self.other_fields.keys().chain(other.other_fields.keys()).collect();
-        names.into_iter().filter(move |name| !self.is_as_open_in(name, other)).map(move |name| {
-            let text = |value: &String| format!("{name}: {value}");
-            let text = |side: &Self| side.other_fields.get(name).map_or_else(|| "(none)".to_owned(), text);
-            (risk_kind(name), text(self), text(other))
+    /// Returns whether `others` together allow every method on every path of this rule.
+    pub(super) fn is_granted_by(&self, others: &[&Self]) -> bool {
+        self.paths.iter().all(|path| {
+            let with_path: Vec<_> = others.iter().filter(|other| other.covers_path(path)).collect();
+            self.methods().all(|method| with_path.iter().any(|other| other.has_method(method)))
         })
     }
 
-    /// Returns a risk for each field that grants more than plain requests, for rules of a new pair.
-    pub(super) fn extra_permissions(&self) -> impl Iterator<Item = (RiskKind, String)> + '_ {
-        let grants_more = |name: &str| find_field(name).is_none_or(|(_, field)| field.effect == FieldEffect::Widens);
-        let widening = self.other_fields.iter().filter(move |(name, _)| grants_more(name));
-        widening.map(|(name, value)| (risk_kind(name), format!("{name}: {value}")))
+    /// Returns whether the rule keeps audit mode from allowing would-be denials on its pairs.
+    pub(super) fn enforces(&self) -> bool {
+        !self.rule.entry.audit || !self.rule.entry.credential.is_empty()
     }
 
-    /// Returns whether the rule allows would-be denials, provided that all other rules of the pair do.
-    pub(super) fn is_audit_only(&self) -> bool {
-        self.audit && self.credential.is_empty() && !self.has_condition_in(ConditionScope::Supervisor)
+    /// Returns whether the rule allows requests that it does not match, unless another rule of the pair enforces.
+    pub(super) fn audits(&self) -> bool {
+        !self.enforces() && !self.rule.entry.l4
     }
 
-    /// Returns whether the rule applies to only some callers of the pair.
-    pub(super) fn is_conditional(&self) -> bool {
-        self.has_condition_in(ConditionScope::Pair)
+    /// Returns the options that admit special requests, each with its risk and whether the rule sets it.
+    pub(super) fn options(&self) -> [(RiskKind, &'static str, bool); 5] {
+        // Exhaustive, so that a new condition does not compile until the review compares it.
+        #[rustfmt::skip]
+        let RuleEntry {
+            upgrade, l4, encoded_slash, encoded_percent, empty_segments, literal_paths,
+            id: _, rank: _, needs: _, methods: _, exact: _, prefix: _, segs: _, segs_prefix: _,
+            audit: _, credential: _, src: _, jwt: _, icmp: _,
+        } = &self.rule.entry;
+        [
+            (RiskKind::UpgradeAdded, "upgrade", *l4 || !upgrade.is_empty()),
+            (RiskKind::EncodedSlashAdded, "encoded_slash", *encoded_slash),
+            (RiskKind::EncodedPercentAdded, "encoded_percent", *encoded_percent),
+            (RiskKind::EmptySegmentsAdded, "empty_segments", *empty_segments),
+            (RiskKind::LiteralPathsAdded, "literal_paths", *literal_paths),
+        ]
     }
 
-    fn has_condition_in(&self, scope: ConditionScope) -> bool {
-        self.other_fields.keys().filter_map(|name| find_field(name)).any(|(condition, _)| condition.scope() == scope)
+    /// Returns the privileges that this rule gives to a request and `other` does not. Losing one is not a risk, so
+    /// that a credential can always be revoked.
+    pub(super) fn privileges_beyond(&self, other: Option<&Self>) -> Vec<Risk> {
+        let (own, theirs) = (&self.rule.entry, other.map(|other| &other.rule.entry));
+        let mut risks = Vec::new();
+        if !own.credential.is_empty() && theirs.is_none_or(|theirs| theirs.credential != own.credential) {
+            risks.push(Risk::new(RiskKind::CredentialChanged, format!("sends credential {}", own.credential)));
+        }
+        let rate = |entry: &RuleEntry| entry.icmp.as_ref().map(|icmp| icmp.rate_per_s);
+        if let Some(own) = rate(own).filter(|own| Some(*own) > theirs.and_then(rate)) {
+            risks.push(Risk::new(RiskKind::IcmpAdded, format!("sends {own} ICMP messages per second")));
+        }
+        let known = other.map(Self::addresses).unwrap_or_default();
+        let added = self.addresses().iter().filter(|range| !known.iter().any(|known| known.contains(*range)));
+        risks.extend(added.map(|range| Risk::new(RiskKind::WiderRange, format!("the host may resolve to {range}"))));
+        risks
     }
 
-    pub(super) fn methods_text(&self) -> String {
-        if self.l4 { "any (no http block)".to_owned() } else { join(&self.methods) }
+    /// Returns the ways in which this rule connects differently from `other`.
+    pub(super) fn connection_changes(&self, other: &Self) -> Vec<Risk> {
+        let mut risks = Vec::new();
+        let mut compare = |kind, key, before: &str, after: &str| {
+            risks.extend((before != after).then(|| Risk::new(kind, format!("{key} changes from {before} to {after}"))));
+        };
+        // An app that may send any bytes already chooses its TLS settings, so inspecting its requests only narrows.
+        let is_app_choice = other.rule.entry.l4 && other.rule.tls == UpstreamTls::Passthrough && !self.rule.entry.l4;
+        if let (Destination::External { ca, via, .. }, Destination::External { ca: old_ca, via: old_via, .. }) =
+            (&self.rule.to, &other.rule.to)
+        {
+            compare(RiskKind::RouteChanged, "via", or_none(old_via.as_ref()), or_none(via.as_ref()));
+            if !is_app_choice {
+                compare(RiskKind::TlsChanged, "tls", other.tls_mode(), self.tls_mode());
+                compare(RiskKind::CaChanged, "ca", or_none(old_ca.as_ref()), or_none(ca.as_ref()));
+            }
+            if self.rule.sni_optional && !other.rule.sni_optional {
+                compare(RiskKind::TlsChanged, "sni", "required", "optional");
+            }
+        } else if !self.rule.entry.l4 && !is_app_choice {
+            compare(RiskKind::TlsChanged, "tls", other.tls_mode(), self.tls_mode());
+        }
+        risks
     }
-}
 
-fn risk_kind(field: &str) -> RiskKind {
-    find_field(field).map_or(RiskKind::UnknownDifference, |(_, field)| field.risk)
-}
-
-fn enabled_keys(map: &BTreeMap<String, Json>) -> Option<Vec<String>> {
-    let mut names = Vec::new();
-    for (name, value) in map {
-        match value {
-            Json::Bool(true) => names.push(name.clone()),
-            Json::Bool(false) => {}
-            _ => return None,
+    fn tls_mode(&self) -> &'static str {
+        match self.rule.tls {
+            _ if self.rule.intercept => "intercept",
+            UpstreamTls::Originate => "originate",
+            UpstreamTls::Passthrough => "passthrough",
+            UpstreamTls::None => "none",
         }
     }
-    Some(names)
+
+    fn addresses(&self) -> &[ipnet::IpNet] {
+        if let Destination::External { addresses, .. } = &self.rule.to { addresses } else { &[] }
+    }
 }
 
-fn parse_strings(list: &Json) -> Option<Vec<String>> {
-    let Json::Array(values) = list else { return None };
-    let text = |item: &Json| if let Json::String(text) = item { Some(text.clone()) } else { None };
-    values.iter().map(text).collect()
+fn or_none(name: Option<&String>) -> &str {
+    name.map_or("(none)", String::as_str)
 }
 
-pub(super) fn join<I: IntoIterator<Item = S>, S: ToString>(values: I) -> String {
-    values.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+impl PartialEq for Grant {
+    fn eq(&self, other: &Self) -> bool {
+        self.declaration == other.declaration
+    }
+}
+
+impl Eq for Grant {}
+
+/// Stores a list of grants as their declarations. One that no longer parses is dropped, so it grants nothing.
+pub(super) mod as_declarations {
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    use super::{Arc, Declaration, Grant};
+
+    pub(in crate::review) fn serialize<S: Serializer>(grants: &[Arc<Grant>], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(grants.iter().map(|grant| &grant.declaration))
+    }
+
+    pub(in crate::review) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<Arc<Grant>>, D::Error> {
+        Ok(Vec::<Declaration>::deserialize(input)?.into_iter().filter_map(Grant::restore).collect())
+    }
 }

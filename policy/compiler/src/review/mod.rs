@@ -1,191 +1,164 @@
-//! Change review: finds where a new bundle allows more than the live one, or revokes access that is in use.
+//! The change gate: decides which proposed objects take effect, and holds risky changes for approval.
 //!
 //! ```text
-//!   live --flatten--> pairs, targets, leaves --+             +-- no risks -------------> publish
-//!                                              +--compare--> |
-//!   next --flatten--> pairs, targets, leaves --+             +-- held --> approval ----> publish
+//!   Proposal, workload table --+                       +--> the rules in force --> compile
+//!                              +--> Gate::review ------+
+//!   approvals -----------------+    (approved state)   +--> Held --> Held::approve --> Approval
 //! ```
-//! The comparison covers the grants of each pair, traffic allowed by audit mode, dial targets, the settings of the
-//! winning rule, all data other than rules, and recently used access.
+//! The unit of review is an object: a rule, a credential declaration, an external CA, the set of revoked profiles, or
+//! the mode and protocol of a port. A held or invalid object keeps its last approved form, and all others take effect.
+//! Rules are compared with rules, so neither placement nor the existence of a workload affects the result.
 //!
-//! It works on compiled data rather than rule text, so indirect changes (a label, a port, the contents of a CA file)
-//! are caught too. The data is read as untyped JSON, so fields unknown to this build are also compared, and any
-//! unclassified difference is a risk.
+//! The gate does no I/O and reads no clock. The caller persists it.
 
-mod approval;
-mod audit;
-mod compare;
-mod flat;
+mod definitions;
 mod grant;
-mod in_use;
-mod leaves;
-mod matcher;
+mod held;
 mod pattern;
+mod ports;
 mod precedence;
-mod targets;
+mod risk;
+mod scope;
+mod transition;
+mod widening;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
-use aws_lc_rs::digest;
-use nova_bundle::{Manifest, VerifiedBundle};
-use nova_engine::engine::{LoadError, Policy, VECTORS_FILE};
-use nova_engine::risk::{RiskSet, hash};
-use serde::Serialize;
-use thiserror::Error;
+use nova_model::Table;
+use serde::{Deserialize, Serialize};
 
-pub use approval::{Approval, ApprovalError, approve, check};
-pub use in_use::{InUse, InUseError};
-pub use nova_engine::risk::{Risk, RiskKind};
+use self::grant::Grant;
+use self::held::Accepted;
+pub use self::held::{Approval, Approvals, BundleSigner, Held};
+pub use self::risk::{Risk, RiskKind};
+use crate::rules::{self, Declaration, ObjectId, Proposal, RuleSet};
 
-/// An error comparing two bundles.
-#[derive(Debug, Error)]
-pub enum ReviewError {
-    /// The named bundle (`live` or `next`) has no serial.
-    #[error("the {0} bundle has no metadata.serial; build it with nova-policy")]
-    NoSerial(&'static str),
-    /// The bundles are for different nodes.
-    #[error("the live bundle is for node {live:?}, the next one for {next:?}; compare bundles of the same node")]
-    NodeMismatch {
-        /// Node of the live bundle.
-        live: String,
-        /// Node of the next bundle.
-        next: String,
-    },
-    /// The next bundle's serial is not higher, so nodes would never activate it.
-    #[error("the next bundle has serial {next}, the live one has {live}; build it with a higher serial")]
-    OlderSerial {
-        /// Serial of the live bundle.
-        live: u64,
-        /// Serial of the next bundle.
-        next: u64,
-    },
-    /// The next bundle fails to load or to pass its self-test.
-    #[error("no node would activate the next bundle")]
-    Load(#[from] LoadError),
+/// Maximum number of steps towards a proposal. Every step is safe by itself, and three normally reach a fixed point.
+const MAX_STEPS: usize = 16;
+
+/// The approved state. Objects are stored in the syntax of rules files, so that later releases can read them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gate {
+    id: String,
+    /// The rules in force, in rank order.
+    #[serde(with = "grant::as_declarations")]
+    rules: Vec<Arc<Grant>>,
+    /// Recently removed or narrowed rules. Without them, removing a rule and adding a wider one would look like a new
+    /// pair.
+    #[serde(with = "grant::as_declarations")]
+    retired: Vec<Arc<Grant>>,
+    /// The credentials and CAs in force.
+    definitions: BTreeMap<ObjectId, Declaration>,
+    revoked_profiles: BTreeSet<String>,
+    ports: ports::ApprovedPorts,
+    /// The value of `counter` when each held object was first held.
+    pending: BTreeMap<String, u64>,
+    counter: u64,
 }
 
-impl ReviewError {
-    /// Returns the machine-readable error code.
-    pub fn reason(&self) -> &'static str {
-        match self {
-            Self::NoSerial(_) => "no_serial",
-            Self::NodeMismatch { .. } => "scope_mismatch",
-            Self::OlderSerial { .. } => "older_serial",
-            Self::Load(error) => error.reason(),
+/// The result of a review.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct Review {
+    /// The objects in force, ready to compile.
+    pub rules: RuleSet,
+    /// The changes that are not in force, sorted by object.
+    pub held: Vec<Held>,
+    /// The objects whose approval this review used, each with the ID of the approver's key.
+    pub approved: Vec<(String, String)>,
+    /// Whether the gate changed. If so, persist it before publishing `rules` or `held`.
+    pub changed: bool,
+}
+
+impl Gate {
+    /// Creates a gate with nothing in force. Approvals are bound to `id`, so it must never be reused.
+    pub fn new(id: &str) -> Self {
+        let (rules, retired, definitions, revoked_profiles, ports, pending) = Default::default();
+        Self { id: id.to_owned(), rules, retired, definitions, revoked_profiles, ports, pending, counter: 0 }
+    }
+
+    /// Puts the harmless and the approved changes of `proposal` in force. Repeating a review changes nothing.
+    pub fn review(&mut self, proposal: &Proposal, table: &Table, approvals: Approvals<'_>) -> Review {
+        let (initial, proposed) = (self.clone(), self.proposed_grants(proposal));
+        let mut accepted = if matches!(approvals, Approvals::NotRequired) { Accepted::All } else { Accepted::NONE };
+        let mut approved = Vec::new();
+        // Approvals apply only at a fixed point, because that is where their changes were described.
+        loop {
+            let (mut rules, mut held) = self.settle(proposal, &proposed, &accepted);
+            rules.rules = self.rules.iter().map(|grant| grant.rule.clone()).collect();
+            held.extend(definitions::step_revoked(&mut self.revoked_profiles, proposal, &accepted));
+            rules.revoked_profiles.clone_from(&self.revoked_profiles);
+            held.extend(ports::step(&mut self.ports, (&self.rules, &mut rules.rules), table, &accepted));
+            held.sort_by(|left, right| left.object.cmp(&right.object));
+            self.assign_nonces(&mut held);
+            let valid = valid_approvals(&mut held, approvals);
+            if valid.is_empty() {
+                return Review { rules, held, approved, changed: *self != initial };
+            }
+            // Forgetting the nonce spends the approval.
+            self.pending.retain(|object, _| !valid.contains_key(object));
+            accepted = Accepted::Only(valid.keys().cloned().collect());
+            approved.extend(valid);
+        }
+    }
+
+    fn proposed_grants(&self, proposal: &Proposal) -> Vec<Arc<Grant>> {
+        let in_force: HashMap<_, _> = self.rules.iter().map(|grant| (&grant.id, grant)).collect();
+        let grants = proposal.rules.rules.iter().filter_map(|rule| {
+            let (id, declaration) = proposal.objects.get_key_value(&rule.object_id())?;
+            let same =
+                in_force.get(id).filter(|old| old.declaration == *declaration && old.rule.position == rule.position);
+            Some(same.map_or_else(|| Grant::new(rule.clone(), declaration.clone()), |grant| Arc::clone(grant)))
+        });
+        grants.collect()
+    }
+
+    /// Steps towards the proposal until nothing changes. Returns the definitions in force and the held changes.
+    fn settle(&mut self, proposal: &Proposal, proposed: &[Arc<Grant>], accepted: &Accepted) -> (RuleSet, Vec<Held>) {
+        let (mut result, mut accepted) = (Default::default(), accepted);
+        let none = Accepted::NONE;
+        for _ in 0..MAX_STEPS {
+            let mut held = definitions::step(&mut self.definitions, &self.rules, proposal, accepted);
+            let definitions = rules::restore(self.definitions.values()).rules;
+            let (in_force, retired) = (&self.rules[..], &self.retired[..]);
+            let inputs =
+                transition::Inputs { in_force, retired, proposed, proposal, definitions: &definitions, accepted };
+            let outcome = transition::step(&inputs);
+            let is_settled = (outcome.is_complete && held.is_empty()) || outcome.in_force == self.rules;
+            (self.rules, self.retired) = (outcome.in_force, outcome.retired);
+            held.extend(outcome.held);
+            result = (definitions, held);
+            if is_settled {
+                break;
+            }
+            // An approval covers the risks at the start of the first step only.
+            accepted = if matches!(accepted, Accepted::All) { accepted } else { &none };
+        }
+        result
+    }
+
+    fn assign_nonces(&mut self, held: &mut [Held]) {
+        let previous = std::mem::take(&mut self.pending);
+        self.counter += u64::from(held.iter().any(|held| !previous.contains_key(&held.object)));
+        for held in held {
+            let count = previous.get(&held.object).copied().unwrap_or(self.counter);
+            held.nonce = format!("{}/{count}", self.id);
+            self.pending.insert(held.object.clone(), count);
         }
     }
 }
 
-/// The identity of a compared bundle.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct BundleSummary {
-    /// Revision from the manifest.
-    pub revision: String,
-    /// Serial number from the manifest.
-    pub serial: u64,
-    /// Hex SHA-256 digest of the bundle file.
-    pub sha256: String,
-}
-
-/// The result of a review.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Comparison {
-    /// Node of both bundles.
-    pub node: String,
-    /// The currently active bundle.
-    pub live: BundleSummary,
-    /// The bundle to be published.
-    pub next: BundleSummary,
-    /// All risks, sorted. If empty, the bundle can be published without approval.
-    pub risks: Vec<Risk>,
-}
-
-impl Comparison {
-    /// Returns whether the change needs approval before it is published.
-    pub fn needs_approval(&self) -> bool {
-        !self.risks.is_empty()
-    }
-
-    /// Returns the hex SHA-256 digest of the risks. An approval is bound to exactly this list.
-    pub fn risks_sha256(&self) -> String {
-        // Serializing strings cannot fail.
-        let text = serde_json::to_vec(&self.risks).unwrap_or_default();
-        hex::encode(digest::digest(&digest::SHA256, &text))
-    }
-}
-
-/// Compares the grants of two bundles. Without `in_use`, every rule counts as used.
-///
-/// # Errors
-/// Fails unless both bundles are for the same node, `next` has the higher serial, and `next` loads and passes its
-/// self-test.
-pub fn compare(
-    live: &VerifiedBundle,
-    next: &VerifiedBundle,
-    in_use: Option<&InUse>,
-) -> Result<Comparison, ReviewError> {
-    let summaries = (summarize(live, "live")?, summarize(next, "next")?);
-    if summaries.1.serial <= summaries.0.serial {
-        return Err(ReviewError::OlderSerial { live: summaries.0.serial, next: summaries.1.serial });
-    }
-    let (before, after) = (flat::flatten(live.data()), flat::flatten(next.data()));
-    if before.node != after.node {
-        return Err(ReviewError::NodeMismatch { live: before.node, next: after.node });
-    }
-    let policy = Policy::load(next.clone())?;
-    policy.self_test()?;
-    let mut risks = RiskSet::default();
-    compare_data(&before, &after, in_use, &mut risks);
-    compare_files(live, next, &mut risks);
-    if let Some(in_use) = in_use {
-        in_use.report_revoked(live, &policy, &after.names, &mut risks);
-    }
-    Ok(Comparison { node: after.node, live: summaries.0, next: summaries.1, risks: risks.into_risks() })
-}
-
-/// Reports all differences in the compiled data.
-fn compare_data(live: &flat::FlatData, next: &flat::FlatData, in_use: Option<&InUse>, risks: &mut RiskSet) {
-    compare::compare_pairs(live, next, in_use, risks);
-    audit::compare(live, next, risks);
-    targets::compare(live, next, risks);
-    precedence::compare(live, next, risks);
-    leaves::compare(live, next, risks);
-}
-
-fn summarize(bundle: &VerifiedBundle, label: &'static str) -> Result<BundleSummary, ReviewError> {
-    let manifest = bundle.manifest();
-    let serial = manifest.serial().ok_or(ReviewError::NoSerial(label))?;
-    Ok(BundleSummary { revision: manifest.revision.clone(), serial, sha256: bundle.sha256().to_owned() })
-}
-
-/// Reports changes to the Rego, the manifest and all other files except the test vectors, which grant nothing.
-fn compare_files(live: &VerifiedBundle, next: &VerifiedBundle, risks: &mut RiskSet) {
-    let file_hashes = |bundle: &VerifiedBundle| {
-        let modules = bundle.modules().iter().map(|(name, text)| (name.clone(), hash(text.as_bytes())));
-        let files = bundle.files().iter().filter(|(name, _)| *name != VECTORS_FILE);
-        let files = files.map(|(name, content)| (name.clone(), hash(content)));
-        modules.chain(files).collect::<BTreeMap<_, _>>()
-    };
-    let (before, after) = (file_hashes(live), file_hashes(next));
-    let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
-    for name in names {
-        risks.add_if_changed(RiskKind::PolicyCode, name, before.get(name).cloned(), after.get(name).cloned());
-    }
-    let (before, after) = (manifest_settings(live.manifest()), manifest_settings(next.manifest()));
-    risks.add_if_changed(RiskKind::PolicyCode, ".manifest", Some(before), Some(after));
-}
-
-/// Serializes the manifest without the fields that change on every publish.
-fn manifest_settings(manifest: &Manifest) -> String {
-    let mut manifest = manifest.clone();
-    manifest.revision = String::new();
-    if let Some(metadata) = manifest.metadata.as_object_mut() {
-        metadata.remove("serial");
-        metadata.remove("expires");
-    }
-    let versions = format!("{:?}", manifest.file_rego_versions);
-    let text = serde_json::to_string(&manifest).unwrap_or_default();
-    if manifest.file_rego_versions.is_empty() { text } else { format!("{text} {versions}") }
+/// Returns the approver of each held change that has a valid approval and waits for no other object.
+fn valid_approvals(held: &mut [Held], approvals: Approvals<'_>) -> BTreeMap<String, String> {
+    let Approvals::Signed { approvals, approvers, signer } = approvals else { return BTreeMap::new() };
+    let mut by_object: HashMap<&str, Vec<&Approval>> = HashMap::new();
+    approvals.iter().for_each(|approval| by_object.entry(&approval.object).or_default().push(approval));
+    let valid = held.iter_mut().filter_map(|held| {
+        let approver = held.find_approver(by_object.get(held.object.as_str())?, approvers, signer)?;
+        held.waits_for.is_none().then(|| (held.object.clone(), approver))
+    });
+    valid.collect()
 }
 
 #[cfg(test)]

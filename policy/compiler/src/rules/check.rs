@@ -35,8 +35,8 @@ const FORBIDDEN_RANGES: [(&str, &str); 20] = [
 const IPV4_EMBEDDING_RANGES: [(&str, u8); 3] = [("::/96", 96), ("64:ff9b::/96", 96), ("2002::/16", 16)];
 const LOOPBACK: [&str; 2] = ["127.0.0.0/8", "::1/128"];
 
-/// Reports every error in `rule`.
-pub(super) fn rule(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet, lab: bool) {
+/// Reports the errors in `rule` that do not depend on other objects.
+pub(super) fn rule(reader: &mut Reader<'_>, rule: &Rule, lab: bool) {
     let from_workload = matches!(rule.from, Source::Workload(_) | Source::Labels(_));
     let to_workload = matches!(rule.to, Destination::Workload { .. } | Destination::Labels { .. });
     if !from_workload && !to_workload {
@@ -50,6 +50,19 @@ pub(super) fn rule(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet, lab: boo
         let misplaced = condition::ALL.iter().filter_map(|condition| condition.validate(&rule.entry, to));
         misplaced.for_each(|(message, remedy)| reader.fail(rule.position, message, remedy));
     }
+    match &rule.to {
+        Destination::Cidr { cidr, .. } | Destination::Icmp { cidr } => check_range(reader, rule, cidr, lab),
+        Destination::External { addresses, .. } => {
+            for cidr in addresses {
+                check_range(reader, rule, cidr, lab);
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Reports the errors in the references of `rule` to the external CAs and credentials of `set`.
+pub(super) fn references(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
     if let Source::External { ca, .. } = &rule.from {
         check_ca_exists(reader, rule, ca, &set.external_cas);
     }
@@ -59,15 +72,6 @@ pub(super) fn rule(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet, lab: boo
             let remedy = "name a CA with certificates: a federated trust domain authenticates SPIFFE IDs, not hosts";
             reader.fail(rule.position, format!("{ca:?} cannot authenticate a host"), remedy);
         }
-    }
-    match &rule.to {
-        Destination::Cidr { cidr, .. } | Destination::Icmp { cidr } => check_range(reader, rule, cidr, lab),
-        Destination::External { addresses, .. } => {
-            for cidr in addresses {
-                check_range(reader, rule, cidr, lab);
-            }
-        }
-        _ => {}
     }
     check_credential(reader, rule, set);
 }
@@ -130,6 +134,10 @@ fn check_credential(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
     let declared = set.credentials.get(name);
     if declared.is_none() {
         reader.fail(rule.position, format!("credential {name:?} is not declared"), "declare it under credentials");
+    }
+    if declared.is_some_and(|entry| entry.tenant != rule.tenant.as_str()) {
+        let message = format!("credential {name:?} belongs to another tenant");
+        reader.fail(rule.position, message, format!("declare a credential with another name for {}", rule.tenant));
     }
     match &rule.to {
         Destination::External { host: HostPattern::Exact(host), .. } => {

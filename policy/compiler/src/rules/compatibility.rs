@@ -49,15 +49,19 @@ pub const PORT_SUPPORT: [PortSupport; 9] = [
     PortSupport { mode: Mode::Tcp, protocol: Protocol::Tcp, from: BY_CIDR, blocks: &[] },
 ];
 
-/// Returns a message and a remedy if `rule` is incompatible with a port's mode and protocol.
-pub(crate) fn incompatibility(rule: &Rule, mode: Mode, protocol: Protocol) -> Option<(&'static str, &'static str)> {
-    let row = PORT_SUPPORT.iter().find(|row| (row.mode, row.protocol) == (mode, protocol))?;
-    let caller = match &rule.from {
+pub(crate) fn caller_kind(rule: &Rule) -> CallerKind {
+    match &rule.from {
         Source::Workload(_) | Source::Labels(_) => CallerKind::Workload,
         Source::External { .. } => CallerKind::External,
         Source::Token(_) => CallerKind::Token,
         Source::Range(_) => CallerKind::Cidr,
-    };
+    }
+}
+
+/// Returns a message and a remedy if `rule` is incompatible with a port's mode and protocol.
+pub(crate) fn incompatibility(rule: &Rule, mode: Mode, protocol: Protocol) -> Option<(&'static str, &'static str)> {
+    let row = PORT_SUPPORT.iter().find(|row| (row.mode, row.protocol) == (mode, protocol))?;
+    let caller = caller_kind(rule);
     if !row.from.contains(&caller) {
         return Some(match (caller, mode) {
             (CallerKind::Workload | CallerKind::External, _) => (

@@ -1,20 +1,20 @@
 //! Parses the `credentials` section, which declares how each credential is injected and into requests to which hosts.
 //! Secret values never appear in a rules file.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use nova_engine::data::{BodyKind, CredentialEntry, CredentialForm, InjectionPoints};
 use nova_model::yaml::{Map, Node, Reader, Value};
+use nova_proto::ids::TenantId;
 
-use super::HostPattern;
 use super::names::{HostPatternError, parse_host_pattern, read_name};
+use super::{HostPattern, tenants};
 
 /// Valid keys of a credential.
-pub(super) const KEYS: [&str; 9] =
-    ["name", "form", "header", "parameter", "body", "region", "service", "hosts", "owner"];
+pub(super) const KEYS: [&str; 10] =
+    ["name", "tenant", "form", "header", "parameter", "body", "region", "service", "hosts", "owner"];
 /// Valid values of `form`.
 pub(super) const FORMS: [&str; 6] = ["header", "bearer", "basic", "query", "sigv4", "placeholder"];
-const MAX_CREDENTIALS: usize = 1_000;
 const MAX_HOSTS: usize = 64;
 const MAX_INJECTION_POINTS: usize = 32;
 const WORD_REMEDY: &str = "use a single word without special characters";
@@ -22,21 +22,12 @@ const WORD_REMEDY: &str = "use a single word without special characters";
 pub(super) const BODY_KINDS: [(&str, BodyKind); 3] =
     [("json", BodyKind::Json), ("form", BodyKind::Form), ("text", BodyKind::Text)];
 
-pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> BTreeMap<String, CredentialEntry> {
-    let mut credentials = BTreeMap::new();
-    for node in reader.list(node, "credentials", MAX_CREDENTIALS) {
-        reader.subject = String::new();
-        let Some((name, entry)) = read_credential(reader, node) else { continue };
-        if credentials.contains_key(&name) {
-            reader.fail(node.position, format!("duplicate credential {name:?}"), "rename one");
-        }
-        credentials.insert(name, entry);
-    }
-    reader.subject = String::new();
-    credentials
-}
-
-fn read_credential(reader: &mut Reader<'_>, node: &Node) -> Option<(String, CredentialEntry)> {
+/// Reads a declaration. Without a `tenant`, it belongs to `file_tenant`, the tenant of all rules in the file.
+pub(super) fn read_credential(
+    reader: &mut Reader<'_>,
+    node: &Node,
+    file_tenant: Option<&TenantId>,
+) -> Option<(String, CredentialEntry)> {
     let map = reader.any_map(node, "the credential")?;
     let name = reader.require(&map, "name", "stripe-live").and_then(|node| read_name(reader, node, "the name"));
     if let Some(name) = &name {
@@ -46,7 +37,11 @@ fn read_credential(reader: &mut Reader<'_>, node: &Node) -> Option<(String, Cred
     let form = read_form(reader, &map);
     let hosts = read_hosts(reader, &map);
     let owner = reader.require(&map, "owner", "security").and_then(|node| read_name(reader, node, "the owner"));
-    Some((name?, CredentialEntry { form: form?, hosts: hosts?, owner: owner? }))
+    let tenant = match (map.get("tenant"), file_tenant) {
+        (None, Some(tenant)) => Some(tenant.clone()),
+        _ => reader.require(&map, "tenant", "payments").and_then(|node| tenants::read(reader, node)),
+    };
+    Some((name?, CredentialEntry { tenant: tenant?.to_string(), form: form?, hosts: hosts?, owner: owner? }))
 }
 
 fn read_form(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<CredentialForm> {

@@ -8,8 +8,8 @@ use super::names::{parse_host_pattern, read_ca_name, read_name};
 use super::source::read_workload_id;
 
 /// Valid keys of `to`.
-pub(super) const KEYS: [&str; 9] =
-    ["workload", "labels", "external", "cidr", "protocol", "port", "ca", "addresses", "via"];
+pub(super) const KEYS: [&str; 10] =
+    ["workload", "labels", "tenant", "external", "cidr", "protocol", "port", "ca", "addresses", "via"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Transport {

@@ -5,16 +5,21 @@ mod check;
 mod compatibility;
 mod credentials;
 mod destination;
+mod file;
 mod names;
 mod parse;
+mod proposal;
 mod requests;
 mod source;
+mod tenants;
 
 pub(crate) use check::is_foreign_uri;
-pub(crate) use compatibility::incompatibility;
 pub use compatibility::{CallerKind, PORT_SUPPORT, PortSupport};
+pub(crate) use compatibility::{caller_kind, incompatibility};
+pub use proposal::{Declaration, ObjectId, ParseObjectIdError, Proposal, SourceText};
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use nova_daemon::report::{Diagnostic, Report};
@@ -22,16 +27,16 @@ use nova_engine::condition::{Block, RuleEntry};
 use nova_engine::data::{CredentialEntry, UpstreamTls};
 use nova_model::host::Host;
 use nova_model::yaml::Position;
-use nova_proto::ids::{PortName, SpiffeId, TenantId, WorkloadId};
+use nova_proto::ids::{PortName, SpiffeId, TenantId, WorkloadId, WorkloadKey};
 
 /// Maximum number of rules in one file.
 pub const MAX_RULES: usize = 100_000;
+/// Maximum size of the certificates of one external CA in bytes, far above any real CA list.
+pub const MAX_PEM_BYTES: usize = 1024 * 1024;
 
 /// A validated rules file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RuleSet {
-    /// File name shown in diagnostics.
-    pub file: String,
     /// Rules in file order, which determines their rank.
     pub rules: Vec<Rule>,
     /// CAs that authenticate external clients and servers.
@@ -45,8 +50,10 @@ pub struct RuleSet {
 /// A validated rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    /// The tenant that both sides belong to.
+    /// The tenant that owns the rule. Both sides belong to it, unless `peer_tenant` is set.
     pub tenant: TenantId,
+    /// The side that belongs to another tenant, if any.
+    pub peer_tenant: Option<PeerTenant>,
     /// The callers that the rule matches.
     pub from: Source,
     /// The destination that they may reach.
@@ -61,16 +68,39 @@ pub struct Rule {
     pub intercept: bool,
     /// Whether a ClientHello without SNI is accepted.
     pub sni_optional: bool,
+    /// Ports that `to` selects but to which the rule must not apply. Set by the change gate.
+    pub excluded_ports: BTreeSet<(WorkloadKey, PortName)>,
+    /// Name of the rules file.
+    pub file: Arc<str>,
     /// Position in the rules file.
     pub position: Position,
 }
 
 impl Rule {
-    /// Returns a diagnostic at this rule's position in `file`.
-    pub(crate) fn diagnostic(&self, file: &str, message: String, remedy: String) -> Diagnostic {
-        let (Position { line, column }, subject) = (self.position, format!("rule {}", self.entry.id));
-        Diagnostic { file: file.to_owned(), line, column, subject, message, remedy }
+    /// Returns the tenant in which `from` selects workloads.
+    pub fn caller_tenant(&self) -> &TenantId {
+        if let Some(PeerTenant::Caller(tenant)) = &self.peer_tenant { tenant } else { &self.tenant }
     }
+
+    /// Returns the tenant in which `to` selects workloads.
+    pub fn callee_tenant(&self) -> &TenantId {
+        if let Some(PeerTenant::Callee(tenant)) = &self.peer_tenant { tenant } else { &self.tenant }
+    }
+
+    /// Returns a diagnostic at this rule's position.
+    pub(crate) fn diagnostic(&self, message: String, remedy: String) -> Diagnostic {
+        let (Position { line, column }, subject) = (self.position, format!("rule {}", self.entry.id));
+        Diagnostic { file: self.file.to_string(), line, column, subject, message, remedy }
+    }
+}
+
+/// The other tenant of a rule. A rule grants only its owner's half of a call, so the call needs a rule from each.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PeerTenant {
+    /// `from.tenant`: the rule grants only ingress.
+    Caller(TenantId),
+    /// `to.tenant`: the rule grants only egress.
+    Callee(TenantId),
 }
 
 /// The `from` side of a rule.
@@ -199,10 +229,37 @@ pub fn parse(file: &str, text: &str, lab: bool, load: PemLoader<'_>) -> Result<R
 
 /// Parses the valid parts of a rules file and reports diagnostics for the rest.
 pub(crate) fn parse_all(file: &str, text: &str, lab: bool, load: PemLoader<'_>) -> (RuleSet, Report) {
-    let mut report = Report::default();
-    let rules = parse::file(file, text, lab, load, &mut report);
-    report.sort();
+    let Proposal { rules, report, .. } = parse_sources(&[SourceText { file, text }], lab, load);
     (rules, report)
+}
+
+/// Parses several rules files, in the order of their names. A rule may refer to the objects of any file. If an ID is
+/// declared twice, the first declaration counts and the second is reported.
+pub fn parse_sources(sources: &[SourceText<'_>], lab: bool, load: PemLoader<'_>) -> Proposal {
+    parse_available(sources, Report::default(), lab, load)
+}
+
+/// Like [`parse_sources`], with one diagnostic in `unreadable` for each further file that could not be read.
+pub fn parse_available(sources: &[SourceText<'_>], unreadable: Report, lab: bool, load: PemLoader<'_>) -> Proposal {
+    let mut sources = sources.to_vec();
+    sources.sort_by_key(|source| source.file);
+    let mut collector = file::Collector::new(lab, load);
+    sources.into_iter().for_each(|source| collector.add(source));
+    let mut proposal = collector.finish();
+    proposal.unparsable.extend(unreadable.problems.iter().map(|problem| problem.file.clone()));
+    proposal.report.problems.extend(unreadable.problems);
+    proposal.check_references();
+    proposal.report.sort();
+    proposal
+}
+
+/// Rebuilds objects that were valid before, in the given order. See [`RuleSet::drop_dangling`] for their references.
+pub fn restore<'a>(declarations: impl IntoIterator<Item = &'a Declaration>) -> Proposal {
+    let mut collector = file::Collector::new(true, &|_| Err(std::io::ErrorKind::NotFound.into()));
+    for Declaration { file, source } in declarations {
+        collector.add(SourceText { file, text: source });
+    }
+    collector.finish()
 }
 
 /// Returns the JSON Schema of rules files: the skeleton in `schema.json`, with the keys that each condition defines.

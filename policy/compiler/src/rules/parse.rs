@@ -1,19 +1,14 @@
-//! Parses the top level of a rules file.
+//! Parses rules, external CAs and revoked profiles.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use nova_daemon::report::Report;
 use nova_engine::condition::{Block, RuleEntry};
-use nova_model::yaml;
-use nova_model::yaml::{Node, Reader, Value};
-use nova_proto::ids::{RuleId, TenantId, is_sha256};
+use nova_model::yaml::{Node, Reader};
+use nova_proto::ids::{RuleId, is_sha256};
 
-use super::{
-    Destination, ExternalCa, MAX_RULES, PemLoader, Rule, RuleSet, check, credentials, destination, names, requests,
-    source,
-};
+use super::{Destination, ExternalCa, MAX_PEM_BYTES, PemLoader, Rule, destination, names, requests, source, tenants};
 
-const MAX_CAS: usize = 64;
 const MAX_REVOKED_PROFILES: usize = 10_000;
 /// Valid top-level keys.
 pub(super) const FILE_KEYS: [&str; 4] = ["rules", "external_cas", "credentials", "revoked_profiles"];
@@ -22,45 +17,7 @@ pub(super) const CA_KEYS: [&str; 4] = ["name", "pem_file", "pem", "federated"];
 /// Valid keys of a rule, in addition to those that conditions define.
 const KEYS: [&str; 10] = ["id", "tenant", "from", "to", "http", "grpc", "credential", "audit", "tls", "sni"];
 
-/// Parses a rules file, adding its diagnostics to `report`.
-pub(super) fn file(file: &str, text: &str, lab: bool, load: PemLoader<'_>, report: &mut Report) -> RuleSet {
-    let mut set = RuleSet { file: file.to_owned(), ..RuleSet::default() };
-    let Some(root) = yaml::parse(file, text, report) else { return set };
-    let mut reader = Reader { file, subject: String::new(), report };
-    let list = match &root.value {
-        Value::List(_) => &root,
-        _ => {
-            let Some(map) = reader.map(&root, "the file", &FILE_KEYS) else { return set };
-            if let Some(cas) = map.get("external_cas") {
-                set.external_cas = read_external_cas(&mut reader, cas, load);
-            }
-            if let Some(list) = map.get("credentials") {
-                set.credentials = credentials::read(&mut reader, list);
-            }
-            if let Some(list) = map.get("revoked_profiles") {
-                set.revoked_profiles = read_revoked_profiles(&mut reader, list);
-            }
-            let Some(list) = reader.require(&map, "rules", "[]") else { return set };
-            list
-        }
-    };
-    let mut id_lines: BTreeMap<String, usize> = BTreeMap::new();
-    for node in reader.list(list, "rules", MAX_RULES) {
-        if reader.report.is_full() {
-            break;
-        }
-        reader.subject = String::new();
-        let Some(rule) = read_rule(&mut reader, node) else { continue };
-        if let Some(line) = id_lines.insert(rule.entry.id.clone(), rule.position.line) {
-            reader.fail(rule.position, format!("the id is already used on line {line}"), "give every rule a unique id");
-        }
-        check::rule(&mut reader, &rule, &set, lab);
-        set.rules.push(rule);
-    }
-    set
-}
-
-fn read_rule(reader: &mut Reader<'_>, node: &Node) -> Option<Rule> {
+pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -> Option<Rule> {
     let map = reader.any_map(node, "the rule")?;
     // Read the ID first so that later diagnostics can name the rule.
     let id = reader
@@ -70,9 +27,7 @@ fn read_rule(reader: &mut Reader<'_>, node: &Node) -> Option<Rule> {
         reader.subject = format!("rule {id}");
     }
     let map = Block::Rule.map(reader, node, &KEYS)?;
-    let tenant = reader
-        .require(&map, "tenant", "t")
-        .and_then(|node| reader.parse_with(node, "tenant", "rename it", |text| TenantId::new(text)));
+    let tenant = reader.require(&map, "tenant", "t").and_then(|node| tenants::read(reader, node));
     let mut entry = RuleEntry::default();
     let from = reader.require(&map, "from", "{ workload: x }").and_then(|node| source::read(reader, node, &mut entry));
     let to = reader
@@ -91,10 +46,25 @@ fn read_rule(reader: &mut Reader<'_>, node: &Node) -> Option<Rule> {
     let (tls, intercept) = requests::read_tls(reader, &map, &to, !entry.l4);
     let sni_optional = requests::read_sni_optional(reader, &map, &to, !entry.l4);
     entry.id = id?.to_string();
-    Some(Rule { tenant: tenant?, from, to, entry, grpc, tls, intercept, sni_optional, position: map.position })
+    let (tenant, position) = (tenant?, map.position);
+    let peer_tenant = tenants::read_peer(reader, &map, &tenant)?;
+    Some(Rule {
+        tenant,
+        peer_tenant,
+        from,
+        to,
+        entry,
+        grpc,
+        tls,
+        intercept,
+        sni_optional,
+        excluded_ports: Default::default(),
+        file: Arc::clone(file),
+        position,
+    })
 }
 
-fn read_revoked_profiles(reader: &mut Reader<'_>, node: &Node) -> BTreeSet<String> {
+pub(super) fn read_revoked_profiles(reader: &mut Reader<'_>, node: &Node) -> BTreeSet<String> {
     let remedy = "use the hash that `nova-policy profile verify` prints";
     let parse_hash =
         |text: &str| if is_sha256(text) { Ok(text.to_owned()) } else { Err("expected 64 lowercase hex digits") };
@@ -102,19 +72,7 @@ fn read_revoked_profiles(reader: &mut Reader<'_>, node: &Node) -> BTreeSet<Strin
     nodes.filter_map(|node| reader.parse_with(node, "revoked_profiles", remedy, parse_hash)).collect()
 }
 
-fn read_external_cas(reader: &mut Reader<'_>, node: &Node, load: PemLoader<'_>) -> Vec<ExternalCa> {
-    let mut cas: Vec<ExternalCa> = Vec::new();
-    for node in reader.list(node, "external_cas", MAX_CAS) {
-        let Some(ca) = read_external_ca(reader, node, load) else { continue };
-        if cas.iter().any(|other| other.name == ca.name) {
-            reader.fail(ca.position, format!("duplicate external CA {:?}", ca.name), "rename one");
-        }
-        cas.push(ca);
-    }
-    cas
-}
-
-fn read_external_ca(reader: &mut Reader<'_>, node: &Node, load: PemLoader<'_>) -> Option<ExternalCa> {
+pub(super) fn read_external_ca(reader: &mut Reader<'_>, node: &Node, load: PemLoader<'_>) -> Option<ExternalCa> {
     let map = reader.map(node, "the external CA", &CA_KEYS)?;
     let name = reader.require(&map, "name", "partner-ca").and_then(|node| names::read_ca_name(reader, node));
     let is_federated = map.get("federated").and_then(|node| reader.flag(node, "federated")).unwrap_or(false);
@@ -139,7 +97,7 @@ fn read_external_ca(reader: &mut Reader<'_>, node: &Node, load: PemLoader<'_>) -
                 }
             }
         }
-        (None, Some(node)) => (node.position, reader.text(node, "pem", 256 * 1024)?.as_bytes().to_vec()),
+        (None, Some(node)) => (node.position, reader.text(node, "pem", MAX_PEM_BYTES)?.as_bytes().to_vec()),
         _ => {
             let remedy =
                 "add `pem_file: partner.pem`, or `federated: true` for a trust domain that nodes federate with";

@@ -8,7 +8,7 @@ use super::names::{parse_host_pattern, read_ca_name};
 use super::{PeerPattern, Source, UriPattern};
 
 /// Valid keys of `from`, in addition to those that conditions define.
-const KEYS: [&str; 6] = ["workload", "labels", "external_ca", "uri", "dns", "cn"];
+const KEYS: [&str; 7] = ["workload", "labels", "tenant", "external_ca", "uri", "dns", "cn"];
 
 /// Returns the caller, and stores any further conditions on it in `rule`. Returns `None` if any part is invalid.
 pub(super) fn read(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Option<Source> {

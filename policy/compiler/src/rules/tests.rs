@@ -202,10 +202,11 @@ fn rejects_tcp_options_for_udp() {
 fn denies_udp_under_rego_that_predates_it() {
     let old = nova_engine::REGO.replace(r#"if object.get(input, "protocol", "") == """#, "");
     assert_ne!(old, nova_engine::REGO);
+    let old = old.replace(r#"tables := udp if input.protocol == "udp""#, "");
     let policy = load(&["from: {workload: x}, to: {external: t.example.com, port: 7}"]);
     let document = serde_json::json!({"nova": policy.data()}).to_string();
     let engine = nova_engine::engine::RegoEngine::new(&[("authz.rego".to_owned(), old)], &document).unwrap();
-    let (policy, input) = (policy.with_engine(engine), Input::egress_udp("x", &host("t.example.com"), 7));
+    let (policy, input) = (policy.with_engine(engine), Input::egress_udp("t/x", &host("t.example.com"), 7));
     let raw = Evaluator::new().evaluate_raw(&policy, &serde_json::json!(input)).unwrap();
     assert_eq!((raw["allow"] == true, Evaluator::new().decide(&policy, &input).allow), (true, false));
 }
@@ -229,7 +230,7 @@ fn separates_icmp_and_tcp_grants() {
         assert_eq!(decide(&policy, &input).allow, allow, "{input:?}");
     }
     assert!(policy.egress_target("x", "r0", &host("10.64.0.1"), 7).is_none(), "an ICMP rule has no egress target");
-    assert_eq!(policy.data().egress["x"].icmp[0].rules[0].icmp.as_ref().map(|icmp| icmp.rate_per_s), Some(5));
+    assert_eq!(policy.data().egress["t/x"].icmp[0].rules[0].icmp.as_ref().map(|icmp| icmp.rate_per_s), Some(5));
 }
 
 #[test]

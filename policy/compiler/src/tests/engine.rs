@@ -267,7 +267,7 @@ fn denies_on_failure_or_invalid_result() {
         "decision := {\"allow\": true, \"audit\": false, \"rule_id\": \"\", \"credential\": \"\", \"reason\": \"because\"}",
         "decision := {\"allow\": true} if input.nothing",
         "decision := {\"n\": count([1 | some i in numbers.range(1, 100000); some j in numbers.range(1, 100000)])}",
-        "decision := {\"allow\": true} if input.source == \"x\"\ndecision := {\"allow\": false} if input.dest_port == 443",
+        "decision := {\"allow\": true} if input.source == \"t/x\"\ndecision := {\"allow\": false} if input.dest_port == 443",
     ] {
         let text = format!("package nova.authz\nimport rego.v1\n{body}\n");
         assert_eq!(decide(&with_rego(&policy, &text), &input), Decision::deny(DecisionReason::EngineError), "{body}");
@@ -286,10 +286,10 @@ rules:
 ";
     let full = data(rules, CASE_WORKLOADS, "node-1").unwrap();
     let restricted = full.clone().restrict_to("service-a");
-    assert_eq!(restricted.workloads.keys().collect::<Vec<_>>(), ["service-a"]);
-    assert_eq!(restricted.egress.keys().collect::<Vec<_>>(), ["service-a"]);
-    assert_eq!(restricted.ingress.get("service-a"), full.ingress.get("service-a"));
-    assert!(restricted.ingress.keys().chain(restricted.targets.keys()).all(|workload| workload == "service-a"));
+    assert_eq!(restricted.workloads.keys().collect::<Vec<_>>(), ["t/service-a"]);
+    assert_eq!(restricted.egress.keys().collect::<Vec<_>>(), ["t/service-a"]);
+    assert_eq!(restricted.ingress.get("t/service-a"), full.ingress.get("t/service-a"));
+    assert!(restricted.ingress.keys().chain(restricted.targets.keys()).all(|workload| workload == "t/service-a"));
     assert_eq!(restricted.credentials.keys().collect::<Vec<_>>(), ["of-a"]);
     // The restricted data must still load.
     load_policy(&restricted);

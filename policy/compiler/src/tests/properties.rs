@@ -9,11 +9,12 @@ use nova_engine::engine::{Evaluator, Policy};
 use nova_engine::explain::explain;
 use nova_engine::input::{Input, Peer, Token};
 use nova_engine::path::CanonicalPath;
+use nova_engine::reference;
 use nova_proto::ids::SpiffeId;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use crate::testing::{host, policy};
+use crate::testing::{data, host, policy};
 
 const WORKLOADS: [&str; 4] = ["w0", "w1", "w2", "w3"];
 const PATHS: [&str; 19] = [
@@ -39,13 +40,14 @@ const PATHS: [&str; 19] = [
 ];
 const METHODS: [&str; 4] = ["GET", "POST", "DELETE", "get"];
 
-/// Four workloads on two nodes, each with one port of every valid kind.
+/// Four workloads in each of two tenants, on two nodes, each with one port of every valid kind.
 fn workloads() -> String {
     let mut text = "trust_domain: n\nendpoints:\n".to_owned();
-    for (index, name) in WORKLOADS.iter().enumerate() {
+    let all = ["t", "u"].into_iter().flat_map(|tenant| WORKLOADS.map(|name| (tenant, name)));
+    for (index, (tenant, name)) in all.enumerate() {
         let _ = write!(
             text,
-            "- workload_id: {name}\n  tenant: t\n  labels: {{parity: p{}}}\n  pod_uid: pod-{index}\n  workload_ip: 10.0.0.{}\n  node: node-{}\n  ports:\n  - {{name: web, port: 443, mode: mtls, protocol: http}}\n  - {{name: raw, port: 9000, mode: mtls}}\n  - {{name: lb, port: 8080, mode: tls, protocol: http}}\n  - {{name: rpc, port: 50051, mode: mtls, protocol: grpc}}\n",
+            "- workload_id: {name}\n  tenant: {tenant}\n  labels: {{parity: p{}}}\n  pod_uid: pod-{index}\n  workload_ip: 10.0.0.{}\n  node: node-{}\n  ports:\n  - {{name: web, port: 443, mode: mtls, protocol: http}}\n  - {{name: raw, port: 9000, mode: mtls}}\n  - {{name: lb, port: 8080, mode: tls, protocol: http}}\n  - {{name: rpc, port: 50051, mode: mtls, protocol: grpc}}\n",
             index % 2,
             index + 1,
             index % 2,
@@ -126,15 +128,37 @@ fn rule() -> impl Strategy<Value = String> {
         .prop_map(|((from, to, http), audit)| format!("from: {{{from}}}, to: {{{to}}}{http}, audit: {audit}"))
 }
 
+/// Generates a rule of tenant `u`, which may name workloads of `t`.
+fn foreign_rule() -> impl Strategy<Value = String> {
+    (rule(), select(vec!["from: {", "to: {", "no side"])).prop_map(|(rule, side)| {
+        let is_internal = ["from: {", "to: {"].map(|side| ["workload", "labels"].map(|kind| format!("{side}{kind}")));
+        let is_internal = is_internal.iter().all(|kinds| kinds.iter().any(|kind| rule.contains(kind)));
+        if is_internal { rule.replace(side, &format!("{side}tenant: t, ")) } else { rule }
+    })
+}
+
 fn rules_text(rules: &[String]) -> String {
-    let mut text = "external_cas: [{name: p, pem_file: p}, {name: q, pem_file: q}]\nrules:\n".to_owned();
-    if rules.is_empty() {
-        return text.replace("rules:\n", "rules: []\n");
+    tenants_text(&[], rules)
+}
+
+/// Returns a file with the rules of tenant `u`, followed by those of `t`. Both use the same IDs.
+fn tenants_text(foreign: &[String], own: &[String]) -> String {
+    let mut text = "external_cas: [{name: p, pem_file: p}, {name: q, pem_file: q}]\nrules: [\n".to_owned();
+    for (tenant, rules) in [("u", foreign), ("t", own)] {
+        for (index, rule) in rules.iter().enumerate() {
+            let _ = writeln!(text, "  {{id: r{index}, tenant: {tenant}, {rule}}},");
+        }
     }
-    for (index, rule) in rules.iter().enumerate() {
-        let _ = writeln!(text, "- {{id: r{index}, tenant: t, {rule}}}");
-    }
-    text
+    text + "  ]\n"
+}
+
+/// Returns the rules that result from replacing each selector with the names of the workloads that it matches.
+fn expand(rule: &str) -> Vec<String> {
+    let selectors = [("labels: {parity: p0}", ["w0", "w2"]), ("labels: {parity: p1}", ["w1", "w3"])];
+    let Some((selector, names)) = selectors.into_iter().find(|(selector, _)| rule.contains(selector)) else {
+        return vec![rule.to_owned()];
+    };
+    names.iter().flat_map(|name| expand(&rule.replacen(selector, &format!("workload: {name}"), 1))).collect()
 }
 
 /// Returns the connect inputs to test, including hostile ones.
@@ -144,12 +168,12 @@ fn pairs() -> Vec<Input> {
     let hosts = ["api.example.com", "x.example.com", "a.api.example.com", "via.example.com"];
     let addresses = ["10.1.2.3", "10.9.9.9", "fd00:1::1"];
     let lookalikes = ["example.com", "evilexample.com", "w0.u.nova", "10.1.2.3.example.com"];
-    for source in ["w0", "w1", "unknown"] {
+    for source in ["t/w0", "t/w1", "u/w2"] {
         for name in [&workloads[..], &hosts, &addresses, &lookalikes].concat() {
             for port in [443, 9000, 8080] {
                 inputs.push(Input::egress_connect(source, &host(name), port));
             }
-            if source == "w0" {
+            if source == "t/w0" {
                 inputs.extend([443, 9000].map(|port| Input::egress_udp(source, &host(name), port)));
                 inputs.push(Input::egress_lookup(source, &host(name)));
             }
@@ -172,7 +196,7 @@ fn pairs() -> Vec<Input> {
         named_peer("p", "a.partner.example", "Robot"),
         named_peer("q", "partner.example", "Robot"),
     ];
-    for target in ["w0", "w1", "unknown"] {
+    for target in ["t/w0", "t/w1", "u/w2"] {
         for port in ["web", "raw", "lb", "rpc", "none"] {
             for peer in &peers {
                 for address in [[10, 1, 0, 1], [10, 9, 0, 1], [192, 0, 2, 1]] {
@@ -225,9 +249,11 @@ proptest! {
 
     #[test]
     fn explanation_matches_engine(
-        rules in prop::collection::vec(rule(), 0..10), seed in any::<u64>(),
+        rules in prop::collection::vec(rule(), 0..10), foreign in prop::collection::vec(foreign_rule(), 0..5),
+        seed in any::<u64>(),
     ) {
-        let policy = load(&rules, "node-0");
+        let text = tenants_text(&foreign, &rules);
+        let policy = policy(&text, &workloads(), "node-0");
         policy.self_test().map_err(|error| TestCaseError::fail(error.to_string()))?;
         let mut evaluator = Evaluator::new();
         let mut step = usize::try_from(seed % 1_000_003).unwrap_or(0);
@@ -237,13 +263,41 @@ proptest! {
                 let input = with_extra(input, step / 7);
                 let explained = explain(&policy, &input);
                 let decided = evaluator.decide(&policy, &input);
-                prop_assert_eq!(&explained.decision, &decided, "{:?}\n{}", input, rules_text(&rules));
+                prop_assert_eq!(&explained.decision, &decided, "{:?}\n{}", input, text);
                 let any_match = explained.rules.iter().any(|rule| rule.matches);
                 prop_assert_eq!(any_match, decided.allow && !decided.would_deny, "{}", explained);
-                let accepted = rules_text(&rules).contains("encoded_slash: true");
+                let accepted = text.contains("encoded_slash: true");
                 prop_assert!(accepted || !has_encoded_slash(&input) || !decided.allow, "{}", explained);
             }
         }
+    }
+
+    #[test]
+    fn selectors_decide_like_named_workloads(
+        rules in prop::collection::vec(rule(), 0..10), method in select(&METHODS[..]), path in select(&PATHS[..]),
+    ) {
+        let compile = |rules: &[String]| data(&rules_text(rules), &workloads(), "node-0").unwrap();
+        let expanded: Vec<String> = rules.iter().flat_map(|rule| expand(rule)).collect();
+        let nodes = [compile(&rules), compile(&expanded)];
+        for input in pairs().iter().flat_map(|pair| phase_inputs(pair, method, path)) {
+            let [grouped, named] = nodes.each_ref().map(|data| {
+                let decision = reference::decide(&reference::candidates(data, &input), &input);
+                let destination = input.host().zip(input.dest_port());
+                let target = destination.and_then(|(host, port)| data.target(input.workload(), &decision.rule_id, host, port));
+                (decision.reason, target)
+            });
+            prop_assert_eq!(grouped, named, "{:?}\n{}", input, rules_text(&rules));
+        }
+    }
+
+    #[test]
+    fn other_tenant_changes_nothing(
+        rules in prop::collection::vec(rule(), 0..10), foreign in prop::collection::vec(foreign_rule(), 1..10),
+    ) {
+        let [alone, shared] = [&[][..], &foreign].map(|foreign| {
+            data(&tenants_text(foreign, &rules), &workloads(), "node-0").unwrap().restrict_to("t/w0")
+        });
+        prop_assert_eq!(alone, shared);
     }
 
     #[test]
@@ -257,15 +311,16 @@ proptest! {
             for (to, target) in WORKLOADS.iter().enumerate() {
                 for (port, name) in [(443, "web"), (9000, "raw"), (50051, "rpc")] {
                     let peer = Peer::Local(SpiffeId::new(format!("spiffe://n/t/t/w/{source}")).unwrap());
+                    let key = format!("t/{source}");
                     let callee = host(&format!("{target}.t.nova"));
-                    let outbound = phase_inputs(&Input::egress_connect(*source, &callee, port), method, path);
-                    let inbound = Input::ingress_connect(*target, name, &peer, [10, 0, 0, 1].into());
+                    let outbound = phase_inputs(&Input::egress_connect(&*key, &callee, port), method, path);
+                    let inbound = Input::ingress_connect(format!("t/{target}"), name, &peer, [10, 0, 0, 1].into());
                     for (outbound, inbound) in outbound.iter().zip(phase_inputs(&inbound, method, path)) {
                         let egress = evaluator.decide(&nodes[from % 2], outbound);
                         let ingress = evaluator.decide(&nodes[to % 2], &inbound);
                         prop_assert_eq!(&egress, &ingress, "{:?}\n{}", outbound, rules_text(&rules));
                         if egress.allow && !egress.rule_id.is_empty() {
-                            let dial_target = nodes[from % 2].egress_target(source, &egress.rule_id, &callee, port);
+                            let dial_target = nodes[from % 2].egress_target(&key, &egress.rule_id, &callee, port);
                             let is_callee = matches!(
                                 dial_target,
                                 Some(EgressTarget::Workload { workload, port_name, .. })

@@ -53,7 +53,10 @@ impl Expected {
 const NODE: &str = "node-1";
 
 fn load_suites() -> Vec<Suite> {
-    let suites: Vec<Suite> = serde_json::from_str(include_str!("../data/decisions.json")).unwrap();
+    // All workloads in the vectors belong to tenant `t`.
+    let text = include_str!("../data/decisions.json");
+    let text = text.replace(r#""source": ""#, r#""source": "t/"#).replace(r#""target": ""#, r#""target": "t/"#);
+    let suites: Vec<Suite> = serde_json::from_str(&text).unwrap();
     let cases: usize = suites.iter().map(|suite| suite.cases.len()).sum();
     assert!(cases > 500, "only {cases} cases");
     suites

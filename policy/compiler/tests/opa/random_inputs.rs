@@ -5,7 +5,14 @@ use serde_json::{Value, json};
 
 use super::generator::Random;
 
-const HOSTS: [&str; 21] = [
+const WORKLOADS: [&str; 10] = ["t/w0", "t/w0", "t/w1", "t/w1", "u/w0", "u/w2", "t/w2", "u/w1", "w0", "unknown"];
+const HOSTS: [&str; 27] = [
+    "w0",
+    "w1",
+    "w1.u.nova",
+    "w0.t",
+    "w0.t.nova.t.nova",
+    "w0.t.novb",
     "w0.t.nova",
     "w1.t.nova",
     "w2",
@@ -30,7 +37,9 @@ const HOSTS: [&str; 21] = [
 ];
 /// Peer URIs, including lookalikes. Each is combined with one of `CAS`: the cluster CA, a partner CA or a CA that no
 /// rule names.
-const PEERS: [&str; 8] = [
+const PEERS: [&str; 10] = [
+    "spiffe://n/t/t/w/w2",
+    "spiffe://n/t/u/w/w1",
     "spiffe://n/t/t/w/w0",
     "spiffe://n/t/t/w/w1",
     "spiffe://n/t/u/w/w0",
@@ -95,7 +104,7 @@ pub(crate) fn input(random: &mut Random) -> Input {
 fn egress(random: &mut Random) -> Value {
     let mut input = json!({
         "direction": "egress",
-        "source": random.pick(&["w0", "w1", "w2", "unknown"]),
+        "source": random.pick(&WORKLOADS),
         "dest_host": random.pick(&HOSTS),
         "dest_port": random.pick(&[443, 443, 443, 9000, 8080, 50051]),
     });
@@ -115,7 +124,7 @@ fn egress(random: &mut Random) -> Value {
 fn ingress(random: &mut Random) -> Value {
     let mut input = json!({
         "direction": "ingress",
-        "target": random.pick(&["w0", "w1", "w2", "unknown"]),
+        "target": random.pick(&WORKLOADS),
         "port": random.pick(&["web", "web", "raw", "lb", "lb", "rpc", "api", "none"]),
         "src_ip": random.pick(&SOURCE_IPS),
     });

@@ -15,11 +15,22 @@ endpoints:
 - {workload_id: w0, tenant: t, labels: {parity: even}, pod_uid: p0, workload_ip: 10.0.0.1, node: node-1, ports: PORTS}
 - {workload_id: w1, tenant: t, labels: {parity: odd}, pod_uid: p1, workload_ip: 10.0.0.2, node: node-1, ports: PORTS}
 - {workload_id: w2, tenant: t, labels: {parity: even}, pod_uid: p2, workload_ip: 10.0.0.3, node: node-2, ports: PORTS}
+- {workload_id: w1, tenant: t, labels: {parity: odd, track: new}, pod_uid: p3, workload_ip: 10.0.0.4, node: node-2, ports: [{name: web, port: 9000, mode: mtls, protocol: grpc}]}
+- {workload_id: w0, tenant: u, labels: {parity: odd, track: new}, pod_uid: p4, workload_ip: 10.0.0.5, node: node-1, ports: PORTS}
+- {workload_id: w1, tenant: u, labels: {parity: even}, pod_uid: p5, workload_ip: 10.0.0.6, node: node-2, ports: PORTS}
+- {workload_id: w2, tenant: u, labels: {parity: even}, pod_uid: p6, workload_ip: 10.0.0.7, node: node-1, ports: PORTS}
 ";
 
 const PORTS: &str = "[{name: web, port: 443, mode: mtls, protocol: http}, {name: raw, port: 9000, mode: mtls}, {name: lb, port: 8080, mode: tls, protocol: http}, {name: rpc, port: 50051, mode: mtls, protocol: grpc}, {name: api, port: 8443, mode: tls, protocol: grpc}]";
-const WORKLOAD_SELECTORS: [&str; 5] =
-    ["workload: w0", "workload: w1", "workload: w2", "labels: {parity: even}", "labels: {parity: odd}"];
+const WORKLOAD_SELECTORS: [&str; 7] = [
+    "workload: w0",
+    "workload: w1",
+    "workload: w2",
+    "labels: {parity: even}",
+    "labels: {parity: odd}",
+    "labels: {track: new}",
+    "labels: {parity: odd, track: new}",
+];
 /// Optional source CIDR conditions for a caller.
 const SOURCE_CIDRS: [&str; 3] = ["", ", cidr: 10.1.0.0/16", ", cidr: 'fd00::/16'"];
 const EXTERNAL_DESTINATIONS: [&str; 21] = [
@@ -104,12 +115,14 @@ const PATH_OPTIONS: [&str; 7] = [
 
 pub(crate) fn rules(random: &mut Random) -> String {
     let mut text = "external_cas: [{name: p, pem_file: p}, {name: q, pem_file: q}]\nrules:\n".to_owned();
-    for index in 0..=random.below(60) {
+    for index in 0..=random.below(150) {
+        let (tenant, other) = if random.one_in(3) { ("u", ", tenant: t") } else { ("t", ", tenant: u") };
         let (from, to, port) = match random.below(3) {
             0 => {
                 let port = *random.pick(&["web", "raw", "rpc"]);
-                let from = format!("{}{}", random.pick(&WORKLOAD_SELECTORS), random.pick(&SOURCE_CIDRS));
-                (from, format!("{}, port: {port}", random.pick(&WORKLOAD_SELECTORS)), port)
+                let (caller, callee) = *random.pick(&[("", ""), ("", ""), (other, ""), ("", other)]);
+                let from = format!("{}{caller}{}", random.pick(&WORKLOAD_SELECTORS), random.pick(&SOURCE_CIDRS));
+                (from, format!("{}{callee}, port: {port}", random.pick(&WORKLOAD_SELECTORS)), port)
             }
             1 => {
                 ((*random.pick(&WORKLOAD_SELECTORS)).to_owned(), (*random.pick(&EXTERNAL_DESTINATIONS)).to_owned(), "")
@@ -121,8 +134,10 @@ pub(crate) fn rules(random: &mut Random) -> String {
         };
         let conditions = protocol_conditions(random, &to, port);
         let audit = random.one_in(3);
-        let _ =
-            writeln!(text, "- {{id: r{index}, tenant: t, from: {{{from}}}, to: {{{to}}}{conditions}, audit: {audit}}}");
+        let _ = writeln!(
+            text,
+            "- {{id: r{index}, tenant: {tenant}, from: {{{from}}}, to: {{{to}}}{conditions}, audit: {audit}}}"
+        );
     }
     text
 }

@@ -2,12 +2,12 @@
 //!
 //! ```text
 //!   rules file --read--> RuleEntry --holds, checks--> reference evaluator, explain
-//!       |                    |  +--satisfy, variations--> bundle test vectors
-//!      keys --> schema       +--fields--> review
+//!       |                    +--satisfy, variations--> bundle test vectors
+//!      keys --> schema
 //! ```
 //! Each condition is one module that implements all of the above. The rest of the crate iterates over [`ALL`] and never
 //! names a condition. To add one, write the module, list it in [`ALL`], add its fields to [`RuleEntry`] and mirror it
-//! in the Rego policy. Property tests check that the two agree.
+//! in the Rego policy and in `nova_policy::review`. Property tests check that the two agree.
 
 mod icmp;
 mod methods;
@@ -29,7 +29,6 @@ use serde_json::Value as Json;
 
 use crate::decision::DecisionReason;
 use crate::input::Input;
-use crate::risk::RiskKind;
 
 pub use icmp::IcmpEntry;
 pub use paths::MAX_PATHS;
@@ -111,7 +110,7 @@ pub struct RuleEntry {
 /// A set of strings, encoded for Rego lookups as a map whose values are all `true`.
 pub type StringSet = BTreeMap<String, bool>;
 
-/// Parsing, evaluation, explanation and review of one rule condition.
+/// Parsing, evaluation and explanation of one rule condition.
 pub trait Condition: Sync {
     /// Returns the block that holds this condition, and its keys in that block.
     fn keys(&self) -> (Block, &'static [Key]) {
@@ -147,17 +146,6 @@ pub trait Condition: Sync {
     /// Describes the setting, besides methods and paths, that a rule needs to allow this request.
     fn remedy(&self, _input: &Input) -> Option<String> {
         None
-    }
-
-    /// Returns the [`RuleEntry`] fields that a review can compare. A change to any other field counts as a risk.
-    fn fields(&self) -> &'static [ReviewField] {
-        &[]
-    }
-
-    /// Returns whether the JSON field value `own` allows everything that `other` does. The default is set inclusion.
-    fn covers(&self, own: &str, other: &str) -> bool {
-        let read = |text| serde_json::from_str::<StringSet>(text).ok();
-        read(own).zip(read(other)).is_some_and(|(own, other)| other.keys().all(|value| set_contains(&own, value)))
     }
 
     /// Modifies `input` so that it satisfies the condition.
@@ -217,25 +205,6 @@ pub enum ConditionScope {
     Supervisor,
 }
 
-/// Review metadata for a field of [`RuleEntry`].
-pub struct ReviewField {
-    /// Field name in the compiled rule.
-    pub name: &'static str,
-    /// Effect of the field on the rule's scope.
-    pub effect: FieldEffect,
-    /// The risk reported when a change to this field widens the rule.
-    pub risk: RiskKind,
-}
-
-/// The effect of setting a field on a rule's grant.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FieldEffect {
-    /// The field restricts the grant.
-    Narrows,
-    /// The field grants something beyond methods and paths.
-    Widens,
-}
-
 /// The result of one comparison between a rule and an input, as shown by `explain`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Check {
@@ -288,14 +257,6 @@ pub fn all_hold(scope: ConditionScope, rule: &RuleEntry, input: &Input) -> bool 
 /// Returns the checks of all conditions in `scope`.
 pub fn checks(scope: ConditionScope, rule: &RuleEntry, input: &Input) -> impl Iterator<Item = Check> {
     ALL.iter().filter(move |condition| condition.scope() == scope).flat_map(|condition| condition.checks(rule, input))
-}
-
-/// Looks up the condition that owns a [`RuleEntry`] field.
-pub fn find_field(name: &str) -> Option<(&'static dyn Condition, &'static ReviewField)> {
-    let lookup = |condition: &&'static dyn Condition| {
-        Some((*condition, condition.fields().iter().find(|field| field.name == name)?))
-    };
-    ALL.iter().find_map(lookup)
 }
 
 /// An address in TEST-NET-1 (RFC 5737) that no rule is expected to match.

@@ -1,8 +1,7 @@
 //! Supervisor features that a rule requires. They are derived from its destination, so there is no key for them.
 
-use super::{Check, Condition, ConditionScope, FieldEffect, ReviewField, RuleEntry, join};
+use super::{Check, Condition, ConditionScope, RuleEntry, join};
 use crate::input::Input;
-use crate::risk::RiskKind;
 
 pub(super) struct RequiredFeatures;
 
@@ -19,10 +18,6 @@ impl Condition for RequiredFeatures {
         let actual = Some(join(input.features(), ", ")).filter(|actual| !actual.is_empty());
         let check = || Check::new("supported", rule.needs.join(", "), actual.as_deref(), self.holds(rule, input));
         (!rule.needs.is_empty()).then(check).into_iter().collect()
-    }
-
-    fn fields(&self) -> &'static [ReviewField] {
-        &[ReviewField { name: "needs", effect: FieldEffect::Narrows, risk: RiskKind::RouteChanged }]
     }
 
     fn satisfy(&self, rule: &RuleEntry, input: Input) -> Input {

@@ -3,14 +3,11 @@
 use nova_model::yaml::{Map, Node, Reader};
 use serde_json::json;
 
-use super::{
-    Block, Check, Condition, ConditionScope, DestinationKind, FieldEffect, Key, ReviewField, RuleEntry, set_contains,
-};
+use super::{Block, Check, Condition, ConditionScope, DestinationKind, Key, RuleEntry, set_contains};
 use crate::decision::DecisionReason;
 use crate::input::Input;
 use crate::path::pattern::{PathPattern, segments_match};
 use crate::path::{Ambiguity, CanonicalPath};
-use crate::risk::RiskKind;
 
 /// Maximum number of paths per rule, whether listed or derived from gRPC services and methods.
 pub const MAX_PATHS: usize = 1024;
@@ -108,15 +105,6 @@ impl Condition for Paths {
         let is_allowed = |ambiguity: &Ambiguity| rules.iter().any(|rule| rule.allows_ambiguity(*ambiguity));
         let disallowed = Ambiguity::all_in(path).find(|ambiguity| !is_allowed(ambiguity));
         disallowed.or_else(|| Ambiguity::all_in(path).next()).map(Into::into)
-    }
-
-    fn fields(&self) -> &'static [ReviewField] {
-        &[
-            ReviewField { name: "encoded_slash", effect: FieldEffect::Widens, risk: RiskKind::EncodedSlashAdded },
-            ReviewField { name: "encoded_percent", effect: FieldEffect::Widens, risk: RiskKind::EncodedPercentAdded },
-            ReviewField { name: "empty_segments", effect: FieldEffect::Widens, risk: RiskKind::EmptySegmentsAdded },
-            ReviewField { name: "literal_paths", effect: FieldEffect::Widens, risk: RiskKind::LiteralPathsAdded },
-        ]
     }
 
     fn satisfy(&self, rule: &RuleEntry, input: Input) -> Input {

@@ -8,11 +8,8 @@ use ipnet::IpNet;
 use nova_model::yaml::{Map, Reader};
 use serde_json::json;
 
-use super::{
-    Block, Check, Condition, ConditionScope, DestinationKind, FieldEffect, Key, ReviewField, RuleEntry, UNMATCHED_ADDR,
-};
+use super::{Block, Check, Condition, ConditionScope, DestinationKind, Key, RuleEntry, UNMATCHED_ADDR};
 use crate::input::{Direction, Input};
-use crate::risk::RiskKind;
 
 const KEYS: [Key; 1] = [Key { name: "cidr", schema: || json!({"$ref": "#/$defs/cidr"}) }];
 
@@ -50,15 +47,6 @@ impl Condition for SourceRange {
         let check =
             |range: IpNet| Check::new("source_address", range.to_string(), input.src_ip(), self.holds(rule, input));
         range.map(check).into_iter().collect()
-    }
-
-    fn fields(&self) -> &'static [ReviewField] {
-        &[ReviewField { name: "src", effect: FieldEffect::Narrows, risk: RiskKind::WiderRange }]
-    }
-
-    fn covers(&self, own: &str, other: &str) -> bool {
-        let parse = |text: &str| serde_json::from_str::<IpNet>(text).ok();
-        parse(own).zip(parse(other)).is_some_and(|(own, other)| own.contains(&other))
     }
 
     fn satisfy(&self, rule: &RuleEntry, input: Input) -> Input {

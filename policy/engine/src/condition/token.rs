@@ -7,11 +7,8 @@ use nova_model::yaml::{Map, Node, Reader, Value};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{
-    Block, Check, Condition, ConditionScope, FieldEffect, Key, ReviewField, RuleEntry, StringSet, join, set_contains,
-};
+use super::{Block, Check, Condition, ConditionScope, Key, RuleEntry, StringSet, join, set_contains};
 use crate::input::{Input, Phase, Token};
-use crate::risk::RiskKind;
 
 /// Maximum number of claims per rule, and of values per claim.
 const MAX_CLAIMS: usize = 16;
@@ -93,10 +90,6 @@ impl Condition for BearerToken {
             checks.push(Check::new("claims", join(expected, ", "), actual.as_deref(), ok(TokenEntry::matches_claims)));
         }
         checks
-    }
-
-    fn fields(&self) -> &'static [ReviewField] {
-        &[ReviewField { name: "jwt", effect: FieldEffect::Narrows, risk: RiskKind::WiderPeer }]
     }
 
     fn satisfy(&self, rule: &RuleEntry, input: Input) -> Input {

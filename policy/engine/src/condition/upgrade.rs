@@ -4,11 +4,9 @@ use nova_model::yaml::{Map, Reader};
 use serde_json::json;
 
 use super::{
-    Block, Check, Condition, ConditionScope, DestinationKind, FieldEffect, Key, ReviewField, RuleEntry, join,
-    parse_string_set, set_contains,
+    Block, Check, Condition, ConditionScope, DestinationKind, Key, RuleEntry, join, parse_string_set, set_contains,
 };
 use crate::input::Input;
-use crate::risk::RiskKind;
 
 const MAX_PROTOCOLS: usize = 256;
 const KEYS: [Key; 1] = [Key {
@@ -61,10 +59,6 @@ impl Condition for Upgrade {
 
     fn remedy(&self, input: &Input) -> Option<String> {
         input.upgrade().map(|protocol| format!("`upgrade: [{protocol}]`"))
-    }
-
-    fn fields(&self) -> &'static [ReviewField] {
-        &[ReviewField { name: "upgrade", effect: FieldEffect::Widens, risk: RiskKind::UpgradeAdded }]
     }
 
     fn variations(&self, rule: &RuleEntry, matching: &Input) -> Vec<Input> {

@@ -8,6 +8,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CredentialEntry {
+    /// The only tenant whose rules may use the credential. Empty in data of schema 1.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub tenant: String,
     /// Injection method and its parameters.
     pub form: CredentialForm,
     /// Sorted exact names of the only hosts that may receive the credential.

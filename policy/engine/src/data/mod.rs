@@ -1,9 +1,12 @@
 //! The compiled rules of one node, read by Rego as `data.nova` and directly by the supervisor.
 //!
-//! All maps are ordered so that serialization is deterministic. A rule is the same object wherever it appears, and its
-//! rank is unique within the bundle, so overlapping lists resolve to one winner instead of a conflict.
+//! Rules are stored under a *subject*: the `tenant/name` of a local workload, or the ID of a group of them. All maps are
+//! ordered so that serialization is deterministic. A rule is the same object wherever it appears, and its rank is unique
+//! within its tenant, so overlapping lists resolve to one winner instead of a conflict.
 
 mod credential;
+mod groups;
+mod lookup;
 mod pairs;
 mod target;
 
@@ -13,6 +16,8 @@ use nova_proto::ids::SpiffeId;
 use serde::{Deserialize, Serialize};
 
 pub use credential::{BodyKind, CredentialEntry, CredentialForm, InjectionPoints};
+pub use groups::{CalleePort, Peers};
+pub(crate) use lookup::bare_name;
 pub use pairs::{
     DnsSuffix, Egress, EgressCidr, ExternalPeers, IcmpRange, IngressCidr, IngressPort, PrefixEntry, SuffixEntry,
 };
@@ -21,27 +26,34 @@ pub use target::{EgressTarget, UpstreamTls};
 pub use crate::condition::{IcmpEntry, RuleEntry, StringSet, TokenEntry};
 use nova_model::protocol::{Mode, Protocol};
 
-/// The data schema version that this build reads and writes.
-pub const SCHEMA: u32 = 1;
+/// The data schema version that this build writes.
+pub const SCHEMA: u32 = 2;
+/// The oldest schema that this build reads. It has no groups, and keys workloads by name alone.
+pub const MIN_SCHEMA: u32 = 1;
+/// A feature that no supervisor has. A rule that needs it grants nothing, but keeps its pair out of audit mode.
+pub const DISABLED: &str = "disabled";
 
 /// The `data.nova` document.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeData {
-    /// Schema version. Must equal [`SCHEMA`].
+    /// Schema version. From [`MIN_SCHEMA`] to [`SCHEMA`].
     pub schema: u32,
     /// ID of the node that the data was compiled for.
     pub node: String,
     /// The node's local SPIFFE trust domain.
     pub trust_domain: String,
-    /// Egress rules by source workload.
+    /// Egress rules by subject.
     pub egress: BTreeMap<String, Egress>,
-    /// Ingress rules by target workload, then port name.
+    /// Ingress rules by subject, then port name.
     pub ingress: BTreeMap<String, BTreeMap<String, IngressPort>>,
-    /// Dial targets by source workload, then rule ID.
+    /// Dial targets by subject, then rule ID. Callees selected by labels are in `peers` instead.
     pub targets: BTreeMap<String, BTreeMap<String, Vec<EgressTarget>>>,
-    /// The node's workloads by ID.
+    /// The node's workloads by `tenant/name`.
     pub workloads: BTreeMap<String, WorkloadEntry>,
+    /// The members of the groups that rules select as peers, by the tenant of those rules.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub peers: BTreeMap<String, Peers>,
     /// Base64-encoded DER certificates by CA name.
     pub external_cas: BTreeMap<String, Vec<String>>,
     /// Credentials referenced by this node's rules, by name.
@@ -61,14 +73,19 @@ impl NodeData {
     /// Restricts the data to one workload's rules and the credentials they reference, for a dedicated supervisor.
     #[must_use]
     pub fn restrict_to(mut self, workload: &str) -> Self {
-        self.egress.retain(|source, _| source == workload);
-        self.ingress.retain(|target, _| target == workload);
-        self.targets.retain(|source, _| source == workload);
-        self.workloads.retain(|id, _| id == workload);
+        let subjects: BTreeSet<String> = self.subjects(workload).map(str::to_owned).collect();
+        self.only = Some(self.full_name(workload).unwrap_or_else(|| workload.to_owned()));
+        self.egress.retain(|subject, _| subjects.contains(subject));
+        self.ingress.retain(|subject, _| subjects.contains(subject));
+        self.targets.retain(|subject, _| subjects.contains(subject));
+        self.workloads.retain(|key, _| subjects.contains(key));
+        let callers = self.ingress.values().flat_map(BTreeMap::values).flat_map(|port| port.groups.keys());
+        let groups = self.egress.values().flat_map(|table| table.groups.keys()).chain(callers).collect();
+        self.peers.retain(|tenant, _| self.workloads.values().any(|entry| entry.tenant == *tenant));
+        self.peers.values_mut().for_each(|peers| peers.retain(&groups));
         let rules = self.egress.values().flat_map(Egress::rules);
         let used: BTreeSet<&str> = rules.map(|rule| rule.credential.as_str()).collect();
         self.credentials.retain(|name, _| used.contains(name.as_str()));
-        self.only = Some(workload.to_owned());
         self
     }
 }
@@ -81,10 +98,13 @@ pub struct WorkloadEntry {
     pub tenant: String,
     /// SPIFFE ID of the workload's SVID.
     pub spiffe_id: SpiffeId,
-    /// Labels at compile time. Used only to review changes, never for decisions.
+    /// IDs of the groups whose rules apply to the workload.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<String>,
+    /// Labels at compile time. Present only in schema 1, and never used.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Ports by name at compile time. Used only to review changes, never for decisions.
+    /// Ports by name at compile time. Used only to interpret queries, never for decisions.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, PortEntry>,
 }

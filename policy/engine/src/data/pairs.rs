@@ -1,4 +1,4 @@
-//! Rule lookup tables: egress by source workload, and ingress by target port.
+//! Rule lookup tables: egress by subject, and ingress by subject and port.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::condition::RuleEntry;
 
-/// The egress rules of one workload.
+/// The egress rules of one workload or group.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Egress {
     /// Rules by `host:port`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub exact: BTreeMap<String, Vec<RuleEntry>>,
+    /// Rules by group of callees.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub groups: BTreeMap<String, Vec<RuleEntry>>,
     /// Rules for wildcard hosts.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub suffix: Vec<SuffixEntry>,
@@ -34,7 +37,7 @@ impl Egress {
         std::iter::once((self, false)).chain(self.udp.as_deref().map(|udp| (udp, true)))
     }
 
-    /// Returns all TCP and ICMP rules in unspecified order.
+    /// Returns the TCP and ICMP rules, except those for groups, in unspecified order.
     pub(super) fn rules(&self) -> impl Iterator<Item = &RuleEntry> {
         let suffix = self.suffix.iter().map(|entry| &entry.rules);
         let cidr = self.cidr.iter().map(|entry| &entry.rules);
@@ -84,6 +87,9 @@ pub struct IngressPort {
     /// Rules by SPIFFE ID in the local trust domain.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub peer: BTreeMap<String, Vec<RuleEntry>>,
+    /// Rules by group of callers.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub groups: BTreeMap<String, Vec<RuleEntry>>,
     /// Rules for external peers, by CA name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub external: BTreeMap<String, ExternalPeers>,

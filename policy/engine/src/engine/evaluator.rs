@@ -24,7 +24,10 @@ impl Evaluator {
 
     /// Evaluates `input`. An engine failure or invalid result is a denial with [`DecisionReason::EngineError`].
     pub fn decide(&mut self, policy: &Policy, input: &Input) -> Decision {
-        let result = self.run(policy, |instance| instance.decide(input));
+        // The bundle's Rego expects the key that its data uses, which depends on the schema.
+        let key = policy.data().find(input.workload()).map(|(key, _)| key).filter(|key| *key != input.workload());
+        let rekeyed = key.map(|key| input.clone().with_workload(key));
+        let result = self.run(policy, |instance| instance.decide(rekeyed.as_ref().unwrap_or(input)));
         let decision = result.and_then(Decision::validate_engine_output);
         let decision = decision.unwrap_or_else(|| Decision::deny(DecisionReason::EngineError));
         reference::enforce_condition_denials(decision, policy.data(), input)

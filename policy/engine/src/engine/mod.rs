@@ -16,7 +16,7 @@ mod rego;
 mod wasm;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -29,7 +29,7 @@ pub use rego::RegoEngine;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::data::{EgressTarget, NodeData, SCHEMA};
+use crate::data::{EgressTarget, MIN_SCHEMA, NodeData, SCHEMA};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::Input;
 
@@ -46,6 +46,9 @@ pub const WASM_FILE: &str = "policy.wasm";
 pub const WASM_ENTRY_POINT: &str = "nova/authz/decision";
 /// Bundle file with the test vectors.
 pub const VECTORS_FILE: &str = "nova/vectors.json";
+
+/// The DER certificates of one external CA.
+pub type CaCertificates = Arc<[Vec<u8>]>;
 
 /// A loaded policy. It is immutable, cheap to clone and shared by all threads.
 #[derive(Clone)]
@@ -84,7 +87,7 @@ struct LoadedBundle {
     expires: u64,
     sha256: String,
     data: NodeData,
-    external_cas: BTreeMap<String, Vec<Vec<u8>>>,
+    external_cas: BTreeMap<String, CaCertificates>,
     vectors: Vec<TestVector>,
 }
 
@@ -98,7 +101,7 @@ pub enum LoadError {
     #[error("invalid data.nova: {0}")]
     Data(String),
     /// The data has an unsupported schema version.
-    #[error("data.nova has schema {0}, but this build supports {SCHEMA}")]
+    #[error("data.nova has schema {0}, but this build supports {MIN_SCHEMA} to {SCHEMA}")]
     Schema(u32),
     /// The bundle was compiled for a different trust domain.
     #[error(
@@ -282,26 +285,25 @@ impl Policy {
         &self.loaded.data
     }
 
-    /// Returns whether the bundle was compiled with this workload on the node.
+    /// Returns whether the bundle was compiled with this workload, given as `tenant/name`, on the node.
     pub fn has_workload(&self, workload: &str) -> bool {
-        self.loaded.data.workloads.contains_key(workload)
+        self.loaded.data.find(workload).is_some()
     }
 
     /// Returns the DER certificates of the external CAs, by name.
-    pub fn external_cas(&self) -> &BTreeMap<String, Vec<Vec<u8>>> {
+    pub fn external_cas(&self) -> &BTreeMap<String, CaCertificates> {
         &self.loaded.external_cas
     }
 
     /// Returns the dial target of the rule that allowed an egress call.
     pub fn egress_target(&self, source: &str, rule_id: &str, host: &Host, port: u16) -> Option<&EgressTarget> {
-        let targets = self.loaded.data.targets.get(source)?.get(rule_id)?;
-        targets.iter().find(|target| target.covers(host, port))
+        self.loaded.data.target(source, rule_id, host, port)
     }
 
     /// Returns the rule's limit for ICMP type `kind`, in messages per second.
     pub fn icmp_rate(&self, source: &str, rule_id: &str, kind: &str) -> Option<u32> {
-        let ranges = &self.loaded.data.egress.get(source)?.icmp;
-        let rule = ranges.iter().flat_map(|range| &range.rules).find(|rule| rule.id == rule_id)?;
+        let ranges = self.loaded.data.egress_tables(source).flat_map(|table| &table.icmp);
+        let rule = ranges.flat_map(|range| &range.rules).find(|rule| rule.id == rule_id)?;
         rule.icmp.as_ref().filter(|icmp| icmp.types.contains_key(kind)).map(|icmp| icmp.rate_per_s)
     }
 
@@ -309,15 +311,18 @@ impl Policy {
     /// has been selected.
     pub fn egress_targets<'p>(
         &'p self,
-        source: &str,
+        source: &'p str,
         host: &'p Host,
         port: u16,
     ) -> impl Iterator<Item = (&'p str, &'p EgressTarget)> {
-        let rules = self.loaded.data.targets.get(source).into_iter().flatten();
-        rules.flat_map(move |(rule, targets)| {
-            let matching = targets.iter().filter(move |target| !target.is_udp() && target.covers(host, port));
-            matching.map(move |target| (rule.as_str(), target))
-        })
+        let targets = self.loaded.data.targets_for(source, host);
+        targets.filter(move |(_, target)| !target.is_udp() && target.covers(host, port))
+    }
+
+    /// Adds the tenant to an input that has only the name of its workload, if that name is unambiguous on this node.
+    pub fn qualify(&self, input: &Input) -> Input {
+        let key = self.loaded.data.full_name(input.workload());
+        key.map_or_else(|| input.clone(), |key| input.clone().with_workload(&key))
     }
 
     /// Translates an input recorded by a node into this bundle's trust domain.
@@ -330,6 +335,11 @@ impl Policy {
         } else {
             input
         }
+    }
+
+    /// Returns a handle whose strong count is positive while any clone of this policy is in memory.
+    pub fn downgrade(&self) -> Weak<dyn Send + Sync> {
+        Arc::<LoadedBundle>::downgrade(&self.loaded)
     }
 
     fn ptr_eq(&self, other: &Self) -> bool {
@@ -367,13 +377,13 @@ fn read_data(text: &str) -> Result<NodeData, LoadError> {
     let to_error = |error: serde_json::Error| LoadError::Data(error.to_string());
     // Check the version first, since a newer schema would otherwise fail with a confusing unknown field error.
     let schema = serde_json::from_str::<Root<SchemaOnly>>(text).map_err(to_error)?.nova.schema;
-    if schema != SCHEMA {
+    if !(MIN_SCHEMA..=SCHEMA).contains(&schema) {
         return Err(LoadError::Schema(schema));
     }
     serde_json::from_str::<Root<NodeData>>(text).map(|root| root.nova).map_err(to_error)
 }
 
-fn decode_cas(data: &NodeData) -> Result<BTreeMap<String, Vec<Vec<u8>>>, LoadError> {
+fn decode_cas(data: &NodeData) -> Result<BTreeMap<String, CaCertificates>, LoadError> {
     let decode =
         |text: &String| STANDARD.decode(text).map_err(|_| LoadError::Data("a CA certificate is not base64".to_owned()));
     let cas = data.external_cas.iter();

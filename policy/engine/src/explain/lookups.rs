@@ -7,8 +7,9 @@ use ipnet::IpNet;
 
 use super::format_destination;
 use crate::condition::{self, Check, ConditionScope};
-use crate::data::{ExternalPeers, NodeData, RuleEntry};
+use crate::data::{Egress, ExternalPeers, NodeData, RuleEntry};
 use crate::input::{Direction, Input, LOCAL_CA, is_local_ca};
+use crate::reference;
 
 /// A rule and its lookup paths: one list of checks for each table entry that contains it.
 pub(super) struct RuleLookups<'d> {
@@ -23,7 +24,9 @@ type Lookups<'d> = BTreeMap<u32, RuleLookups<'d>>;
 pub(super) fn collect<'d>(data: &'d NodeData, input: &Input) -> Lookups<'d> {
     let mut lookups = BTreeMap::new();
     match input.direction() {
-        Direction::Egress => add_egress_lookups(data, input, &mut lookups),
+        Direction::Egress => {
+            data.egress_tables(input.workload()).for_each(|table| add_egress_lookups(data, table, input, &mut lookups));
+        }
         Direction::Ingress => add_ingress_lookups(data, input, &mut lookups),
     }
     lookups
@@ -36,8 +39,7 @@ fn add_lookup<'d>(lookups: &mut Lookups<'d>, rules: &'d [RuleEntry], input: &Inp
     }
 }
 
-fn add_egress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut Lookups<'d>) {
-    let Some(egress) = data.egress.get(input.workload()) else { return };
+fn add_egress_lookups<'d>(data: &NodeData, egress: &'d Egress, input: &Input, lookups: &mut Lookups<'d>) {
     let actual = format_destination(input);
     let check = |expected: String, ok| vec![Check::new("destination", expected, Some(&actual), ok)];
     let (host, port) = (input.dest_host().unwrap_or_default(), input.dest_port());
@@ -61,20 +63,30 @@ fn add_egress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut Looku
             add_lookup(lookups, &entry.rules, input, check(expected, ok));
         }
     }
+    for (group, rules) in &egress.groups {
+        let ok = reference::callee_ports(data, input).any(|port| port.groups.contains(group));
+        // The rest of the ID only says which port modes the group admits.
+        let selector = group.split_once('(').map_or(group.as_str(), |(selector, _)| selector);
+        add_lookup(lookups, rules, input, check(selector.to_owned(), ok));
+    }
     for entry in &egress.icmp {
         add_lookup(lookups, &entry.rules, input, check(format!("an address in {}", entry.cidr), in_range(&entry.cidr)));
     }
 }
 
 fn add_ingress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut Lookups<'d>) {
-    let Some(ports) = data.ingress.get(input.workload()) else { return };
     let (peer, ca) = (input.peer().unwrap_or_default(), input.peer_ca());
     let address = input.src_ip().and_then(|text| text.parse::<IpAddr>().ok());
-    for (name, port) in ports {
+    for (name, port) in data.ingress_tables(input.workload()) {
         let same_port = Check::new("port", name.as_str(), input.port(), Some(name.as_str()) == input.port());
         let own_ca = Check::new("peer_ca", LOCAL_CA, ca, ca.is_some_and(is_local_ca));
         for (id, rules) in &port.peer {
             let check = Check::new("peer", id.as_str(), input.peer(), id == peer);
+            add_lookup(lookups, rules, input, vec![same_port.clone(), own_ca.clone(), check]);
+        }
+        for (group, rules) in &port.groups {
+            let ok = data.caller_groups(input.workload(), peer).contains(group);
+            let check = Check::new("peer", group.as_str(), input.peer(), ok);
             add_lookup(lookups, rules, input, vec![same_port.clone(), own_ca.clone(), check]);
         }
         for (name, peers) in &port.external {
@@ -83,13 +95,15 @@ fn add_ingress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut Look
                 add_lookup(lookups, rules, input, vec![same_port.clone(), same_ca.clone(), check]);
             }
         }
+        let certificate = (!reference::is_anonymous(input)).then(|| Check::new("peer_ca", "(none)", ca, false));
+        let anonymous = || [same_port.clone()].into_iter().chain(certificate.clone());
         for entry in &port.cidr {
             let in_range = address.is_some_and(|address| entry.cidr.contains(&address));
             let check = Check::new("source_address", entry.cidr.to_string(), input.src_ip(), in_range);
-            add_lookup(lookups, &entry.rules, input, vec![same_port.clone(), check]);
+            add_lookup(lookups, &entry.rules, input, anonymous().chain([check]).collect());
         }
         for rules in port.jwt.values() {
-            add_lookup(lookups, rules, input, vec![same_port.clone()]);
+            add_lookup(lookups, rules, input, anonymous().collect());
         }
     }
 }

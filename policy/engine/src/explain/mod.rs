@@ -3,6 +3,7 @@
 mod forecast;
 pub(crate) mod hints;
 mod lookups;
+mod replicas;
 
 use std::fmt;
 
@@ -10,9 +11,10 @@ use serde::Serialize;
 
 pub use self::forecast::{Forecast, ForecastVerdict, forecast, recorded_address};
 use self::lookups::RuleLookups;
+pub use self::replicas::describe_addresses;
 pub use crate::condition::Check;
 use crate::condition::{self, ConditionScope};
-use crate::data::NodeData;
+use crate::data::{DISABLED, NodeData, bare_name};
 use crate::decision::Decision;
 use crate::engine::Policy;
 use crate::input::{Direction, Input, Phase};
@@ -140,6 +142,9 @@ fn missing_feature_hint(rules: &[RuleEvaluation]) -> Option<String> {
     rules.iter().filter(|rule| rule.candidate).find_map(|rule| {
         let check = rule.tests.iter().find(|check| !check.ok).filter(|check| check.test == "supported")?;
         let (id, needs) = (&rule.rule, &check.expected);
+        if needs == DISABLED {
+            return Some(format!("rule {id} is invalid and grants nothing: see `nova-policy lint`"));
+        }
         Some(format!("rule {id} needs a supervisor that supports {needs}: see [[proxies]] in its configuration"))
     })
 }
@@ -153,13 +158,17 @@ fn format_destination(input: &Input) -> String {
 fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
     use crate::decision::DecisionReason as Reason;
     let workload = input.workload();
-    let Some(entry) = data.workloads.get(workload) else {
+    let Some((_, entry)) = data.find(workload) else {
+        if data.namesakes(workload).next().is_some() {
+            return format!("several tenants have a workload {workload:?}: write TENANT/{workload}");
+        }
         let remedy = suggest::workload(workload, data).map_or_else(
             || "was it compiled for this node?".to_owned(),
             |suggestion| format!("did you mean {suggestion}?"),
         );
         return format!("workload {workload:?} is not in this bundle: {remedy}");
     };
+    let workload = Some(bare_name(workload)).filter(|name| data.find(name).is_some()).unwrap_or(workload);
     match (decision.reason, input.direction()) {
         (Reason::NoGrant, Direction::Egress) => {
             let host = input.dest_host().unwrap_or_default();

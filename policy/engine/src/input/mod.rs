@@ -305,6 +305,15 @@ impl Input {
         })
     }
 
+    /// Replaces the workload whose rules apply.
+    #[must_use]
+    pub fn with_workload(self, workload: &str) -> Self {
+        self.modify(|fields| match fields.direction {
+            Direction::Egress => fields.source = Some(workload.into()),
+            Direction::Ingress => fields.target = Some(workload.into()),
+        })
+    }
+
     /// Replaces the source address. Has no effect on egress inputs.
     pub(crate) fn with_source(self, address: IpAddr) -> Self {
         let text = address.to_canonical().to_string().into();
@@ -312,7 +321,8 @@ impl Input {
     }
 
     /// Moves a peer identity verified by the local CA into `trust_domain`.
-    pub(crate) fn with_trust_domain(self, trust_domain: &str) -> Self {
+    #[must_use]
+    pub fn with_trust_domain(self, trust_domain: &str) -> Self {
         let local_id = self.peer().filter(|_| self.peer_ca().is_some_and(is_local_ca));
         let path = local_id.and_then(|id| id.strip_prefix("spiffe://")?.split_once('/'));
         match path.map(|(_, path)| Arc::<str>::from(format!("spiffe://{trust_domain}/{path}"))) {
@@ -338,12 +348,19 @@ impl Input {
     }
 
     /// Returns the workload whose rules apply: the source for egress, the target for ingress.
+    ///
+    /// A supervisor writes it as `tenant/name`. Old audit records and hand-written inputs may have only the name.
     pub fn workload(&self) -> &str {
         let workload = match self.0.direction {
             Direction::Egress => self.0.source.as_deref(),
             Direction::Ingress => self.0.target.as_deref(),
         };
         workload.unwrap_or_default()
+    }
+
+    /// Returns whether [`Input::workload`] is the workload with this tenant and name.
+    pub fn is_for(&self, tenant: &str, name: &str) -> bool {
+        self.workload().split_once('/') == Some((tenant, name))
     }
 
     /// JSON names of the string fields, in the order of [`Input::string_fields`].

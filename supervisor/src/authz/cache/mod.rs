@@ -43,12 +43,17 @@ impl DecisionCache {
     /// Switches to the `active` bundle and returns this thread's handle to it. Clears the cache if the bundle has
     /// changed.
     pub(super) fn sync_policy(&mut self, active: Option<&Arc<Policy>>) -> Option<Arc<Policy>> {
-        if self.shared.as_ref().map(Arc::as_ptr) != active.map(Arc::as_ptr) {
+        if self.is_outdated(active) {
             self.endpoints.clear();
             self.shared = active.cloned();
             self.local = active.map(|policy| Arc::new(Policy::clone(policy)));
         }
         self.local.clone()
+    }
+
+    /// Returns whether the cache belongs to a bundle other than `active`.
+    pub(super) fn is_outdated(&self, active: Option<&Arc<Policy>>) -> bool {
+        self.shared.as_ref().map(Arc::as_ptr) != active.map(Arc::as_ptr)
     }
 
     /// Looks up the endpoint's decision for `input` under the current bundle.

@@ -3,6 +3,7 @@
 mod drain;
 mod error;
 mod expect;
+mod replay;
 mod request;
 mod response;
 mod upstream;
@@ -10,6 +11,7 @@ mod upstream;
 pub use self::drain::StreamDrain;
 pub use self::error::{BodyError, is_out_of_memory};
 pub use self::expect::ContinueSignal;
+pub(crate) use self::replay::BodyRecorder;
 pub use self::request::{BufferBodyError, InboundBody, RequestBody, RequestBodyMeter};
 pub use self::response::{ForwardedBody, InFlight, ResponseBody, ReturnToPool, is_bodiless};
 pub use self::upstream::{H2ResponseBody, UploadTask, UpstreamBody};

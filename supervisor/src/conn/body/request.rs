@@ -1,6 +1,7 @@
 //! Request bodies being forwarded upstream.
 
 use std::cell::{Cell, OnceCell};
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -15,6 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::expect::{ContinueSignal, ContinueWaiter};
+use super::replay::{BodyRecorder, RecordedBody};
 use super::{BodyError, StreamDrain, content_length};
 use crate::cause::log_cause;
 use crate::conn::limits::{BodyRules, PacedBody};
@@ -102,7 +104,9 @@ pub enum InboundBody {
     Http2(Http2RequestBody),
     Empty,
     /// A fully buffered body, with the permit that bounds the number of such buffers.
-    Buffered(Bytes, #[allow(dead_code, reason = "held")] OwnedSemaphorePermit),
+    Buffered(Bytes, Option<OwnedSemaphorePermit>),
+    /// Another request body, which may be taken back for a retry.
+    Recorded(RecordedBody<RequestBody>),
 }
 
 /// An error from buffering a request body.
@@ -138,6 +142,7 @@ impl InboundBody {
             Self::Http1(body) => body.is_end_stream(),
             Self::Http2(body) => body.first_chunk.is_none() && body.drain.stream().is_end_stream(),
             Self::Buffered(remaining, _) => remaining.is_empty(),
+            Self::Recorded(body) => body.is_end_stream(),
             Self::Empty => true,
         }
     }
@@ -161,7 +166,12 @@ impl InboundBody {
             Self::Http2(body) => body.poll_frame(cx),
             Self::Empty => Poll::Ready(None),
             Self::Buffered(remaining, _) if remaining.is_empty() => Poll::Ready(None),
-            Self::Buffered(remaining, _) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(remaining))))),
+            Self::Buffered(remaining, permit) => {
+                // A recorded body lives until the response arrives.
+                drop(permit.take());
+                Poll::Ready(Some(Ok(Frame::data(std::mem::take(remaining)))))
+            }
+            Self::Recorded(body) => body.poll_frame(cx),
         }
     }
 
@@ -170,6 +180,7 @@ impl InboundBody {
             Self::Http1(body) => body.size_hint(),
             Self::Http2(body) => body.remaining.map_or_else(SizeHint::default, SizeHint::with_exact),
             Self::Buffered(remaining, _) => SizeHint::with_exact(remaining.len() as u64),
+            Self::Recorded(body) => body.size_hint(),
             Self::Empty => SizeHint::with_exact(0),
         }
     }
@@ -236,6 +247,8 @@ pub struct RequestBody {
     paced: PacedBody,
     signer: Option<Box<ChunkSigner>>,
     continue_wait: Option<ContinueWaiter>,
+    /// Chunks of an earlier attempt, which are sent first. They have already been metered and signed.
+    replayed: VecDeque<Bytes>,
 }
 
 impl RequestBody {
@@ -248,7 +261,23 @@ impl RequestBody {
     }
 
     fn with_meter(inner: InboundBody, meter: &Rc<RequestBodyMeter>) -> Self {
-        Self { inner, meter: Rc::clone(meter), paced: PacedBody::default(), signer: None, continue_wait: None }
+        let (meter, paced) = (Rc::clone(meter), PacedBody::default());
+        Self { inner, meter, paced, signer: None, continue_wait: None, replayed: VecDeque::new() }
+    }
+
+    /// Starts recording the body as it is sent, for [`RequestBody::replay`].
+    pub(crate) fn record(&mut self) -> BodyRecorder<Self> {
+        let placeholder = Self::with_meter(InboundBody::Empty, &Rc::default());
+        let (recorded, recorder) = RecordedBody::new(std::mem::replace(self, placeholder));
+        self.inner = InboundBody::Recorded(recorded);
+        recorder
+    }
+
+    /// Returns a recorded body from its start, or `None` if too much of it has been sent.
+    pub(crate) fn replay(recorder: BodyRecorder<Self>) -> Option<Self> {
+        let (mut replayed, mut rest) = recorder.take()?;
+        replayed.append(&mut rest.replayed);
+        Some(Self { replayed, ..rest })
     }
 
     /// Applies a bandwidth limit and a progress timeout.
@@ -294,7 +323,7 @@ impl RequestBody {
     /// may be longer after credential injection.
     pub fn buffered(bytes: Bytes, meter: &Rc<RequestBodyMeter>, permit: OwnedSemaphorePermit) -> Self {
         meter.done.set(bytes.is_empty());
-        Self::with_meter(InboundBody::Buffered(bytes, permit), meter)
+        Self::with_meter(InboundBody::Buffered(bytes, Some(permit)), meter)
     }
 
     /// Defers reading the body until `signal` releases it.
@@ -343,6 +372,9 @@ impl Body for RequestBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let this = self.get_mut();
+        if let Some(chunk) = this.replayed.pop_front() {
+            return Poll::Ready(Some(Ok(Frame::data(chunk))));
+        }
         loop {
             let mut frame = ready!(this.poll_unsigned(cx));
             let data = frame.as_mut().and_then(|frame| frame.as_mut().ok()?.data_mut());
@@ -361,10 +393,12 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream() && self.paced.is_empty()
+        self.inner.is_end_stream() && self.paced.is_empty() && self.replayed.is_empty()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
+        let replayed: u64 = self.replayed.iter().map(|chunk| chunk.len() as u64).sum();
+        let remaining = self.inner.size_hint().exact();
+        remaining.map_or_else(SizeHint::default, |remaining| SizeHint::with_exact(remaining.saturating_add(replayed)))
     }
 }

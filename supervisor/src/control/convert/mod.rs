@@ -4,6 +4,7 @@
 //! domain types validate their own values, and this module assigns a reason code to each error.
 
 mod port;
+mod replicas;
 #[cfg(test)]
 mod tests;
 
@@ -13,15 +14,16 @@ use std::time::Duration;
 
 use nova_model::host::Host;
 use nova_model::{
-    Backend, DEFAULT_DRAIN_TIMEOUT, DRAIN_TIMEOUT_RANGE_MS, Dependency, Endpoint, Guest, Limits, MAX_CREDENTIALS,
-    MAX_DEPENDENCIES, State, Workload,
+    Backend, DEFAULT_DRAIN_TIMEOUT, DRAIN_TIMEOUT_RANGE_MS, DedicatedWorkload, Dependency, Endpoint, Guest, Limits,
+    MAX_CREDENTIALS, MAX_DEPENDENCIES, State, Workload,
 };
 use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend as ProtoBackend;
-use nova_proto::ids::{BootToken, ImageDigest, InvalidIdError, PodUid, SpiffeId, TenantId, WorkloadId};
+use nova_proto::ids::{BootToken, ImageDigest, InvalidIdError, PodUid, SpiffeId, TenantId, WorkloadId, WorkloadKey};
 use nova_proto::uds::{SocketFile, SocketRequest};
 use serde_json::Value;
 
+pub(super) use self::replicas::apply_replicas;
 use super::diagnostics::Diagnostics;
 use super::phase::PhaseReason;
 use super::stream::StreamError;
@@ -30,14 +32,19 @@ use super::update::{EndpointError, EndpointKey, EndpointResult, Update};
 /// A volume name (63 bytes), a separator and a file name (255 bytes).
 const MAX_DELIVERY_LEN: usize = 63 + 1 + 255;
 
-/// Converts a stream update. `dedicated` is this instance's workload, or `None` for a shared supervisor.
-pub fn update(message: proto::EndpointUpdate, dedicated: Option<&WorkloadId>) -> Result<Update, StreamError> {
+/// Converts a stream update, unless it changes no endpoint. `dedicated` is this instance's workload, or `None` for a
+/// shared supervisor.
+pub fn update(
+    message: proto::EndpointUpdate,
+    dedicated: Option<&DedicatedWorkload>,
+) -> Result<Option<Update>, StreamError> {
     use proto::endpoint_update::Op;
     // `live_slots` does not affect endpoints and is handled by the client.
     let proto::EndpointUpdate { op, revision, epoch, live_slots: _ } = message;
-    Ok(match op {
+    Ok(Some(match op {
         None => return Err(StreamError::NoOperation(revision)),
-        Some(Op::Snapshot(proto::Snapshot { endpoints })) => Update::Snapshot {
+        Some(Op::Replicas(_)) => return Ok(None),
+        Some(Op::Snapshot(proto::Snapshot { endpoints, replicas: _ })) => Update::Snapshot {
             epoch,
             rows: endpoints.into_iter().map(|message| endpoint(message, dedicated)).collect(),
         },
@@ -51,11 +58,11 @@ pub fn update(message: proto::EndpointUpdate, dedicated: Option<&WorkloadId>) ->
                 message: error.to_string(),
             }))),
         },
-    })
+    }))
 }
 
 /// Converts one endpoint. A rejection has the reason code of the first error and the messages of all of them.
-pub fn endpoint(message: proto::Endpoint, dedicated: Option<&WorkloadId>) -> EndpointResult {
+pub fn endpoint(message: proto::Endpoint, dedicated: Option<&DedicatedWorkload>) -> EndpointResult {
     let (pod, generation) = (message.pod_uid.clone(), message.generation);
     let mut diagnostics = Diagnostics::default();
     check_isolation(&message, dedicated, &mut diagnostics);
@@ -122,10 +129,12 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
 }
 
 /// Checks that the endpoint belongs to this instance. Runs first, so that its error becomes the reason code.
-fn check_isolation(message: &proto::Endpoint, dedicated: Option<&WorkloadId>, diagnostics: &mut Diagnostics) {
+fn check_isolation(message: &proto::Endpoint, dedicated: Option<&DedicatedWorkload>, diagnostics: &mut Diagnostics) {
+    let ids = identity(&message.workload_id, &message.spiffe_id, &mut Diagnostics::default());
+    let workload = ids.map(|(name, tenant, _)| WorkloadKey { tenant, name });
     match message.isolation.as_str() {
-        "shared" => diagnostics.check_instance(dedicated, &message.workload_id, false),
-        "dedicated" => diagnostics.check_instance(dedicated, &message.workload_id, true),
+        "shared" => diagnostics.check_instance(dedicated, workload, false),
+        "dedicated" => diagnostics.check_instance(dedicated, workload, true),
         other => diagnostics.add(
             PhaseReason::UnknownIsolation,
             format!("unknown isolation {other:?}; use \"shared\" or \"dedicated\""),

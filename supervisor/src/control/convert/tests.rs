@@ -134,19 +134,31 @@ fn uds_backend_shares_one_socket() {
 }
 
 #[test]
+fn bare_dedicated_name_serves_one_tenant() {
+    let workload = "service-a".parse().unwrap();
+    let convert = |tenant: &str| {
+        let spiffe_id = format!("spiffe://dev.invalid/t/{tenant}/w/service-a");
+        let message = proto::Endpoint { isolation: "dedicated".into(), spiffe_id, ..message() };
+        super::endpoint(message, Some(&workload)).err().map(|error| error.reason)
+    };
+    assert_eq!(["u", "t", "u"].map(convert), [None, Some(PhaseReason::OnlyOneWorkload), None]);
+}
+
+#[test]
 fn dedicated_accepts_only_own_workload() {
-    let workload = WorkloadId::new("service-a").unwrap();
+    let workload = "t/service-a".parse().unwrap();
     let dedicated = || proto::Endpoint { isolation: "dedicated".into(), ..message() };
     assert!(super::endpoint(dedicated(), Some(&workload)).is_ok());
+    let namesake = proto::Endpoint { spiffe_id: "spiffe://dev.invalid/t/u/w/service-a".into(), ..dedicated() };
     let mut other = dedicated();
     other.workload_id = "service-b".into();
     other.spiffe_id = "spiffe://dev.invalid/t/t/w/service-b".into();
     // Other errors must not mask the isolation error.
     let shared_and_broken = proto::Endpoint { workload_ip: "nowhere".into(), ..message() };
-    for foreign in [message(), other, shared_and_broken] {
+    for foreign in [message(), other, namesake, shared_and_broken] {
         let rejection = super::endpoint(foreign, Some(&workload)).expect_err("belongs to another instance");
         assert_eq!(rejection.reason, PhaseReason::OnlyOneWorkload);
-        assert!(rejection.message.contains("the dedicated pods of service-a"), "{}", rejection.message);
+        assert!(rejection.message.contains("the dedicated pods of t/service-a"), "{}", rejection.message);
     }
     let unknown = proto::Endpoint { isolation: "Dedicated".into(), ..message() };
     assert_eq!(super::endpoint(unknown, Some(&workload)).unwrap_err().reason, PhaseReason::UnknownIsolation);

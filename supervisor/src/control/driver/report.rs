@@ -77,6 +77,7 @@ impl StatusReporter {
             needs_attention: reason.needs_attention(),
             is_healthy: matches!(phase, Phase::Healthy | Phase::Serving),
         };
+        self.endpoint.set_unhealthy(phase == Phase::Unhealthy);
         self.endpoint.status.store(Some(Arc::new(admin_status)));
         self.statuses.push(status);
     }

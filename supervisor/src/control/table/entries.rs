@@ -1,10 +1,10 @@
-//! Per-pod table entries, with indexes for constant-time lookup of the owner of an IP, CID or workload ID.
+//! Per-pod table entries, with indexes for constant-time lookup of the owner of an IP or CID.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::net::IpAddr;
 
 use nova_model::Backend;
-use nova_proto::ids::{PodUid, WorkloadId};
+use nova_proto::ids::PodUid;
 
 use super::EntryState;
 use crate::control::phase::PhaseReason;
@@ -57,8 +57,6 @@ pub(super) struct Entries {
     by_pod: HashMap<PodUid, Entry>,
     ips: HashMap<IpAddr, PodUid>,
     cids: HashMap<u32, PodUid>,
-    /// Pods by workload ID. They share one tenant, unless a single pod has the ID in two generations.
-    workloads: HashMap<WorkloadId, BTreeSet<PodUid>>,
     /// Pods that may have released resources.
     changed: Vec<PodUid>,
 }
@@ -83,9 +81,7 @@ impl Entries {
             Backend::Vsock { cid } => self.cids.get(cid),
             Backend::Hybrid { .. } | Backend::Uds { .. } => None,
         };
-        // All replicas have the same tenant, so checking one is enough.
-        let replica = self.workloads.get(&spec.workload.id).and_then(|pods| pods.iter().find(is_other));
-        let owners = spec.ips().filter_map(|ip| self.ips.get(&ip)).chain(replica).chain(cid);
+        let owners = spec.ips().filter_map(|ip| self.ips.get(&ip)).chain(cid);
         let entries = owners.filter(is_other).filter_map(|pod| self.by_pod.get(pod));
         entries.flat_map(Entry::specs).find(|other| conflict(spec, other).is_some())
     }
@@ -119,7 +115,7 @@ impl Entries {
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.by_pod.is_empty() && self.ips.is_empty() && self.cids.is_empty() && self.workloads.is_empty()
+        self.by_pod.is_empty() && self.ips.is_empty() && self.cids.is_empty()
     }
 
     /// Pops a pod that may have released resources.
@@ -141,7 +137,6 @@ impl Entries {
             if let Backend::Vsock { cid } = spec.guest.backend {
                 self.cids.insert(cid, pod.clone());
             }
-            self.workloads.entry(spec.workload.id.clone()).or_default().insert(pod.clone());
         }
     }
 
@@ -153,32 +148,18 @@ impl Entries {
             if let Backend::Vsock { cid } = spec.guest.backend {
                 self.cids.remove(&cid);
             }
-            if let Some(pods) = self.workloads.get_mut(&spec.workload.id) {
-                pods.remove(&spec.pod_uid);
-                if pods.is_empty() {
-                    self.workloads.remove(&spec.workload.id);
-                }
-            }
         }
         self.changed.push(entry.spec.pod_uid.clone());
     }
 }
 
 /// Returns the conflict, if any, between `spec` and `owner`, another pod's spec. An address or CID belongs to one
-/// endpoint, and a workload ID to one tenant. Hybrid sockets cannot conflict, since their paths contain the pod UID.
+/// endpoint. Hybrid sockets cannot conflict, since their paths contain the pod UID.
 pub(super) fn conflict(spec: &EndpointSpec, owner: &EndpointSpec) -> Option<(PhaseReason, String)> {
     let held_by = || format!("by {} until it is drained and removed", EndpointKey::from_spec(owner));
     let shared_ip = spec.ips().find(|ip| owner.ips().any(|other| other == *ip));
     if let Some(ip) = shared_ip {
         return Some((PhaseReason::IpInUse, format!("{ip} is held {}", held_by())));
-    }
-    let (id, tenant) = (&spec.workload.id, &owner.workload.tenant);
-    if *id == owner.workload.id && spec.workload.tenant != *tenant {
-        // Endpoint files have the same rule. Without it, a dedicated instance would serve both tenants.
-        let held_by = held_by();
-        let message =
-            format!("workload {id} of tenant {tenant} is held {held_by}; rename one: policy is keyed by workload id");
-        return Some((PhaseReason::WorkloadInUse, message));
     }
     match (&spec.guest.backend, &owner.guest.backend) {
         (Backend::Vsock { cid }, Backend::Vsock { cid: other }) if cid == other => {

@@ -11,7 +11,7 @@
 //! Draining waits for open connections, while closing aborts them.
 //!
 //! A rejected update changes nothing, unless it assigns the endpoint to another instance, which terminates it here. An
-//! update rejected because another endpoint holds its IP, CID or workload ID is retried once that endpoint is gone.
+//! update rejected because another endpoint holds its IP or CID is retried once that endpoint is gone.
 //! Sockets cannot conflict, since each is in its own pod's directory.
 
 mod entries;
@@ -179,8 +179,7 @@ impl AssignmentTable {
         match self.try_upsert(&spec, actions) {
             Ok(()) => drop(self.parked.remove(&spec.pod_uid)),
             Err(rejection) => {
-                if matches!(rejection.reason, PhaseReason::IpInUse | PhaseReason::CidInUse | PhaseReason::WorkloadInUse)
-                {
+                if matches!(rejection.reason, PhaseReason::IpInUse | PhaseReason::CidInUse) {
                     self.park(spec);
                 }
                 actions.push(Action::Report(rejection.into()));

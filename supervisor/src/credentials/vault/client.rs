@@ -56,7 +56,13 @@ impl VaultClient {
     pub(super) fn new(config: &VaultConfig) -> Self {
         // Always verify the UID of a Unix socket's server, since it receives our token.
         let uid = config.uid.unwrap_or_else(|| nix::unistd::geteuid().as_raw());
-        Self(RemoteService { url: config.url.clone(), ca: config.ca.clone(), guard: None, uid: Some(uid) })
+        Self(RemoteService {
+            url: config.url.clone(),
+            ca: config.ca.clone(),
+            client: None,
+            guard: None,
+            uid: Some(uid),
+        })
     }
 
     /// Returns the store's origin, which is also the audience of JWT-SVIDs presented to it.

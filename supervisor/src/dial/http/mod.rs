@@ -11,6 +11,7 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use tracing::Instrument;
 
+use super::balance::Peer;
 use super::http2::{Http2SendError, InterimHandler};
 use super::multiplexed::{Http2Connection, StreamReservation, ZERO_STREAMS_TIMEOUT};
 use super::retry_copy::{ExchangeFailureKind, RetryCopy};
@@ -18,7 +19,9 @@ use super::version;
 use crate::cause::log_cause;
 use crate::conn::body::{RequestBody, RequestBodyMeter, UpstreamBody, is_out_of_memory};
 use crate::endpoint::quota::{Lease, SharedLease, UpstreamQuota};
+use crate::limits::addresses::Address;
 use crate::limits::memory;
+use crate::net::liveness::SendBacklog;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::framing::io::GatedIo;
 use crate::protocol::framing::{GateHandle, MessageLimits, OpenedStreams, RejectReason};
@@ -33,7 +36,8 @@ pub struct HttpUpstream {
     kind: UpstreamKind,
     /// Set once the connection is restricted to a single client connection.
     pinned_to: Option<Weak<UpstreamQuota>>,
-    addr: Option<SocketAddr>,
+    /// `None` for a guest.
+    pub(super) peer: Option<Peer>,
     expires_at: Instant,
 }
 
@@ -51,9 +55,9 @@ impl HttpUpstream {
         lease: Lease,
         expires_at: Instant,
     ) -> Result<Self, Reason> {
-        let (addr, callee) = (stream.peer_addr(), stream.callee().cloned());
+        let (peer, callee) = (Peer::of(&stream), stream.callee().cloned());
         let lease = SharedLease::new(lease);
-        let io = GatedIo::client(PrefixedStream::from(stream), limits);
+        let io = GatedIo::client(PrefixedStream::monitored(stream, SendBacklog::default()), limits);
         let gate = io.handle();
         let mut builder = http1::Builder::new();
         // Header names from HTTP/1 keep their case. Our own and those from HTTP/2 get Title-Case, which some servers
@@ -77,20 +81,23 @@ impl HttpUpstream {
             }
             drop(task_lease);
         };
-        let span = tracing::debug_span!("upstream", addr = addr.map(tracing::field::display));
+        let span = tracing::debug_span!(
+            "upstream",
+            addr = peer.as_ref().map(|peer| tracing::field::display(peer.address.addr()))
+        );
         tokio::task::spawn_local(memory::with_new_account(task.instrument(span)));
-        Ok(Self { kind: UpstreamKind::Http1 { sender, gate, lease, callee }, pinned_to: None, addr, expires_at })
+        Ok(Self { kind: UpstreamKind::Http1 { sender, gate, lease, callee }, pinned_to: None, peer, expires_at })
     }
 
     pub(super) fn reserve_http2(connection: &Http2Connection) -> Option<Self> {
         let reservation = connection.try_reserve()?;
-        let (addr, expires_at) = (connection.addr(), connection.expires_at());
+        let (peer, expires_at) = (connection.peer().cloned(), connection.expires_at());
         let kind = UpstreamKind::Http2 { connection: connection.clone(), _reservation: reservation };
-        Some(Self { kind, pinned_to: None, addr, expires_at })
+        Some(Self { kind, pinned_to: None, peer, expires_at })
     }
 
     pub(crate) fn addr(&self) -> Option<SocketAddr> {
-        self.addr
+        self.peer.as_ref().map(|peer| peer.address.addr())
     }
 
     /// Returns a marker that later shows whether the request was sent. Call this before sending.
@@ -138,13 +145,17 @@ impl HttpUpstream {
         }
     }
 
-    /// Returns whether the connection is closed or closing because the callee's certificate is no longer trusted.
-    fn is_distrusted(&self) -> bool {
-        let callee = match &self.kind {
+    /// Returns the callee, if the upstream is a workload.
+    pub(super) fn callee(&self) -> Option<&Callee> {
+        match &self.kind {
             UpstreamKind::Http1 { callee, .. } => callee.as_deref(),
             UpstreamKind::Http2 { connection, .. } => connection.callee(),
-        };
-        callee.is_some_and(Callee::is_distrusted)
+        }
+    }
+
+    /// Returns whether the connection is closed or closing because the callee's certificate is no longer trusted.
+    fn is_distrusted(&self) -> bool {
+        self.callee().is_some_and(Callee::is_distrusted)
     }
 
     /// Returns the audit reason and detail for a response that was cut short.
@@ -191,8 +202,10 @@ impl SendMarker {
 pub enum SendError {
     /// None of the request was sent, so it can be retried on another connection.
     Unsent(Box<Request<RequestBody>>),
-    /// The upstream reported that it did not process the request (RFC 9113 section 8.7). It can be retried once.
+    /// The upstream reported that it did not process the request (RFC 9113 section 8.7).
     Unprocessed(Box<Request<RequestBody>>),
+    /// The callee's supervisor could not deliver the request to the app. Holds the request if it can be retried.
+    Unavailable(Option<Box<Request<RequestBody>>>),
     /// A previously idle connection closed before any response. The method is safe, so the request can be retried once.
     IdleClosed(Box<Request<RequestBody>>),
     /// HTTP/2 does not work with this upstream. Holds the request if it can be retried.
@@ -213,14 +226,29 @@ pub async fn send(
     was_idle: bool,
 ) -> Result<Response<UpstreamBody>, SendError> {
     meter.touch();
+    let address = upstream.peer.as_ref().map(|peer| Arc::clone(&peer.address));
+    let _pending = address.as_ref().map(Address::start_call);
+    let probed = address.as_ref().filter(|address| address.is_ejected());
+    let mut copy = None;
     let sent = match &mut upstream.kind {
-        UpstreamKind::Http1 { sender, gate, .. } => {
-            send_http1(sender, gate, request, on_interim, (meter, timeout), was_idle).await
+        UpstreamKind::Http1 { sender, gate, callee, .. } => {
+            let may_retry = callee.is_some() || was_idle && request.method().is_safe();
+            let copy = may_retry.then_some(&mut copy);
+            send_http1(sender, gate, (request, copy), on_interim, (meter, timeout), was_idle).await
         }
         UpstreamKind::Http2 { connection, .. } => {
-            send_http2(connection, request, on_interim, (meter, timeout), was_idle).await
+            send_http2(connection, (request, &mut copy), on_interim, (meter, timeout), was_idle).await
         }
     };
+    match sent.as_ref().map(|response| upstream.refusal(response.headers())) {
+        Ok(Some(reason @ Reason::CalleeUnavailable)) => {
+            address.inspect(|address| address.eject(reason, "", Instant::now()));
+            return Err(SendError::Unavailable(copy.and_then(RetryCopy::into_request)));
+        }
+        Ok(Some(reason)) => return Err(SendError::Failed(reason, "")),
+        Ok(None) => probed.into_iter().for_each(|address| address.report_success()),
+        Err(_) => {}
+    }
     sent.map_err(|failure| match failure {
         SendError::Failed(Reason::UpstreamClosed, _) if upstream.is_distrusted() => {
             SendError::Failed(Reason::UpstreamIdentity, "")
@@ -229,10 +257,11 @@ pub async fn send(
     })
 }
 
+/// Saves a copy of the request in `copy`, if one is given.
 async fn send_http1(
     sender: &mut SendRequest<RequestBody>,
     gate: &GateHandle,
-    mut request: Request<RequestBody>,
+    (mut request, mut copy): (Request<RequestBody>, Option<&mut Option<RetryCopy>>),
     on_interim: &impl InterimHandler,
     (meter, timeout): (&RequestBodyMeter, Duration),
     was_idle: bool,
@@ -246,7 +275,9 @@ async fn send_http1(
     version::to_http1(&mut request).map_err(|reason| SendError::Failed(reason, ""))?;
     let on_interim = on_interim.clone();
     hyper::ext::on_informational(&mut request, move |response| on_interim(response.status(), response.headers()));
-    let retry_copy = if was_idle { RetryCopy::from_request(&request).filter(RetryCopy::is_safe) } else { None };
+    if let Some(copy) = &mut copy {
+        **copy = Some(RetryCopy::from_request(&mut request));
+    }
     let mut error = match with_progress_timeout(sender.try_send_request(request), meter, timeout).await {
         Some(Ok(response)) => return Ok(response.map(UpstreamBody::Http1)),
         Some(Err(error)) => error,
@@ -263,18 +294,19 @@ async fn send_http1(
     if is_out_of_memory(error.error()) {
         return Err(SendError::Failed(Reason::LimitMemory, ""));
     }
-    Err(ExchangeFailureKind::Closed.into_send_failure(retry_copy, was_idle))
+    Err(ExchangeFailureKind::Closed.into_send_failure(copy.and_then(Option::take), was_idle))
 }
 
 async fn send_http2(
     connection: &Http2Connection,
-    mut request: Request<RequestBody>,
+    (mut request, copy): (Request<RequestBody>, &mut Option<RetryCopy>),
     on_interim: &impl InterimHandler,
     (meter, timeout): (&RequestBodyMeter, Duration),
     was_idle: bool,
 ) -> Result<Response<UpstreamBody>, SendError> {
     version::to_http2(&mut request, connection.scheme()).map_err(|reason| SendError::Failed(reason, ""))?;
-    let (last_stream_id, retry_copy) = (connection.last_stream_id(), RetryCopy::from_request(&request));
+    *copy = Some(RetryCopy::from_request(&mut request));
+    let last_stream_id = connection.last_stream_id();
     let mut response = std::pin::pin!(connection.send_request(request, on_interim));
     // Most responses arrive within this time, which avoids creating the other timers.
     let response = match tokio::time::timeout(ZERO_STREAMS_TIMEOUT.min(timeout), response.as_mut()).await {
@@ -299,7 +331,7 @@ async fn send_http2(
             if is_out_of_memory(&error) {
                 return Err(SendError::Failed(Reason::LimitMemory, ""));
             }
-            Err(ExchangeFailureKind::from_h2(&error).into_send_failure(retry_copy, was_idle))
+            Err(ExchangeFailureKind::from_h2(&error).into_send_failure(copy.take(), was_idle))
         }
         Some(Err(Http2SendError::UnexpectedUpgrade)) => {
             let (reason, detail) = rejection_reason(RejectReason::UnsolicitedUpgrade);
@@ -310,10 +342,10 @@ async fn send_http2(
 }
 
 impl ExchangeFailureKind {
-    /// Classifies the failure for retry. `retry_copy` is a copy of the request if it has no body.
+    /// Classifies the failure for retry.
     fn into_send_failure(self, retry_copy: Option<RetryCopy>, was_idle: bool) -> SendError {
         let retry_copy = retry_copy.filter(|retry_copy| self == Self::Unprocessed || retry_copy.is_safe());
-        match (self, retry_copy.map(|retry_copy| Box::new(retry_copy.into_request()))) {
+        match (self, retry_copy.and_then(RetryCopy::into_request)) {
             (Self::Http2Unusable, request) => SendError::Http2Unusable(request),
             (Self::Unprocessed, Some(request)) => SendError::Unprocessed(request),
             (Self::Closed, Some(request)) if was_idle => SendError::IdleClosed(request),

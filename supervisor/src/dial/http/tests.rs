@@ -3,7 +3,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 use crate::conn::body::InboundBody;
-use crate::dial::{ConnectionRequirements, Pools, UpstreamProtocol};
+use crate::dial::{ConnectionRequirements, Pools, Selection, UpstreamProtocol};
 use crate::endpoint::table::tests::endpoint;
 
 const HEADERS: u8 = 1;
@@ -43,7 +43,8 @@ async fn times_out_early_at_zero_stream_limit() {
         let pod = endpoint.spec().pod_uid.clone();
         let pool = Pools::default().new_private((&pod, 1), UpstreamProtocol::Http2, MessageLimits::default());
         let quota = UpstreamQuota::new(&endpoint);
-        let needs = ConnectionRequirements { quota: &quota, non_retryable: false, newer_than: None };
+        let selection = &Selection::default();
+        let needs = ConnectionRequirements { quota: &quota, selection, non_retryable: false, newer_than: None };
         let dial = async { TcpStream::connect(addr).await.map(Stream::Tcp).map_err(|_| Reason::UpstreamRefused) };
         let mut first = pool.open(needs, dial).await.unwrap();
         let (mut app, _) = listener.accept().await.unwrap();

@@ -14,7 +14,7 @@ mod connect;
 mod login;
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,7 +28,7 @@ use nova_engine::data::EgressTarget;
 use nova_model::host::Host;
 use rustls::ClientConfig;
 
-use super::resolve::SourceAddrs;
+use super::resolve::{CheckedAddrs, SourceAddrs};
 use super::{Dialer, UpstreamDialError};
 use crate::config::{EgressConfig, ProxyBypass, ProxyConfig};
 use crate::endpoint::Endpoint;
@@ -118,7 +118,7 @@ impl Dialer {
         target: &EgressTarget,
         caller: &Endpoint,
         sources: SourceAddrs,
-    ) -> Result<Vec<SocketAddr>, UpstreamDialError> {
+    ) -> Result<CheckedAddrs, UpstreamDialError> {
         if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
             self.resolve_addresses(host, port, target, caller, sources, &mut None).await?;
         } else {

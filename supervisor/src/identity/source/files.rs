@@ -1,4 +1,5 @@
-//! The files identity source: `<workload>.<tenant>.crt`, `<workload>.<tenant>.key` and `bundle.pem` in one directory.
+//! The files identity source: a directory with `bundle.pem`, and a `.crt` and a `.key` file for each workload. They are
+//! named `<tenant>/<workload>` or, if that certificate does not exist, `<workload>.<tenant>`.
 //!
 //! The bundle and each certificate and key pair are reloaded independently. An unusable one keeps its previous contents
 //! and does not block the others.
@@ -11,10 +12,10 @@ use arc_swap::ArcSwapOption;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use nova_daemon::error_chain;
-use nova_daemon::file_watch::{FileWatcher, POLL_INTERVAL, ReloadReason, versions_in};
+use nova_daemon::file_watch::{FileWatcher, POLL_INTERVAL, ReloadReason};
 use tokio::sync::{Notify, watch};
 
-use crate::identity::disk::{FileAccess, display_path, read};
+use crate::identity::disk::{FileAccess, display_path, read, versions_with_tenants};
 use crate::identity::subscription::{Subscribers, publish_bundles};
 use crate::identity::{
     DEV_TRUST_DOMAIN, IdentityError, IdentityRequest, IdentitySource, RootSet, Subscription, Svid, SvidState,
@@ -56,8 +57,10 @@ impl FilesSource {
             let local = self.trust_domain.to_string();
             return Err(IdentityError::ForeignDomain { requested: request.spiffe_id.clone(), local });
         }
-        let file = |extension| self.dir.join(format!("{}.{}.{extension}", request.workload, request.tenant));
-        let (certificate, key) = (file("crt"), file("key"));
+        let IdentityRequest { workload, tenant, .. } = request;
+        let nested = Some(self.dir.join(format!("{tenant}/{workload}.crt"))).filter(|path| path.exists());
+        let certificate = nested.unwrap_or_else(|| self.dir.join(format!("{workload}.{tenant}.crt")));
+        let key = certificate.with_extension("key");
         let chain = pem::certificates(&display_path(&certificate), &read(&certificate, FileAccess::Public)?)?;
         let key = pem::private_key(&display_path(&key), &read(&key, FileAccess::Secret)?)?;
         let bundles = Arc::clone(&self.bundles.borrow());
@@ -116,7 +119,7 @@ impl IdentitySource for FilesSource {
             let mut watcher = FileWatcher::default();
             loop {
                 let is_ok = tokio::select! {
-                    reason = watcher.next(|| versions_in(&self.dir)) => self.reload(reason),
+                    reason = watcher.next(|| versions_with_tenants(&self.dir)) => self.reload(reason),
                     () = self.retry_notify.notified() => {
                         // Wait a full interval before retrying, since the files may be partially written.
                         tokio::time::sleep(POLL_INTERVAL).await;

@@ -32,7 +32,7 @@ pub enum IdentityConfig {
     },
     /// Certificates on disk.
     Files {
-        /// Directory containing `<workload>.<tenant>.crt`, the matching `.key`, and `bundle.pem`.
+        /// Directory containing `<tenant>/<workload>.crt` or `<workload>.<tenant>.crt`, the matching `.key`, and `bundle.pem`.
         dir: PathBuf,
         trust_domain: String,
     },

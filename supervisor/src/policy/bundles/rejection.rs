@@ -56,6 +56,7 @@ impl BundleLoadError {
             Self::Read(ReadError::TooLarge { .. }) => "too_large",
             Self::Read(_) => "bundle_unreadable",
             Self::Fetch(BundleFetchError::Ca(_)) => "server_ca",
+            Self::Fetch(BundleFetchError::ClientCertificate(_)) => "client_certificate",
             Self::Fetch(BundleFetchError::Unreachable { .. }) => "server_unreachable",
             Self::Fetch(BundleFetchError::TimedOut { .. }) => "server_timeout",
             Self::Fetch(BundleFetchError::Redirect { .. }) => "server_redirect",

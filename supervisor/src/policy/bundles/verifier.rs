@@ -7,8 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use nova_bundle::{VerifiedBundle, VerifyKeys, VerifyOptions};
 use nova_daemon::file_watch;
 use nova_engine::engine::{LoadError, Policy};
-use nova_model::DEV_TRUST_DOMAIN;
-use nova_proto::ids::WorkloadId;
+use nova_model::{DEV_TRUST_DOMAIN, WorkloadRef};
 
 use super::MAX_BUNDLE_BYTES;
 use super::rejection::BundleLoadError;
@@ -20,7 +19,7 @@ pub(super) struct Verifier {
     scope: String,
     pub(super) trust_domain: String,
     /// The workload that this instance is dedicated to, if any.
-    pub(super) dedicated: Option<WorkloadId>,
+    pub(super) dedicated: Option<WorkloadRef>,
 }
 
 impl Verifier {
@@ -63,9 +62,10 @@ impl Verifier {
             newer_than: None,
         };
         let bundle = nova_engine::verify(bytes, &options).map_err(BundleLoadError::Bundle)?;
-        let dedicated = self.dedicated.as_ref().map(WorkloadId::as_str);
+        let is_own =
+            |only: &str| self.dedicated.as_ref().zip(only.parse().ok()).is_some_and(|(own, only)| own.overlaps(&only));
         match bundle.manifest().only() {
-            Some(only) if dedicated != Some(only) => Err(BundleLoadError::ForOneWorkload(only.to_owned())),
+            Some(only) if !is_own(only) => Err(BundleLoadError::ForOneWorkload(only.to_owned())),
             _ => Ok(bundle),
         }
     }

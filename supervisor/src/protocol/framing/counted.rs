@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 
 use super::closing::LingeringClose;
-use super::frames::{FloodReason, FrameTracker, PeerRole, StreamRejection};
+use super::frames::{FloodReason, FrameTracker, PeerActivity, PeerRole, ResetBudget, StreamRejection};
 
 /// An HTTP/2 transport that counts frames and stops reading once it detects a flood.
 ///
@@ -101,6 +101,16 @@ impl OpenedStreams {
         self.0.borrow().highest_stream_id()
     }
 
+    /// Returns the number of RST_STREAM frames sent to the server.
+    pub(crate) fn resets_sent(&self) -> u32 {
+        self.0.borrow().resets_sent()
+    }
+
+    /// Returns the server's activity since the previous call.
+    pub(crate) fn take_activity(&self) -> PeerActivity {
+        self.0.borrow_mut().take_activity()
+    }
+
     /// Returns whether the server has ended `stream`.
     pub(crate) fn has_ended(&self, stream: u32) -> bool {
         self.0.borrow().has_ended(stream)
@@ -123,6 +133,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
     #[must_use]
     pub(crate) fn with_socket_name_rewriting(self) -> Self {
         Self { socket_names: Some(Box::default()), ..self }
+    }
+
+    #[must_use]
+    pub(crate) fn with_reset_budget(self, budget: ResetBudget) -> Self {
+        self.frames.borrow_mut().set_reset_budget(budget);
+        self
     }
 
     /// Ties the lifetime of `guard` to this transport, which h2 owns in a separate task.

@@ -9,14 +9,15 @@ use http_body_util::Full;
 use hyper::body::Body;
 use hyper::ext::ReasonPhrase;
 
-use crate::audit::{AttemptRecord, Entry, Record, SentRecord};
+use crate::audit::{AttemptRecord, Entry, Record, SentRecord, SkipAction};
 use crate::conn::body::{
     ForwardedBody, InFlight, RequestBody, RequestBodyMeter, ResponseBody, UpstreamBody, is_bodiless,
 };
+use crate::conn::reply::{DECISION_ID, decision_id_header};
 use crate::conn::{InterimResponses, into_raw_stream};
 use crate::credentials::Secret;
 use crate::dial::{
-    ConnectionRequirements, HttpUpstream, InterimHandler, Pool, PooledUpstream, SendError, SendMarker, send,
+    ConnectionRequirements, HttpUpstream, InterimHandler, Pool, PooledUpstream, Selection, SendError, SendMarker, send,
 };
 use crate::endpoint::quota::UpstreamQuota;
 use crate::net::stream::{PrefixedStream, Stream};
@@ -24,6 +25,8 @@ use crate::protocol::framing::{MessageLimits, RejectReason, check_response};
 use crate::protocol::headers::{is_websocket_upgrade, set_websocket, strip_response_headers};
 use crate::reason::Reason;
 
+/// Maximum attempts for one request. Three replicas may fail at once, for example with their node.
+const MAX_ATTEMPTS: usize = 4;
 /// Reason phrase for unknown status codes received over HTTP/2, for which hyper would write a placeholder.
 const EMPTY_REASON_PHRASE: ReasonPhrase = ReasonPhrase::from_static(b"");
 
@@ -53,13 +56,12 @@ pub(crate) enum UpgradeOutcome {
 /// Sends the request on a pooled connection, or on a new one from `open`, and returns the response with a streaming
 /// body.
 ///
-/// A request is retried once on a new connection if none of it was sent. A request without a body is also retried once,
-/// on another connection, if the upstream rejected it unprocessed. Fails with the audit record and the reason if there
-/// is no valid response. The record notes whether any of the request was sent.
+/// A request that was not processed is retried on other addresses, or once on the same one. Fails with the audit record
+/// and the reason if there is no valid response. The record notes whether any of the request was sent.
 pub(crate) async fn forward(
     forward: ForwardRequest,
     record: Record,
-    open: impl AsyncFn(&mut Record) -> Result<Stream, Reason>,
+    open: impl AsyncFn(&Selection, &mut Record) -> Result<Stream, Reason>,
 ) -> Result<Response<ResponseBody>, (AttemptRecord, Reason)> {
     let (response, state) = exchange(forward, record, ExchangeKind::Plain, open).await?;
     Ok(state.into_response(response))
@@ -69,7 +71,7 @@ pub(crate) async fn forward(
 pub(crate) async fn upgrade(
     forward: ForwardRequest,
     record: Record,
-    open: impl AsyncFn(&mut Record) -> Result<Stream, Reason>,
+    open: impl AsyncFn(&Selection, &mut Record) -> Result<Stream, Reason>,
 ) -> Result<UpgradeOutcome, (AttemptRecord, Reason)> {
     let (mut response, state) = exchange(forward, record, ExchangeKind::Websocket, open).await?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
@@ -114,9 +116,14 @@ impl ResponseState {
             // Some servers send the body anyway, and late, so do not share the connection with other clients.
             self.upstream.pin_to(&self.quota);
         }
+        let id = self.upstream.is_supervisor_error(response.headers()).then(|| decision_id_header(&self.record));
         let lease = PooledUpstream::new(self.upstream, self.pool);
         let forwarded = |body| ForwardedBody::new((body, is_bodiless), self.meter, self.record, lease, self.in_flight);
-        client_response(response, |body| forwarded(body).with_echo_scanner(self.secret))
+        let mut response = client_response(response, |body| forwarded(body).with_echo_scanner(self.secret));
+        if let Some(id) = id {
+            response.headers_mut().insert(DECISION_ID, id);
+        }
+        response
     }
 }
 
@@ -156,7 +163,7 @@ async fn exchange(
     forward: ForwardRequest,
     mut record: Record,
     kind: ExchangeKind,
-    open: impl AsyncFn(&mut Record) -> Result<Stream, Reason>,
+    open: impl AsyncFn(&Selection, &mut Record) -> Result<Stream, Reason>,
 ) -> Result<(Response<UpstreamBody>, ResponseState), (AttemptRecord, Reason)> {
     let ForwardRequest { request, meter, pool, quota, in_flight, secret } = forward;
     in_flight.start();
@@ -245,22 +252,24 @@ fn interim_handler(
 async fn send_with_retries(
     (mut request, on_interim): (Request<RequestBody>, impl InterimHandler),
     meter: &RequestBodyMeter,
-    (pool, quota): (&Pool, &Rc<UpstreamQuota>),
+    (pool, quota): (&Rc<Pool>, &Rc<UpstreamQuota>),
     pending: &mut PendingGuard<'_>,
-    open: impl AsyncFn(&mut Record) -> Result<Stream, Reason>,
+    open: impl AsyncFn(&Selection, &mut Record) -> Result<Stream, Reason>,
 ) -> Result<(Response<UpstreamBody>, HttpUpstream), Reason> {
-    let can_retry = request.method().is_safe() && request.body().is_end_stream();
-    let mut requirements = ConnectionRequirements { quota, non_retryable: !can_retry, newer_than: None };
-    let mut pooled = pool.checkout(requirements);
-    let (mut retried, mut downgraded) = (false, false);
+    let non_retryable = !(request.method().is_safe() && request.body().is_end_stream());
+    let (mut selection, mut newer_than) = (Selection::default(), None);
+    let (mut attempts, mut retried, mut downgraded) = (0, false, false);
     loop {
-        let is_fresh = pooled.is_none();
-        let mut upstream = match pooled.take() {
-            Some(upstream) => upstream,
+        pool.select(&mut selection, pending.record);
+        let requirements = ConnectionRequirements { quota, selection: &selection, non_retryable, newer_than };
+        let (mut upstream, was_idle) = match pool.checkout(requirements) {
+            Some(upstream) => (upstream, true),
             // Boxed because dialing is rare, its future is large, and hyper moves every request's future.
-            None => match Box::pin(pool.open(requirements, open(pending.record))).await {
-                Ok(upstream) => upstream,
-                Err(reason) => return Err(if downgraded { Reason::UpstreamMalformed } else { reason }),
+            None => match Box::pin(pool.open(requirements, open(&selection, pending.record))).await {
+                Ok(upstream) => (upstream, false),
+                Err(_) if downgraded => return Err(Reason::UpstreamMalformed),
+                Err(reason @ Reason::CalleeDenied) => return Err(reason),
+                Err(reason) => (pool.checkout_other(requirements).ok_or(reason)?, true),
             },
         };
         // The address is not yet recorded if an earlier request opened the connection.
@@ -268,31 +277,43 @@ async fn send_with_retries(
             pending.record.set_dialed_addr(addr);
         }
         pending.start_attempt(&upstream);
-        let sent =
-            send(&mut upstream, request, &on_interim, (meter, pending.in_flight.response_timeout()), !is_fresh).await;
-        // A retry must not use a connection pooled before this point.
-        requirements.newer_than = Some(Instant::now());
-        match sent {
+        upstream.set_call_id(request.headers_mut(), pending.record.decision_id());
+        let timeout = (meter, pending.in_flight.response_timeout());
+        let error = match send(&mut upstream, request, &on_interim, timeout, was_idle).await {
             Ok(response) => return Ok((response, upstream)),
-            Err(SendError::Failed(reason, detail)) => return Err(with_detail(pending.record, reason, detail)),
-            Err(SendError::Unsent(unsent)) if !is_fresh => request = *unsent,
-            Err(SendError::Unprocessed(refused)) if !retried => {
-                request = *refused;
+            Err(error) => error,
+        };
+        // A retry must not use a connection to this address that was pooled before this point.
+        newer_than = Some(Instant::now());
+        selection.avoid(upstream.addr());
+        attempts += 1;
+        let can_fail_over = pool.has_alternative(&selection);
+        let (retry, reason, detail) = match error {
+            SendError::Failed(reason, detail) => return Err(with_detail(pending.record, reason, detail)),
+            SendError::Unsent(retry) if was_idle || can_fail_over => (retry, Reason::UpstreamClosed, "unsent"),
+            SendError::Unprocessed(retry) if !std::mem::replace(&mut retried, true) || can_fail_over => {
                 pending.marker = None;
-                retried = true;
+                (retry, Reason::UpstreamClosed, "unprocessed")
             }
-            Err(SendError::IdleClosed(lost)) if !retried => {
-                request = *lost;
-                retried = true;
+            SendError::IdleClosed(retry) if !std::mem::replace(&mut retried, true) => {
+                (retry, Reason::UpstreamClosed, "idle_closed")
             }
-            Err(SendError::Http2Unusable(retry)) => {
+            SendError::Unavailable(retry) => {
+                (retry.filter(|_| can_fail_over).ok_or(Reason::CalleeUnavailable)?, Reason::CalleeUnavailable, "")
+            }
+            SendError::Http2Unusable(retry) => {
                 let may_downgrade = pool.fall_back_to_http1() && !std::mem::replace(&mut downgraded, true);
-                request = *retry.filter(|_| may_downgrade).ok_or(Reason::UpstreamMalformed)?;
+                (retry.filter(|_| may_downgrade).ok_or(Reason::UpstreamMalformed)?, Reason::UpstreamMalformed, "http2")
             }
-            Err(SendError::Unsent(_) | SendError::Unprocessed(_) | SendError::IdleClosed(_)) => {
+            SendError::Unsent(_) | SendError::Unprocessed(_) | SendError::IdleClosed(_) => {
                 return Err(Reason::UpstreamClosed);
             }
+        };
+        if attempts == MAX_ATTEMPTS {
+            return Err(reason);
         }
+        pending.record.add_skipped(upstream.addr(), SkipAction::Retried, reason, detail);
+        request = *retry;
     }
 }
 

@@ -34,7 +34,7 @@ pub(super) fn inject(
     let Some(injection) = injection_for(permit) else {
         let Some(name) = find_in_head(head) else { return Ok((body, BodyAction::Pass)) };
         // Log only declared credential names, never one invented by the app.
-        if permit.policy().data().credentials.contains_key(&name) {
+        if permit.policy().is_some_and(|policy| policy.data().credentials.contains_key(&name)) {
             record.set_credential(&name);
         }
         return Err(reject(InjectionError::Placeholder, record));

@@ -71,7 +71,7 @@ async fn read_query(stream: &mut Stream) -> io::Result<Vec<u8>> {
 
 async fn lookup(guest: &GuestConnection, question: &Question, record: &mut Record) -> Result<Vec<DnsRecord>, Reason> {
     let decider = &guest.egress.decider;
-    let input_for = |host| Input::egress_lookup(guest.spec.workload.id.as_str(), host);
+    let input_for = |host| Input::egress_lookup(guest.spec.workload.key().to_string(), host);
     let is_granted = |host| decider.would_allow(guest.spec.pod_uid.as_str(), input_for(host));
     // A rule may also cover the whole name, as `*.example.com` does for `_ldap._tcp.example.com`.
     let host = if !is_granted(&question.host) && is_granted(&question.name) { &question.name } else { &question.host };

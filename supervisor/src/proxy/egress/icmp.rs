@@ -103,7 +103,7 @@ async fn authorize_and_send(
 ) -> Result<(Permit, PingPermit, PendingPing), Reason> {
     record.set_dest(&address.to_string(), 0);
     let egress = &guest.egress;
-    let input = Input::egress_icmp(guest.spec.workload.id.as_str(), address, ECHO);
+    let input = Input::egress_icmp(guest.spec.workload.key().to_string(), address, ECHO);
     let permit = egress.decider.decide(input, record)?;
     guest.mark_active();
     let rate = permit.ping().map(|ping| ping.rate_per_s).unwrap_or_default();

@@ -234,7 +234,7 @@ impl Egress {
         let registration = self.registry.register(ConnectionInfo {
             decision_id: accepted.record.decision_id().to_owned(),
             direction: Direction::Egress,
-            workload: accepted.spec.workload.id.to_string(),
+            workload: accepted.spec.workload.key(),
             peer: "guest".to_owned(),
             target: description.to_owned(),
             opened_at: std::time::Instant::now(),

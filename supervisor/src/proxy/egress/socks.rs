@@ -114,9 +114,9 @@ async fn send_reply(stream: &mut PrefixedStream, code: u8) -> bool {
 
 fn reply_code(reason: Reason) -> u8 {
     match (reason, reason.public()) {
-        (Reason::UpstreamRefused, _) => CONNECTION_REFUSED,
+        (Reason::UpstreamRefused | Reason::CalleeUnavailable, _) => CONNECTION_REFUSED,
         (Reason::ResolveFailed, _) => HOST_UNREACHABLE,
-        (_, PublicReason::Denied | PublicReason::UseHttp) => NOT_ALLOWED,
+        (_, PublicReason::Denied | PublicReason::CalleeDenied | PublicReason::UseHttp) => NOT_ALLOWED,
         (_, PublicReason::UpstreamTimeout) => TTL_EXPIRED,
         _ => GENERAL_FAILURE,
     }

@@ -6,11 +6,9 @@
 //!
 //! The CAs change when rules add names, when a CA reaches half of its lifetime, and when the intermediate changes.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nova_engine::data::EgressTarget;
 use nova_engine::engine::Policy;
 use nova_proto::trust::{self, INSTALLED, NOT_INSTALLED};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -146,12 +144,11 @@ impl CaWatcher {
 
 /// Returns all CAs that the guest should trust, renewing them if necessary.
 fn current_cas(egress: &Egress, endpoint: &Endpoint, spec: &EndpointSpec) -> Result<TrustSnapshot, Reason> {
-    let workload = spec.workload.id.as_str();
     let policy = egress.policy.load().ok_or(Reason::NoPolicy)?;
-    if !policy.data().workloads.contains_key(workload) {
+    if !policy.has_workload(&spec.workload.key().to_string()) {
         return Err(Reason::NoPolicy);
     }
-    renew(egress, endpoint, &policy, workload)?;
+    renew(egress, endpoint, &policy, spec)?;
     Ok(endpoint.pod_ca.snapshot(SystemTime::now()))
 }
 
@@ -167,8 +164,7 @@ pub(super) fn signing_ca(guest: &GuestConnection, host: &str) -> Result<Arc<PodC
     let found = cell.signer(host, SystemTime::now());
     if egress.pod_cas.has_operator_root() && !(found.is_some() && cell.uses_current_intermediate(&egress.pod_cas)) {
         let policy = egress.policy.load().ok_or(NoCaError(Reason::NoPolicy, ""))?;
-        renew(egress, &guest.endpoint, &policy, guest.spec.workload.id.as_str())
-            .map_err(|reason| NoCaError(reason, ""))?;
+        renew(egress, &guest.endpoint, &policy, &guest.spec).map_err(|reason| NoCaError(reason, ""))?;
     }
     let now = SystemTime::now();
     cell.signer(host, now).ok_or_else(|| {
@@ -181,24 +177,12 @@ pub(super) fn signing_ca(guest: &GuestConnection, host: &str) -> Result<Arc<PodC
     })
 }
 
-fn renew(egress: &Egress, endpoint: &Endpoint, policy: &Policy, workload: &str) -> Result<(), Reason> {
-    let names = intercepted_names(policy, workload);
-    endpoint.pod_ca.renew(&egress.pod_cas, workload, &names, SystemTime::now()).map_err(|error| {
+fn renew(egress: &Egress, endpoint: &Endpoint, policy: &Policy, spec: &EndpointSpec) -> Result<(), Reason> {
+    let mut names = policy.data().intercepted_names(&spec.workload.key().to_string());
+    // Leaves are never issued for IP addresses, which are not valid in SNI.
+    names.retain(|name| name.parse::<std::net::IpAddr>().is_err());
+    endpoint.pod_ca.renew(&egress.pod_cas, spec.workload.id.as_str(), &names, SystemTime::now()).map_err(|error| {
         tracing::error!(%error, "failed to create pod CA");
         Reason::InterceptNeedsRestart
     })
-}
-
-/// Returns the names and `*.suffix` patterns for which the rules of `workload` allow TLS interception.
-fn intercepted_names(policy: &Policy, workload: &str) -> BTreeSet<String> {
-    let targets = policy.data().targets.get(workload).into_iter().flat_map(|rules| rules.values().flatten());
-    let names = targets.flat_map(|target| match target {
-        EgressTarget::Workload { host, aliases, intercept: true, .. } => {
-            [std::slice::from_ref(host), aliases.as_slice()].concat()
-        }
-        EgressTarget::External { host, intercept: true, .. } => vec![host.clone()],
-        _ => Vec::new(),
-    });
-    // Leaves are never issued for IP addresses, which are not valid in SNI.
-    names.filter(|name| name.parse::<std::net::IpAddr>().is_err()).collect()
 }

@@ -86,7 +86,7 @@ async fn open<'g>(
     };
     record.set_dest(host.as_str(), port);
     let permit =
-        guest.egress.decider.decide(Input::egress_udp(guest.spec.workload.id.as_str(), &host, port), record)?;
+        guest.egress.decider.decide(Input::egress_udp(guest.spec.workload.key().to_string(), &host, port), record)?;
     let Ok(reservation) = guest.endpoint.udp_flows.try_acquire() else {
         record.deny(Reason::LimitConnections);
         record.set_detail(FLOW_LIMIT);

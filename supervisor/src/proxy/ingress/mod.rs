@@ -6,8 +6,10 @@
 //! mtls -- handshake, exactly one peer --/                 \-- http: per request gate -> path -> decide(request) -> guest
 //! tls  -- handshake, no certificate ----/
 //! ```
-//! A caller with no grant is denied at `decide(connect)`, before any application data is parsed.
+//! A caller with no grant is denied at `decide(connect)`, before any application data is parsed. A caller's
+//! supervisor is told whether its connection was accepted; any other client is reset if it was not.
 
+mod client;
 mod http;
 mod origin;
 mod tcp;
@@ -24,6 +26,7 @@ use nova_model::Protocol;
 use tokio::net::TcpStream;
 use tracing::Instrument;
 
+use self::client::PendingClient;
 use crate::audit::AuditSink;
 use crate::authz::Decider;
 use crate::conn::{
@@ -132,7 +135,7 @@ impl Ingress {
         }
         // Best effort: these options only fail on a dead socket, which the next I/O call reports.
         let _ = outbound::set_socket_options(&tcp);
-        let (stream, identity) = if port.mode.properties().tls {
+        let (client, identity) = if port.mode.properties().tls {
             let handshake = self.tls.accept(&endpoint, port, tcp, peer_addr, &mut accepted.record);
             let result = tokio::select! {
                 biased;
@@ -143,37 +146,56 @@ impl Ingress {
             let Some(established) = result else { return };
             established
         } else {
-            (Stream::Tcp(tcp), None)
+            (PendingClient { stream: Stream::Tcp(tcp), hello: None }, None)
         };
-        let conn = accepted.identify(Caller { identity, addr: Some(peer_addr) });
-        self.authorize_and_proxy(conn, open_port, stream, peer_addr).await;
+        let mut conn = accepted.identify(Caller { identity, addr: Some(peer_addr) });
+        if let Some(hello) = &client.hello {
+            conn.record.set_call_id(&hello.call_id);
+            // The last replica serves even if it is unhealthy, because its health check may be wrong.
+            if let Some(reason) = unfit_reason(&endpoint).filter(|_| hello.has_alternatives) {
+                conn.record.deny(reason);
+                return client.refuse(reason).await;
+            }
+        }
+        self.authorize_and_proxy(conn, open_port, client, peer_addr).await;
     }
 
     async fn authorize_and_proxy(
         &self,
         mut conn: Identified,
         open_port: OpenPort,
-        stream: Stream,
+        client: PendingClient,
         peer_addr: SocketAddr,
     ) {
         let port = &open_port.spec;
         let (peer, peer_ip) = (policy_peer(&conn.caller), peer_addr.ip().to_canonical());
-        let input = Input::ingress_connect(conn.spec.workload.id.as_str(), port.name.as_str(), &peer, peer_ip);
-        let Ok(permit) = self.decider.decide(input, &mut conn.record) else { return stream.abort().await };
+        let input = Input::ingress_connect(conn.spec.workload.key().to_string(), port.name.as_str(), &peer, peer_ip);
+        let permit = match self.decider.decide(input, &mut conn.record) {
+            Ok(permit) => permit,
+            Err(reason) => return client.refuse(reason).await,
+        };
         let _registration = self.registry.register(ConnectionInfo {
             decision_id: conn.record.decision_id().to_owned(),
             direction: Direction::Ingress,
-            workload: conn.spec.workload.id.to_string(),
+            workload: conn.spec.workload.key(),
             peer: conn.caller.identity.as_ref().map_or_else(|| peer_addr.to_string(), PeerIdentity::label),
             target: port.name.to_string(),
             opened_at: std::time::Instant::now(),
         });
         match port.protocol {
-            Protocol::Tcp => tcp::proxy(self, conn, &open_port, permit, stream, peer_addr).await,
-            Protocol::Http => http::serve(self, conn, &open_port, permit, stream, UpstreamProtocol::Http1).await,
-            Protocol::Grpc => http::serve(self, conn, &open_port, permit, stream, UpstreamProtocol::Http2).await,
+            Protocol::Tcp => tcp::proxy(self, conn, &open_port, permit, client, peer_addr).await,
+            Protocol::Http => http::serve(self, conn, &open_port, permit, client, UpstreamProtocol::Http1).await,
+            Protocol::Grpc => http::serve(self, conn, &open_port, permit, client, UpstreamProtocol::Http2).await,
         }
     }
+}
+
+/// Returns the reason why a caller should prefer another replica, if there is one.
+fn unfit_reason(endpoint: &Endpoint) -> Option<Reason> {
+    if endpoint.stage() >= EndpointStage::Draining {
+        return Some(Reason::Draining);
+    }
+    endpoint.is_unhealthy().then_some(Reason::EndpointNotReady)
 }
 
 fn policy_peer(caller: &Caller) -> Peer {

@@ -2,22 +2,27 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::time::Duration;
 
 use nova_daemon::guest::GuestStream;
 use rustls::ProtocolVersion;
 
 use super::Ingress;
+use super::client::PendingClient;
 use crate::authz::{Permit, until_revoked};
 use crate::cause::log_cause;
-use crate::conn::{Caller, Identified};
+use crate::conn::{Caller, CloseWatcher, Identified};
 use crate::endpoint::port::OpenPort;
 use crate::identity::common_name;
 use crate::limits::flow::Flow;
+use crate::limits::links::LinkPermit;
 use crate::net::stream::{Stream, write_and_flush};
+use crate::protocol::preamble::Reply;
 use crate::protocol::proxy_v2;
 use crate::proxy::copy::{CopyLimits, copy_bidirectional};
 use crate::reason::Reason;
+use crate::tls::ALPN_NOVA;
 
 /// Timeout for writing the PROXY protocol header. It is a few hundred bytes on a new connection, so the write only
 /// blocks if the guest is stuck.
@@ -29,32 +34,22 @@ pub(super) async fn proxy(
     mut conn: Identified,
     port: &OpenPort,
     connect_permit: Permit,
-    stream: Stream,
+    mut client: PendingClient,
     peer_addr: SocketAddr,
 ) {
-    ingress.audit.throttle(&conn.spec, conn.caller.addr).await;
-    let input = connect_permit.input().opaque();
-    let Ok(permit) = ingress.decider.decide(input, &mut conn.record) else {
-        return stream.abort().await;
+    let opened = client.accept_if_slow(pin!(open(ingress, &mut conn, port, &connect_permit))).await;
+    let (permit, mut close_watcher, (mut guest, link)) = match opened {
+        Ok(opened) => opened,
+        Err(reason) => return client.refuse(reason).await,
     };
-    conn.record.mark_served();
-    let mut close_watcher = ingress.close_watcher(&conn, port);
-    let (mut guest, link) =
-        match ingress.dialer.connect_guest(&permit, &conn.endpoint, &conn.spec, Some(peer_addr)).await {
-            Ok(opened) => opened,
-            Err(error) => {
-                conn.record.fail(error.reason);
-                conn.record.set_detail(error.detail);
-                return stream.abort().await;
-            }
-        };
     let to_nominal = |addr| ingress.nominal_addr(port, addr);
     if port.spec.proxy_v2
-        && let Err(reason) = send_proxy_header(&mut guest, &stream, peer_addr, &conn.caller, to_nominal).await
+        && let Err(reason) = send_proxy_header(&mut guest, &client.stream, peer_addr, &conn.caller, to_nominal).await
     {
         conn.record.fail(reason);
-        return stream.abort().await;
+        return client.refuse(reason).await;
     }
+    let stream = client.accept(Reply::Opaque).await;
     let mut record = conn.record.into_sent();
     record.write_open();
     let revoked = until_revoked(&mut close_watcher, &ingress.decider, &permit);
@@ -62,6 +57,26 @@ pub(super) async fn proxy(
     let outcome = copy_bidirectional(stream.into(), Stream::Guest(Box::new(guest), link).into(), limits, revoked).await;
     record.add_bytes(outcome.from_caller, outcome.to_caller);
     record.set_close_reason(outcome.close);
+}
+
+/// Authorizes the stream and connects to the app. A failure is written to the connection's record.
+async fn open(
+    ingress: &Ingress,
+    conn: &mut Identified,
+    port: &OpenPort,
+    connect_permit: &Permit,
+) -> Result<(Permit, CloseWatcher, (GuestStream, LinkPermit)), Reason> {
+    ingress.audit.throttle(&conn.spec, conn.caller.addr).await;
+    let permit = ingress.decider.decide(connect_permit.input().opaque(), &mut conn.record)?;
+    conn.record.mark_served();
+    let close_watcher = ingress.close_watcher(conn, port);
+    let guest = ingress.dialer.connect_guest(&permit, &conn.endpoint, &conn.spec, conn.caller.addr).await;
+    let guest = guest.map_err(|error| {
+        conn.record.fail(error.reason);
+        conn.record.set_detail(error.detail);
+        error.reason
+    })?;
+    Ok((permit, close_watcher, guest))
 }
 
 /// Sends the PROXY protocol v2 header to the app, ahead of any payload.
@@ -103,7 +118,7 @@ fn build_proxy_header(
     let common_name = certificate.and_then(common_name).unwrap_or_default();
     let tls = session.map(|session| proxy_v2::TlsInfo {
         version: if session.protocol_version() == Some(ProtocolVersion::TLSv1_2) { "TLS 1.2" } else { "TLS 1.3" },
-        alpn: session.alpn_protocol().unwrap_or_default(),
+        alpn: session.alpn_protocol().filter(|protocol| *protocol != ALPN_NOVA).unwrap_or_default(),
         server_name: session.server_name().unwrap_or_default(),
         certificate: certificate.map(AsRef::as_ref),
         common_name: &common_name,

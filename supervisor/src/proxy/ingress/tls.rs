@@ -17,18 +17,21 @@ use std::time::Duration;
 use nova_model::{Port, Protocol};
 use rustls::ServerConfig;
 use rustls::server::{Acceptor, ClientHello};
+use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
+use super::client::PendingClient;
 use crate::audit::Record;
 use crate::cause::log_cause;
 use crate::endpoint::{Endpoint, HandshakeKind};
 use crate::net::stream::Stream;
+use crate::protocol::preamble::{HELLO_LEN, Hello};
 use crate::reason::Reason;
 use crate::tls::{
-    ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2, Certificates, ClientAuth, HandshakeError, PeerIdentity, PeerVerifier,
-    SvidCell, TlsVersions, peer_identity, port_config, quickack,
+    ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2, ALPN_NOVA, Certificates, ClientAuth, HandshakeError, PeerIdentity,
+    PeerVerifier, SvidCell, TlsVersions, peer_identity, port_config, quickack,
 };
 
 /// Time allowed to receive a complete ClientHello.
@@ -82,7 +85,7 @@ impl TlsTerminator {
         Self { verifier, certificates, configs: RefCell::default() }
     }
 
-    /// Performs the handshake and returns the stream, along with the peer's identity on `mtls` ports.
+    /// Performs the handshake and returns the client, along with the peer's identity on `mtls` ports.
     ///
     /// On failure, writes the denial to `record` and returns `None`.
     pub(super) async fn accept(
@@ -92,7 +95,7 @@ impl TlsTerminator {
         tcp: TcpStream,
         peer_addr: SocketAddr,
         record: &mut Record,
-    ) -> Option<(Stream, Option<PeerIdentity>)> {
+    ) -> Option<(PendingClient, Option<PeerIdentity>)> {
         let config = match self.config(endpoint, port) {
             Ok(config) => config,
             Err(error) => {
@@ -122,17 +125,20 @@ impl TlsTerminator {
         mutual: bool,
         tcp: TcpStream,
         source: IpAddr,
-    ) -> Result<(Stream, Option<PeerIdentity>), TlsAcceptError> {
+    ) -> Result<(PendingClient, Option<PeerIdentity>), TlsAcceptError> {
         let _in_flight = endpoint.handshake_stats.start(HandshakeKind::Ingress);
         let hello = read_client_hello(endpoint, tcp, source).await?;
         let Ok(permit) = timeout(HANDSHAKE_QUEUE_TIMEOUT, endpoint.acquire_handshake(source)).await else {
             Stream::Tcp(hello.io).abort().await;
             return Err(TlsAcceptError::Limit(DETAIL_HANDSHAKES));
         };
-        let config = select_alpn(config, &hello.client_hello());
+        let config = select_alpn(config, &hello.client_hello(), mutual);
         let mut handshake = hello.into_stream(config);
         let tls = match timeout(MAX_PERMIT_HOLD, &mut handshake).await {
-            Ok(result) => result?,
+            Ok(result) => {
+                drop(permit);
+                result?
+            }
             Err(_) => {
                 drop(permit);
                 run_evictable(endpoint, source, HANDSHAKE_TIMEOUT - MAX_PERMIT_HOLD, handshake).await?
@@ -143,7 +149,14 @@ impl TlsTerminator {
         let _ = quickack(tls.get_ref().0);
         let identity = mutual.then(|| peer_identity(tls.get_ref().1, &self.verifier));
         let identity = identity.transpose().map_err(TlsAcceptError::Failed)?;
-        Ok((Stream::TlsServer(Box::new(tls)), identity))
+        let mut stream = Stream::TlsServer(Box::new(tls));
+        let hello = match &identity {
+            Some(peer) if stream.alpn() == Some(ALPN_NOVA) => {
+                Some(read_hello(endpoint, &mut stream, peer, source).await?)
+            }
+            _ => None,
+        };
+        Ok((PendingClient { stream, hello }, identity))
     }
 
     fn config(&self, endpoint: &Arc<Endpoint>, port: &Port) -> Result<Arc<ServerConfig>, rustls::Error> {
@@ -160,7 +173,11 @@ impl TlsTerminator {
         if let Some((_, config)) = configs.get(&key) {
             return Ok(Arc::clone(config));
         }
-        let alpn: &[&[u8]] = if key.http { &[ALPN_HTTP2, ALPN_HTTP1, ALPN_HTTP1_0] } else { &[] };
+        let alpn: &[&[u8]] = match (key.http, key.mutual) {
+            (true, true) => &[ALPN_NOVA, ALPN_HTTP2, ALPN_HTTP1, ALPN_HTTP1_0],
+            (true, false) => &[ALPN_HTTP2, ALPN_HTTP1, ALPN_HTTP1_0],
+            (false, _) => &[],
+        };
         let client_auth =
             if key.mutual { ClientAuth::Required(Arc::clone(&self.verifier)) } else { ClientAuth::Anonymous };
         let config = match &key.certificate {
@@ -180,11 +197,12 @@ impl TlsTerminator {
 /// Selects an ALPN protocol for a `tcp` port, whose application protocol the supervisor does not know.
 ///
 /// Picks the client's first offer, because some clients abort if nothing is negotiated. HTTP/1.1 wins if offered,
-/// matching the behavior of a server without ALPN.
-fn select_alpn(config: Arc<ServerConfig>, hello: &ClientHello<'_>) -> Arc<ServerConfig> {
-    let Some(mut offers) = hello.alpn().filter(|_| config.alpn_protocols.is_empty()) else { return config };
-    let Some(first) = offers.next() else { return config };
-    let selected = if offers.any(|offer| offer == ALPN_HTTP1) { ALPN_HTTP1 } else { first };
+/// matching the behavior of a server without ALPN. On `mtls` ports, `nova/1` wins over both.
+fn select_alpn(config: Arc<ServerConfig>, hello: &ClientHello<'_>, mutual: bool) -> Arc<ServerConfig> {
+    let offers = || hello.alpn().into_iter().flatten();
+    let Some(first) = offers().next().filter(|_| config.alpn_protocols.is_empty()) else { return config };
+    let mut preferred = mutual.then_some(ALPN_NOVA).into_iter().chain([ALPN_HTTP1]);
+    let selected = preferred.find(|protocol| offers().any(|offer| offer == *protocol)).unwrap_or(first);
     let mut config = ServerConfig::clone(&config);
     config.alpn_protocols = vec![selected.to_vec()];
     Arc::new(config)
@@ -201,6 +219,21 @@ async fn read_client_hello(
         LazyConfigAcceptor::new(Acceptor::default(), tcp).await
     };
     run_evictable(endpoint, source, CLIENT_HELLO_TIMEOUT, read).await
+}
+
+/// Reads the first message of a caller's supervisor. Supervisors call only within their own trust domain.
+async fn read_hello(
+    endpoint: &Endpoint,
+    stream: &mut Stream,
+    peer: &PeerIdentity,
+    source: IpAddr,
+) -> Result<Hello, TlsAcceptError> {
+    if peer.ca.is_some() {
+        return Err(TlsAcceptError::Failed(HandshakeError::Protocol));
+    }
+    let mut bytes = [0; HELLO_LEN];
+    run_evictable(endpoint, source, HANDSHAKE_TIMEOUT, stream.read_exact(&mut bytes)).await?;
+    Ok(Hello::decode(&bytes))
 }
 
 /// Runs `step` until it completes, times out, or the connection is evicted to admit another.

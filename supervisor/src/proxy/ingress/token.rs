@@ -16,9 +16,8 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use http::{HeaderMap, HeaderValue, header};
-use nova_engine::data::IngressPort;
-use nova_engine::engine::Policy;
 use nova_engine::input::Input;
+use nova_engine::reference::port_tables;
 
 use super::Ingress;
 use crate::audit::Record;
@@ -67,12 +66,12 @@ impl BearerAuth {
         // `peek` avoids contention on the reference count shared by all threads.
         let policy = self.enabled.then(|| ingress.policy.peek());
         let policy = policy.as_ref().and_then(|policy| policy.as_deref());
-        let rules = policy.and_then(|policy| port_rules(policy, &input)).filter(|port| !port.jwt.is_empty());
-        let presented = rules.map(|_| extract_bearer_token(headers).map(|token| token.map(ToOwned::to_owned)));
+        let policy = policy.filter(|policy| port_tables(policy.data(), &input).any(|port| !port.jwt.is_empty()));
+        let presented = policy.map(|_| extract_bearer_token(headers).map(|token| token.map(ToOwned::to_owned)));
         if self.strip {
             headers.remove(header::AUTHORIZATION);
         }
-        let Some((rules, presented)) = rules.zip(presented) else { return ingress.decider.decide(input, record) };
+        let Some((policy, presented)) = policy.zip(presented) else { return ingress.decider.decide(input, record) };
         let verified = match presented {
             Err(error) => return Err(deny(record, error)),
             Ok(None) => {
@@ -82,10 +81,11 @@ impl BearerAuth {
         };
         let (peer, issuer) = verified.audit_labels();
         record.set_peer(&peer, Some(&issuer));
-        let issuer_rules = rules.jwt.get(verified.issuer()).into_iter().flatten();
+        let issuer_rules =
+            port_tables(policy.data(), &input).filter_map(|port| port.jwt.get(verified.issuer())).flatten();
         let claims = issuer_rules.filter_map(|rule| rule.jwt.as_ref()).flat_map(|jwt| jwt.claims.keys());
-        let input = input.with_token(verified.to_policy_token(claims.map(String::as_str)));
-        ingress.decider.decide(input, record)
+        let token = verified.to_policy_token(claims.map(String::as_str));
+        ingress.decider.decide(input.with_token(token), record)
     }
 
     /// Returns the expiry of the most recently verified token, which belongs to the latest request.
@@ -104,11 +104,6 @@ impl BearerAuth {
         self.cached.replace(Some((digest, Rc::clone(&verified))));
         Ok(verified)
     }
-}
-
-/// Returns the rules for the request's port.
-fn port_rules<'p>(policy: &'p Policy, input: &Input) -> Option<&'p IngressPort> {
-    policy.data().ingress.get(input.workload())?.get(input.port()?)
 }
 
 /// Extracts the bearer token from the `Authorization` header.

@@ -25,7 +25,7 @@ use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::limits::memory;
 use crate::net::stream::PrefixedStream;
 use crate::protocol::framing::{
-    CountedIo, FloodReason, FloodSignal, PeerRole, RejectReason, RejectedStreams, StreamRejection,
+    CountedIo, FloodReason, FloodSignal, PeerRole, RejectReason, RejectedStreams, ResetBudget, StreamRejection,
 };
 use crate::reason::Reason;
 
@@ -38,8 +38,6 @@ const STREAM_WINDOW: u32 = 256 * 1024;
 const CONNECTION_WINDOW: u32 = 1024 * 1024;
 /// Maximum bytes buffered per stream for a client that is not reading.
 const MAX_SEND_BUFFER: usize = 64 * 1024;
-/// Maximum number of streams reset by the client before being accepted.
-const MAX_PENDING_RESETS: usize = 20;
 /// Maximum number of streams reset locally because of client errors.
 const MAX_LOCAL_RESETS: usize = 100;
 /// Time allowed from the first byte to the end of the preface and SETTINGS.
@@ -75,13 +73,14 @@ pub(super) async fn serve(
     stream: PrefixedStream,
     mut close_watcher: CloseWatcher,
 ) -> ServeOutcome {
-    let stream = CountedIo::new(stream, PeerRole::Client);
+    let resets = if side.is_authenticated() { ResetBudget::AUTHENTICATED } else { ResetBudget::DEFAULT };
+    let stream = CountedIo::new(stream, PeerRole::Client).with_reset_budget(resets);
     let stream = if side.allows_socket_authority() { stream.with_socket_name_rewriting() } else { stream };
     let (flood_signal, rejected) = (stream.flood_signal(), stream.rejected_streams());
     let conn = tokio::select! {
         biased;
         reason = sniff::until_close_required(side, &mut close_watcher) => return ServeOutcome::new(reason),
-        handshake = timeout(PREFACE_TIMEOUT, builder(side).handshake(stream)) => match handshake {
+        handshake = timeout(PREFACE_TIMEOUT, builder(side, resets).handshake(stream)) => match handshake {
             Ok(Ok(conn)) => conn,
             Ok(Err(error)) => return error_outcome(&error),
             Err(_) => return ServeOutcome::new(Reason::IdleTimeout),
@@ -107,7 +106,7 @@ pub(super) async fn serve(
     outcome
 }
 
-fn builder(side: &impl ProxySide) -> Builder {
+fn builder(side: &impl ProxySide, resets: ResetBudget) -> Builder {
     let mut builder = Builder::new();
     builder
         .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
@@ -118,7 +117,9 @@ fn builder(side: &impl ProxySide) -> Builder {
         // charged to the connection, which applies backpressure instead.
         .data_frame_budget(usize::MAX)
         .max_header_list_size(u32::try_from(side.limits().request_head.head_bytes).unwrap_or(u32::MAX))
-        .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
+        .max_pending_accept_reset_streams(resets.undelivered)
+        // Late frames for a stream that h2 has forgotten count as client errors.
+        .max_concurrent_reset_streams(resets.burst as usize)
         .max_local_error_reset_streams(Some(MAX_LOCAL_RESETS));
     builder
 }

@@ -39,7 +39,7 @@ use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::reply::{ErrorFormat, error_response};
 use crate::conn::{CloseWatcher, ConnectionRegistry, HttpLimits};
 use crate::credentials::BodyAction;
-use crate::dial::Dialer;
+use crate::dial::{Dialer, Selection};
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::limits::flow::Flow;
 use crate::net::stream::{PrefixedStream, Stream};
@@ -77,6 +77,10 @@ pub trait ProxySide {
     /// Returns the remote client's address, or `None` if the client is the app.
     fn client_addr(&self) -> Option<SocketAddr> {
         None
+    }
+    /// Returns whether the client is the app or has presented a certificate.
+    fn is_authenticated(&self) -> bool {
+        self.client_addr().is_none()
     }
     fn limits(&self) -> &HttpLimits;
     /// Returns whether requests flow to or from the guest.
@@ -135,7 +139,12 @@ pub trait ProxySide {
     }
 
     /// Opens a connection to the upstream that `permit` grants.
-    fn connect(&self, permit: &Permit, record: &mut Record) -> impl Future<Output = Result<Stream, Reason>>;
+    fn connect(
+        &self,
+        permit: &Permit,
+        selection: &Selection,
+        record: &mut Record,
+    ) -> impl Future<Output = Result<Stream, Reason>>;
 
     /// Resolves when something that the permit depends on, such as a bearer token, expires.
     fn until_expired(&self, _: &Permit) -> impl Future<Output = Reason> {
@@ -281,7 +290,7 @@ async fn forward(
     let PreparedRequest { permit, forward, record, error_format, summary, .. } = prepared;
     let meter = Rc::clone(&forward.meter);
     let span = record.span();
-    let connect = async |record: &mut Record| side.connect(&permit, record).await;
+    let connect = async |selection: &Selection, record: &mut Record| side.connect(&permit, selection, record).await;
     match copy::forward(forward, record, connect).instrument(span).await {
         Ok(response) => Ok(response),
         Err((mut record, reason)) => {

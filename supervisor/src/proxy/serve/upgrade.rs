@@ -16,6 +16,7 @@ use crate::authz::until_revoked;
 use crate::conn::body::ResponseBody;
 use crate::conn::reply::error_response;
 use crate::conn::{CloseWatcher, into_raw_stream};
+use crate::dial::Selection;
 use crate::jwt::TokenError;
 use crate::proxy::copy::{self, CopyLimits, UpgradeOutcome, copy_bidirectional};
 use crate::reason::Reason;
@@ -39,7 +40,7 @@ pub(super) async fn forward_handshake(
     }
     let PreparedRequest { permit, forward, record, error_format, summary, .. } = prepared;
     let meter = Rc::clone(&forward.meter);
-    let connect = async |record: &mut Record| side.connect(&permit, record).await;
+    let connect = async |selection: &Selection, record: &mut Record| side.connect(&permit, selection, record).await;
     let span = record.span();
     let response = match copy::upgrade(forward, record, connect).instrument(span).await {
         Ok(UpgradeOutcome::Switched { response, upstream, record }) => {

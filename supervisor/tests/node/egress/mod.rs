@@ -7,7 +7,7 @@ mod expect;
 mod fixture;
 mod http2;
 mod matrix;
-mod modes;
+pub(crate) mod modes;
 mod request_targets;
 mod socks;
 mod tunnels;

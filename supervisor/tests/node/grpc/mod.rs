@@ -4,4 +4,4 @@ mod bursts;
 mod calls;
 mod connections;
 mod errors;
-mod support;
+pub(crate) mod support;

@@ -80,7 +80,7 @@ fn keeps_connection_while_still_intercepted() {
 /// Edits the bundle so that one rule for a host intercepts while another disables TLS. Older compilers produced such
 /// bundles.
 fn disable_tls_in_one_rule(data: &mut NodeData) {
-    let rules = data.targets.get_mut("x").unwrap();
+    let rules = data.targets.get_mut("t/x").unwrap();
     for target in rules.get_mut("one").unwrap() {
         let EgressTarget::External { tls, intercept, ca, .. } = target else { continue };
         (*tls, *intercept, *ca) = (UpstreamTls::None, false, None);

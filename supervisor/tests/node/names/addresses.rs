@@ -203,11 +203,12 @@ fn balances_across_local_pods() {
 }
 
 #[test]
-fn fails_over_on_reset_but_not_on_bad_cert() {
-    let options = NodeOptions::default().with_host("api.test", "NET.81, NET.80").with_host("up.test", "NET.82, NET.80");
+fn fails_over_on_reset_and_bad_cert() {
+    let options = NodeOptions::default().with_host("api.test", "NET.81, NET.80").with_host("up.test", "NET.82, NET.83");
     let node =
         Node::start_with(options.edit_rule("x-to-upgraded", json!({"to": {"port": 9443}})).with_rules(WILDCARD_RULES));
     let good = Upstream::https(&node.addr(80, 9443), &issue_cert(&node.web_ca, "spiffe://web/api", "api.test"));
+    let genuine = Upstream::https(&node.addr(83, 9443), &issue_cert(&node.web_ca, "spiffe://web/up", "up.test"));
     let broken = Upstream::start(&node.addr(81, 9443), drop);
     let untrusted_cert = issue_cert(&node.partner_ca, "spiffe://web/up", "up.test");
     let config = server_config(&untrusted_cert);
@@ -219,10 +220,10 @@ fn fails_over_on_reset_but_not_on_bad_cert() {
     assert_eq!(get(&node, "http://api.test:9443/v1/a").status, 200);
     assert_accepted(&broken, 1);
     assert_accepted(&good, 1);
-    assert_eq!(get(&node, "http://up.test:9443/a").status, 502);
-    node.expect_record(&[("reason", "upstream_identity"), ("dest_host", "up.test")]);
+    assert_eq!(get(&node, "http://up.test:9443/a").status, 200);
+    let record = node.expect_record(&[("dest_host", "up.test"), ("dest_addr", &genuine.address)]);
+    assert_fields(&record["dest_skipped"][0], &[("addr", &impostor.address), ("reason", "upstream_identity")]);
     assert_accepted(&impostor, 1);
-    assert_accepted(&good, 1);
 }
 
 #[test]

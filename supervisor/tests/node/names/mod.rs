@@ -3,7 +3,7 @@
 mod addresses;
 mod authority;
 mod dials;
-mod dns_server;
+pub(crate) mod dns_server;
 mod hostile;
 mod ipv6;
 mod local;
@@ -11,5 +11,7 @@ mod netns;
 mod normalization;
 mod ports;
 mod records;
-mod support;
+mod replicas;
+mod stale;
+pub(crate) mod support;
 mod udp;

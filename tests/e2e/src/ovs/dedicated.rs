@@ -76,8 +76,10 @@ fn wait_for_dedicated_supervisor(fixture: &mut OvsFixture) -> anyhow::Result<Net
     let pid = wait_for("b has a dedicated supervisor", MIGRATION_TIMEOUT, || {
         let status: Value = serde_json::from_str(&fixture.node.agent_cli(&["status", "--json"])?)?;
         let supervisors = status["supervisors"].as_array().context("no supervisors")?;
-        let supervisor =
-            supervisors.iter().find(|supervisor| supervisor["dedicated"] == B.id).context("no supervisor for b")?;
+        let supervisor = supervisors
+            .iter()
+            .find(|supervisor| supervisor["dedicated"] == format!("t/{}", B.id))
+            .context("no supervisor for b")?;
         supervisor["pid"].as_u64().filter(|pid| *pid != 0).with_context(|| supervisor.to_string())
     })?;
     fixture.node.wait_for_workloads(&[B])?;

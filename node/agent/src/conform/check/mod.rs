@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use nova_proto::control::{EndpointStatus, EndpointUpdate, Phase, State};
 
+use super::replicas;
 use super::rules::{Rule, RuleResults};
 use super::view::{CheckContext, EndpointDelta, Expectations, SlotView, SupervisorReports};
 
@@ -39,6 +40,7 @@ impl Checker {
     /// Checks an update sent to `slot` at time `at`, and returns the changes that need a response.
     pub(super) fn on_update(&mut self, at: Duration, slot: u32, update: &EndpointUpdate) -> EndpointDelta {
         let Self { expected, views, reports, results } = self;
+        results.record(Rule::ValidReplicas, update.op.as_ref().and_then(|op| replicas::violation(slot, op)));
         views.entry(slot).or_default().apply(update, &mut CheckContext { at, expected, reports, results })
     }
 

@@ -38,7 +38,7 @@ impl FakeAgent {
     }
 
     fn snapshot(&mut self, endpoints: Vec<Endpoint>) {
-        self.send(Op::Snapshot(Snapshot { endpoints }));
+        self.send(Op::Snapshot(Snapshot { endpoints, replicas: Vec::new() }));
     }
 
     fn upsert(&mut self, endpoint: &Endpoint) {
@@ -226,4 +226,15 @@ fn reports_invalid_endpoint_reasons() {
     let verdicts = agent.checker.results.verdicts();
     let observed = &verdicts.iter().find(|verdict| verdict.rule == Rule::ValidEndpoints).unwrap().observed;
     assert!(observed.contains("bad_token: ") && observed.contains("bad_ip: "), "{observed}");
+}
+
+#[test]
+fn checks_replica_updates() {
+    let cases = [(0, "t/a", "10.0.0.1", true), (1, "t/a", "10.0.0.1", false), (0, "a", "10.0.0.1", false)];
+    for (slot, workload, address, is_valid) in cases.into_iter().chain([(0, "t/a", "0.0.0.0", false)]) {
+        let mut agent = FakeAgent::new();
+        let update = agent.update(nova_testkit::fake_agent::replicas(&[(workload, &[address])]));
+        agent.checker.on_update(agent.at, slot, &update);
+        assert_eq!(!agent.violations().contains(&Rule::ValidReplicas), is_valid, "{slot} {workload} {address}");
+    }
 }

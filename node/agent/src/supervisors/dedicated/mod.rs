@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
-use nova_proto::ids::WorkloadId;
+use nova_model::WorkloadRef;
+use nova_proto::ids::WorkloadKey;
 use tokio::sync::RwLock;
 use tokio::task::JoinHandle;
 
@@ -32,6 +33,10 @@ pub(crate) enum StartError {
     UidOutOfRange(u32),
     #[error("no free UID for a dedicated supervisor: widen --dedicated-users")]
     UidsExhausted,
+    #[error("the supervisor that would serve {0} serves another tenant: write --dedicated as TENANT/NAME")]
+    AmbiguousName(WorkloadKey),
+    #[error("{0} would share files with another tenant's workload: add {{tenant}} to the paths in --dedicated-config")]
+    AmbiguousTemplate(WorkloadKey),
     #[error("cannot read {0}: {1}; check --dedicated-config")]
     ReadTemplate(PathBuf, io::Error),
     #[error("{0}: {1}")]
@@ -76,10 +81,11 @@ pub struct DedicatedSupervisors {
 /// Allocations, pod assignments and running instances.
 #[derive(Debug, Default)]
 pub struct DedicatedState {
-    allocations: BTreeMap<WorkloadId, Allocation>,
+    /// By [`instance_name`].
+    allocations: BTreeMap<String, Allocation>,
     last_index: Option<u32>,
-    assignments: BTreeMap<String, WorkloadId>,
-    running: BTreeMap<WorkloadId, (ManagedSupervisor, AgentSocketTask)>,
+    assignments: BTreeMap<String, WorkloadKey>,
+    running: BTreeMap<WorkloadKey, (ManagedSupervisor, AgentSocketTask)>,
 }
 
 /// The resources reserved for one instance.
@@ -104,20 +110,20 @@ impl Drop for AgentSocketTask {
 impl DedicatedSupervisors {
     /// Returns the instance allocated to a workload. It is stable while any pod needs it, including across agent
     /// restarts.
-    pub(super) fn lookup(&self, workload: &WorkloadId) -> Option<(DedicatedInstance, SupervisorPorts)> {
-        let allocation = lock(&self.state).allocations.get(workload).copied()?;
+    pub(super) fn lookup(&self, workload: &WorkloadKey) -> Option<(DedicatedInstance, SupervisorPorts)> {
+        let allocation = lock(&self.state).allocations.get(&instance_name(workload)).copied()?;
         Some(self.instance(workload, allocation))
     }
 
-    fn instance(&self, workload: &WorkloadId, allocation: Allocation) -> (DedicatedInstance, SupervisorPorts) {
+    fn instance(&self, workload: &WorkloadKey, allocation: Allocation) -> (DedicatedInstance, SupervisorPorts) {
         let (uid, gid) = match allocation.user {
             Some(user) => (user, user),
             None => (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw()),
         };
-        let socket = self.dir.join(workload.as_str()).join("agent.sock");
+        let socket = self.dir.join(instance_name(workload)).join("agent.sock");
         let host = self.first_port.saturating_add(2 * allocation.index);
         let ports = SupervisorPorts { host, guest: host.saturating_add(1) };
-        (DedicatedInstance { workload: workload.clone(), uid, gid, socket }, ports)
+        (DedicatedInstance { workload: WorkloadRef::from(workload.clone()).into(), uid, gid, socket }, ports)
     }
 
     /// Returns the default UID for an index. An adopted supervisor may have a different one.
@@ -144,25 +150,25 @@ impl DedicatedSupervisors {
         Some((Arc::clone(flows), DedicatedNetwork::from_index(*first, index)))
     }
 
-    pub(super) fn network_of(&self, workload: &WorkloadId) -> Option<DedicatedNetwork> {
-        let allocation = lock(&self.state).allocations.get(workload).copied()?;
+    pub(super) fn network_of(&self, workload: &WorkloadKey) -> Option<DedicatedNetwork> {
+        let allocation = lock(&self.state).allocations.get(&instance_name(workload)).copied()?;
         self.network(allocation.index).map(|(_, net)| net)
     }
 
     /// Returns the workload whose supervisor a pod is assigned to.
-    pub(super) fn assigned_workload(&self, pod_uid: &str) -> Option<WorkloadId> {
+    pub(super) fn assigned_workload(&self, pod_uid: &str) -> Option<WorkloadKey> {
         lock(&self.state).assignments.get(pod_uid).cloned()
     }
 
-    async fn allocate(&self, workload: &WorkloadId, launcher: &SupervisorLauncher) -> Result<Allocation, StartError> {
-        let existing = lock(&self.state).allocations.get(workload).copied();
+    async fn allocate(&self, workload: &WorkloadKey, launcher: &SupervisorLauncher) -> Result<Allocation, StartError> {
+        let existing = lock(&self.state).allocations.get(&instance_name(workload)).copied();
         if let Some(allocation) = existing {
             let out_of_range = allocation.user.filter(|user| !self.is_in_range(*user));
             return out_of_range.map_or(Ok(allocation), |user| Err(StartError::UidOutOfRange(user)));
         }
         let allocation = self.next_allocation()?;
         self.vacate(workload, allocation, launcher).await?;
-        lock(&self.state).allocations.insert(workload.clone(), allocation);
+        lock(&self.state).allocations.insert(instance_name(workload), allocation);
         Ok(allocation)
     }
 
@@ -184,11 +190,11 @@ impl DedicatedSupervisors {
     /// directories.
     async fn vacate(
         &self,
-        workload: &WorkloadId,
+        workload: &WorkloadKey,
         allocation: Allocation,
         launcher: &SupervisorLauncher,
     ) -> Result<(), StartError> {
-        let private_dir = self.dir.join(workload.as_str()).join(PRIVATE_DIR);
+        let private_dir = self.dir.join(instance_name(workload)).join(PRIVATE_DIR);
         let previous_owner = handover::owner(&private_dir);
         let reclaim_error = |error| StartError::Reclaim(self.dir.clone(), error);
         if previous_owner.is_some_and(|user| self.is_allocated(user)) {
@@ -208,7 +214,7 @@ impl DedicatedSupervisors {
         let allocations = records.iter().filter_map(|(name, record)| {
             let index = record.index?;
             let allocation = Allocation { index, user: record.user.or(self.uid_for(index)) };
-            Some((WorkloadId::new(name.as_str()).ok()?, allocation))
+            Some((name.clone(), allocation))
         });
         let mut state = lock(&self.state);
         state.allocations.extend(allocations);
@@ -218,13 +224,13 @@ impl DedicatedSupervisors {
 
     /// Returns whether any pod needs the named supervisor.
     pub(super) fn is_needed(&self, name: &str) -> bool {
-        lock(&self.state).assignments.values().any(|workload| workload.as_str() == name)
+        lock(&self.state).assignments.values().any(|workload| instance_name(workload) == name)
     }
 
     /// Releases the resources of a stopped orphan. Its leftover processes are killed unless the UID has been
     /// reassigned.
     pub(super) async fn release(&self, name: &str, record: &SupervisorRecord, launcher: &SupervisorLauncher) {
-        lock(&self.state).allocations.retain(|workload, _| workload.as_str() != name);
+        lock(&self.state).allocations.remove(name);
         launcher.kill_leftovers(name, record.user.filter(|user| self.is_free(*user))).await;
         if let Some(((flows, _), net)) = self.switch.as_ref().zip(record.network) {
             managed::remove_network(flows, net).await;
@@ -232,13 +238,13 @@ impl DedicatedSupervisors {
     }
 
     /// Updates a pod's assignment, and stops its previous supervisor if no other pod needs it.
-    pub(super) async fn reassign(&self, pod_uid: &str, workload: Option<&WorkloadId>) {
+    pub(super) async fn reassign(&self, pod_uid: &str, workload: Option<&WorkloadKey>) {
         if let Some(running) = self.take_unneeded(pod_uid, workload) {
             running.stop().await;
         }
     }
 
-    fn take_unneeded(&self, pod_uid: &str, workload: Option<&WorkloadId>) -> Option<ManagedSupervisor> {
+    fn take_unneeded(&self, pod_uid: &str, workload: Option<&WorkloadKey>) -> Option<ManagedSupervisor> {
         let mut state = lock(&self.state);
         let previous = match workload {
             Some(workload) => state.assignments.insert(pod_uid.to_owned(), workload.clone()),
@@ -248,14 +254,14 @@ impl DedicatedSupervisors {
             return None;
         }
         // Release the allocation even if the supervisor never started.
-        state.allocations.remove(&previous);
+        state.allocations.remove(&instance_name(&previous));
         state.running.remove(&previous).map(|(running, _socket_task)| running)
     }
 
     /// Starts the workload's supervisor unless it is already running.
     pub(super) async fn ensure_running(
         &self,
-        workload: &WorkloadId,
+        workload: &WorkloadKey,
         launcher: &Arc<SupervisorLauncher>,
         take_orphan: impl FnOnce() -> Option<SupervisorRecord>,
     ) -> Result<(), StartError> {
@@ -265,7 +271,7 @@ impl DedicatedSupervisors {
         let allocation = self.allocate(workload, launcher).await?;
         let (instance, ports) = self.instance(workload, allocation);
         let network = self.network(allocation.index);
-        let config = self.prepare(&instance, ports, network.as_ref().map(|(_, net)| net.0))?;
+        let config = self.prepare(workload, &instance, ports, network.as_ref().map(|(_, net)| net.0))?;
         let listener = sockets::listen_for_user(&instance.socket, instance.uid, instance.gid)?;
         // This must be the last fallible step, because a network is only removed along with its supervisor.
         if let Some((flows, net)) = &network {
@@ -273,9 +279,10 @@ impl DedicatedSupervisors {
         }
         let server = dedicated::serve(listener, instance, self.sources.clone(), Arc::clone(&self.table));
         let socket_task = AgentSocketTask(tokio::spawn(server));
-        let (name, Allocation { index, user }) = (workload.to_string(), allocation);
+        let (name, Allocation { index, user }) = (instance_name(workload), allocation);
         launcher.records.update(&name, |record| (record.index, record.user) = (Some(index), user));
-        let running = ManagedSupervisor::new(launcher, name.clone(), name, config, network, user, take_orphan());
+        let running =
+            ManagedSupervisor::new(launcher, name, workload.to_string(), config, network, user, take_orphan());
         lock(&self.state).running.insert(workload.clone(), (running, socket_task));
         Ok(())
     }
@@ -283,15 +290,21 @@ impl DedicatedSupervisors {
     /// Creates an instance's directories and writes its configuration.
     fn prepare(
         &self,
+        workload: &WorkloadKey,
         instance: &DedicatedInstance,
         ports: SupervisorPorts,
         address: Option<Ipv4Addr>,
     ) -> Result<PathBuf, StartError> {
         let template = fs::read_to_string(&self.template)
             .map_err(|error| StartError::ReadTemplate(self.template.clone(), error))?;
-        let dir = self.dir.join(instance.workload.as_str());
+        let has_namesake = lock(&self.state).running.keys().any(|other| other.name == workload.name);
+        if has_namesake && config::ignores_tenant(&template) {
+            return Err(StartError::AmbiguousTemplate(workload.clone()));
+        }
+        let dir = self.dir.join(instance_name(workload));
         let private_dir = dir.join(PRIVATE_DIR);
         let params = InstanceParams {
+            workload,
             instance,
             ports,
             address,
@@ -324,6 +337,11 @@ impl DedicatedSupervisors {
     pub(super) fn status(&self) -> Vec<SupervisorStatus> {
         lock(&self.state).running.values().map(|(running, _)| running.status()).collect()
     }
+}
+
+/// Returns the name of an instance's directory, record and log.
+pub(super) fn instance_name(workload: &WorkloadKey) -> String {
+    format!("{}.{}", workload.name, workload.tenant)
 }
 
 #[cfg(test)]

@@ -23,14 +23,14 @@ fn fixture(dir: &Path, first: u32) -> (DedicatedSupervisors, Arc<SupervisorLaunc
     (supervisors, Arc::new(SupervisorLauncher { self_exe, program, namespace: None, run_dir, records }))
 }
 
-fn id(workload: &str) -> WorkloadId {
-    WorkloadId::new(workload).unwrap()
+fn id(workload: &str) -> WorkloadKey {
+    format!("t/{workload}").parse().unwrap()
 }
 
 /// Builds the records of a previous agent process from `(name, index, uid)` tuples.
 fn records<const N: usize>(entries: [(&str, u32, u32); N]) -> BTreeMap<String, SupervisorRecord> {
     let record = |index, user| SupervisorRecord { index: Some(index), user: Some(user), ..SupervisorRecord::default() };
-    entries.map(|(name, index, user)| (name.to_owned(), record(index, user))).into()
+    entries.map(|(name, index, user)| (instance_name(&id(name)), record(index, user))).into()
 }
 
 #[tokio::test]
@@ -50,6 +50,18 @@ async fn releases_uid_after_failed_start() {
 }
 
 #[tokio::test]
+async fn separates_same_name_in_two_tenants() {
+    let dir = tempfile::tempdir().unwrap();
+    let (supervisors, launcher) = fixture(dir.path(), 500);
+    let keys = [id("a"), "u/a".parse().unwrap()];
+    for key in &keys {
+        supervisors.allocate(key, &launcher).await.unwrap();
+    }
+    let [(first, first_ports), (second, second_ports)] = keys.map(|key| supervisors.lookup(&key).unwrap());
+    assert!(first.uid != second.uid && first.socket != second.socket && first_ports != second_ports);
+}
+
+#[tokio::test]
 async fn keeps_uids_when_range_changes() {
     let dir = tempfile::tempdir().unwrap();
     let (supervisors, launcher) = fixture(dir.path(), 500);
@@ -66,7 +78,7 @@ async fn locks_dir_owned_by_reassigned_uid() {
     let agent_uid = nix::unistd::geteuid().as_raw();
     let (supervisors, launcher) = fixture(dir.path(), agent_uid);
     supervisors.restore(&records([("serves", 0, agent_uid)]));
-    let dirs = ["serves", "next"].map(|name| dir.path().join(name).join(PRIVATE_DIR));
+    let dirs = ["serves.t", "next.t"].map(|name| dir.path().join(name).join(PRIVATE_DIR));
     for path in &dirs {
         dirs::create(path, 0o755, None, None).unwrap();
     }

@@ -1,14 +1,16 @@
-//! Fixtures for reviewing two bundles that differ in one respect.
+//! Fixtures for reviewing two sets of rules that differ in one respect.
 
-use nova_bundle::{Claims, KeyPair, VerifyKeys, build};
-use nova_engine::{REGO, dangerous_unverified};
-use serde_json::{Value, json};
+use nova_bundle::{KeyPair, VerifyKeys};
 
 use super::*;
-use crate::testing::{self, Signer};
+use crate::rules::{SourceText, parse_sources};
+use crate::testing::Signer;
 
 mod approval;
 mod bypasses;
+mod objects;
+mod ports;
+mod properties;
 mod risk_kinds;
 
 const WORKLOADS: &str = "
@@ -16,9 +18,9 @@ trust_domain: n
 endpoints:
   - {workload_id: x, tenant: t, labels: {app: x}, pod_uid: pod-x, workload_ip: 10.64.3.11}
   - {workload_id: y, tenant: t, labels: {app: y}, pod_uid: pod-y, workload_ip: 10.64.3.12}
-  - {workload_id: z, tenant: t, labels: {app: raw}, pod_uid: pod-z, workload_ip: 10.64.3.13}
   - workload_id: service-a
     tenant: t
+    labels: {app: a}
     pod_uid: pod-a
     workload_ip: 10.64.3.21
     ports:
@@ -26,20 +28,14 @@ endpoints:
       - {name: raw, port: 5432, mode: mtls, protocol: tcp}
       - {name: health, port: 8081, mode: tls, protocol: http}
       - {name: spare, port: 9000, mode: mtls, protocol: tcp}
-  - workload_id: far
-    tenant: t
-    node: node-2
-    pod_uid: pod-far
-    workload_ip: 10.64.4.21
-    ports: [{name: https, port: 443, mode: mtls, protocol: http}]
 ";
 
-/// Rules common to both bundles.
+/// Rules common to both sides. The workload `far` and the label `app: raw` are not in the table.
 const BASE: &str = "
-external_cas: [{name: partner-ca, pem_file: partner.pem}]
+external_cas: [{name: partner-ca, pem_file: one.pem}]
 credentials:
-  - {name: stripe-live, form: bearer, hosts: [api.example.com, api.stripe.com], owner: security}
-  - {name: stripe-test, form: bearer, hosts: [api.example.com], owner: security}
+  - {name: stripe-live, tenant: t, form: bearer, hosts: [api.example.com, api.stripe.com], owner: security}
+  - {name: stripe-test, tenant: t, form: bearer, hosts: [api.example.com], owner: security}
 rules:
   - {id: x-to-a, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}, http: {methods: [GET], paths: [/v1/orders]}}
   - {id: x-to-raw, tenant: t, from: {workload: x}, to: {workload: service-a, port: raw}}
@@ -50,45 +46,52 @@ rules:
   - {id: by-label, tenant: t, from: {labels: {app: raw}}, to: {workload: service-a, port: raw}}
 ";
 
-/// The sources of a test bundle.
-#[derive(Clone)]
-struct BundleSpec {
+/// A rules file and a workload table.
+#[derive(Clone, Debug)]
+struct Spec {
     rules: String,
     workloads: String,
-    change: fn(&mut Value),
-    rego: String,
 }
 
-fn unchanged() -> BundleSpec {
-    BundleSpec { rules: BASE.to_owned(), workloads: WORKLOADS.to_owned(), change: |_| {}, rego: REGO.to_owned() }
+fn unchanged() -> Spec {
+    Spec { rules: BASE.to_owned(), workloads: WORKLOADS.to_owned() }
 }
 
 /// Returns the base with one substring of the rules replaced.
-fn edit(from: &str, to: &str) -> BundleSpec {
+fn edit(from: &str, to: &str) -> Spec {
     unchanged().edit(from, to)
 }
 
 /// Returns the base with `rule` appended.
-fn with_rule(rule: &str) -> BundleSpec {
+fn with_rule(rule: &str) -> Spec {
     unchanged().with_rule(rule)
 }
 
 /// Returns the base with one substring of the workloads replaced.
-fn edit_workloads(from: &str, to: &str) -> BundleSpec {
-    assert!(WORKLOADS.contains(from), "{from:?} is not in the workloads");
-    BundleSpec { workloads: WORKLOADS.replacen(from, to, 1), ..unchanged() }
+fn edit_workloads(from: &str, to: &str) -> Spec {
+    unchanged().edit_workloads(from, to)
 }
 
-/// Returns the base with its compiled data edited directly, in ways that the compiler would not produce.
-fn edit_data(change: fn(&mut Value)) -> BundleSpec {
-    BundleSpec { change, ..unchanged() }
+fn with_revoked(digits: &str) -> Spec {
+    let hashes = risk::join(digits.chars().map(|digit| format!("'{}'", digit.to_string().repeat(64))));
+    edit("\nrules:", &format!("\nrevoked_profiles: [{hashes}]\nrules:"))
 }
 
-impl BundleSpec {
+impl Spec {
     fn edit(mut self, from: &str, to: &str) -> Self {
         assert!(self.rules.contains(from), "{from:?} is not in the rules");
         self.rules = self.rules.replacen(from, to, 1);
         self
+    }
+
+    fn edit_workloads(mut self, from: &str, to: &str) -> Self {
+        assert!(self.workloads.contains(from), "{from:?} is not in the workloads");
+        self.workloads = self.workloads.replacen(from, to, 1);
+        self
+    }
+
+    fn without_workloads(self) -> Self {
+        Self { workloads: "endpoints: []".to_owned(), ..self }
     }
 
     fn with_rule(mut self, rule: &str) -> Self {
@@ -108,53 +111,90 @@ impl BundleSpec {
         self
     }
 
-    fn data(&self) -> Value {
-        let mut data = match testing::data(&self.rules, &self.workloads, "node-1") {
-            Ok(data) => serde_json::to_value(data).unwrap(),
-            Err(report) => panic!("invalid fixture:\n{report}"),
+    /// Parses the rules. The CA file `one.pem` has one certificate, and `two.pem` has a second.
+    fn lenient_proposal(&self) -> Proposal {
+        let load = |name: &str| {
+            let (first, second) = (include_str!("../../../tests/data/partner-ca.pem"), include_str!("second-ca.pem"));
+            Ok([first, if name == "two.pem" { second } else { "" }].concat().into_bytes())
         };
-        (self.change)(&mut data);
-        data
+        parse_sources(&[SourceText { file: "rules.yaml", text: &self.rules }], false, &load)
     }
-}
 
-fn base_data() -> Value {
-    unchanged().data()
+    fn proposal(&self) -> Proposal {
+        let proposal = self.lenient_proposal();
+        assert!(proposal.report.is_empty(), "invalid fixture:\n{}", proposal.report);
+        proposal
+    }
+
+    fn table(&self) -> Table {
+        nova_model::parse("endpoints.yaml", &self.workloads).unwrap()
+    }
+
+    /// Returns a gate in which everything in this spec is approved.
+    fn approved(&self) -> Gate {
+        let mut gate = Gate::new("test");
+        assert!(gate.review(&self.proposal(), &self.table(), Approvals::NotRequired).held.is_empty());
+        gate
+    }
 }
 
 fn signer(id: &'static str) -> Signer {
     Signer::new(id, &KeyPair::es256().unwrap())
 }
 
-fn pack_bundle(data: &Value, rego: &str, serial: u64, signer: &Signer) -> Vec<u8> {
-    let manifest = json!({"revision": format!("node-1@{serial}"), "roots": ["nova"], "rego_version": 1,
-        "metadata": {"serial": serial, "expires": 4_000_000_000_u64, "node": "node-1"}});
-    let files = BTreeMap::from([
-        (".manifest".to_owned(), manifest.to_string().into_bytes()),
-        ("data.json".to_owned(), json!({"nova": data}).to_string().into_bytes()),
-        ("nova/authz.rego".to_owned(), rego.as_bytes().to_vec()),
-    ]);
-    let claims = Claims { key_id: signer.id, scope: "node-1", issued_at: 1, expires: Some(4_000_000_000) };
-    build(&files, &signer.key, &claims).unwrap()
+/// Reviews without any approval.
+fn review_proposal(gate: &mut Gate, proposal: &Proposal, table: &Table) -> Review {
+    let keys = VerifyKeys::default();
+    gate.review(
+        proposal,
+        table,
+        Approvals::Signed { approvals: &[], approvers: &keys, signer: BundleSigner::Keys(&keys) },
+    )
 }
 
-fn load_bundle(data: &Value, rego: &str, serial: u64) -> VerifiedBundle {
-    dangerous_unverified(&pack_bundle(data, rego, serial, &signer("author"))).unwrap()
+/// Reviews without any approval, and checks that a restart from the stored state gives the same result.
+fn review(gate: &mut Gate, next: &Spec) -> Review {
+    let (proposal, table) = (next.proposal(), next.table());
+    let result = review_proposal(gate, &proposal, &table);
+    let mut restarted: Gate = serde_json::from_str(&serde_json::to_string(gate).unwrap()).unwrap();
+    let again = review_proposal(&mut restarted, &proposal, &table);
+    assert_eq!((again.changed, &again.held, ids(&again)), (false, &result.held, ids(&result)));
+    result
 }
 
-/// Returns the risks of replacing `live` with `next`.
-fn risks(live: &BundleSpec, next: &BundleSpec, in_use: Option<&str>) -> Vec<Risk> {
-    let in_use = in_use.map(|text| InUse::parse(text).unwrap());
-    let (live, next) = (load_bundle(&live.data(), &live.rego, 5), load_bundle(&next.data(), &next.rego, 6));
-    compare(&live, &next, in_use.as_ref()).unwrap().risks
+/// Approves the held changes of `next` whose object contains `filter`.
+fn approve(gate: &mut Gate, next: &Spec, filter: &str) -> Review {
+    let (boss, author, held) = (signer("boss"), signer("author"), review(gate, next).held);
+    let selected = held.iter().filter(|held| held.object.contains(filter));
+    let approvals: Vec<_> = selected.map(|held| held.approve(&boss.key, boss.id).unwrap()).collect();
+    let signer = BundleSigner::Key(&author.key);
+    gate.review(
+        &next.proposal(),
+        &next.table(),
+        Approvals::Signed { approvals: &approvals, approvers: &boss.keys, signer },
+    )
 }
 
-fn kinds(live: &BundleSpec, next: &BundleSpec) -> Vec<&'static str> {
-    kind_names(&risks(live, next, None))
+/// Returns the kinds of risk that hold `next` when `live` is approved.
+fn kinds(live: &Spec, next: &Spec) -> Vec<String> {
+    kind_names(&review(&mut live.approved(), next))
 }
 
-fn kind_names(risks: &[Risk]) -> Vec<&'static str> {
-    let mut kinds: Vec<_> = risks.iter().map(|risk| risk.kind.as_str()).collect();
-    kinds.dedup();
-    kinds
+fn kind_names(review: &Review) -> Vec<String> {
+    assert!(review.held.iter().all(|held| !held.risks.is_empty() || held.waits_for.is_some()), "{:?}", review.held);
+    let kinds: BTreeSet<_> = review.held.iter().flat_map(|held| &held.risks).map(|risk| risk.kind).collect();
+    kinds.iter().map(ToString::to_string).collect()
+}
+
+fn held_objects(review: &Review) -> Vec<&str> {
+    review.held.iter().map(|held| held.object.as_str()).collect()
+}
+
+/// Returns the IDs of the rules in force.
+fn ids(review: &Review) -> Vec<&str> {
+    review.rules.rules.iter().map(|rule| rule.entry.id.as_str()).collect()
+}
+
+fn in_force<'r>(review: &'r Review, id: &str) -> Option<&'r rules::Rule> {
+    review.rules.rules.iter().find(|rule| rule.entry.id == id)
 }

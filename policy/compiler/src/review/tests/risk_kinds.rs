@@ -1,37 +1,33 @@
-//! Table-driven tests. Each risk kind has a bundle that differs from the live one in that respect only and is held for
+//! Table-driven tests. Each risk kind has a change that differs from the live rules in that respect only and is held for
 //! approval, and a near miss that can be published.
+
+use strum::VariantArray;
 
 use super::*;
 
 struct Case {
     kind: RiskKind,
     description: &'static str,
-    live: BundleSpec,
-    risky: BundleSpec,
-    /// The live bundle that the near miss is compared with.
-    near_miss_live: BundleSpec,
-    near_miss: BundleSpec,
-    /// The usage list. `None` treats every rule as used.
-    in_use: Option<&'static str>,
+    live: Spec,
+    risky: Spec,
+    /// The live rules that the near miss is compared with.
+    near_miss_live: Spec,
+    near_miss: Spec,
 }
 
-fn case(kind: RiskKind, description: &'static str, risky: BundleSpec, near_miss: BundleSpec) -> Case {
-    Case { kind, description, live: unchanged(), risky, near_miss_live: unchanged(), near_miss, in_use: None }
+fn case(kind: RiskKind, description: &'static str, risky: Spec, near_miss: Spec) -> Case {
+    Case { kind, description, live: unchanged(), risky, near_miss_live: unchanged(), near_miss }
 }
 
 impl Case {
-    /// Replaces the live bundle for both comparisons.
-    fn with_live(self, live: BundleSpec) -> Self {
+    /// Replaces the live rules for both comparisons.
+    fn with_live(self, live: Spec) -> Self {
         Self { live: live.clone(), near_miss_live: live, ..self }
     }
 
-    /// Replaces the live bundle for the near miss only.
-    fn with_near_miss_live(self, near_miss_live: BundleSpec) -> Self {
+    /// Replaces the live rules for the near miss only.
+    fn with_near_miss_live(self, near_miss_live: Spec) -> Self {
         Self { near_miss_live, ..self }
-    }
-
-    fn in_use(self, in_use: &'static str) -> Self {
-        Self { in_use: Some(in_use), ..self }
     }
 }
 
@@ -45,23 +41,23 @@ fn x_to(host: &str, extra: &str) -> String {
     format!("{{id: new, tenant: t, from: {{workload: x}}, to: {{external: {host}, port: 443}}{extra}}}")
 }
 
-/// Returns the base bundle with a UDP rule from `x`.
-fn udp_to(host: &str, port: u16) -> BundleSpec {
+/// Returns the base with a UDP rule from `x`.
+fn udp_to(host: &str, port: u16) -> Spec {
     with_rule(&x_to(host, "").replace("443", &format!("{port}, protocol: udp")))
 }
 
-/// Returns the base bundle with `extra` appended to the external rule, after its `http` block.
-fn with_rule_options(extra: &str) -> BundleSpec {
+/// Returns the base with `extra` appended to the external rule, after its `http` block.
+fn with_rule_options(extra: &str) -> Spec {
     edit("paths: [/status]}", &format!("paths: [/status]}}{extra}"))
 }
 
-/// Returns the base bundle with `extra` appended to the external rule's `to`.
-fn with_host_options(extra: &str) -> BundleSpec {
+/// Returns the base with `extra` appended to the external rule's `to`.
+fn with_host_options(extra: &str) -> Spec {
     edit("external: api.example.com, port: 443", &format!("external: api.example.com, port: 443{extra}"))
 }
 
-/// Returns the base bundle with a source CIDR condition on the rule from `x` to service-a.
-fn with_source_cidr(cidr: &str) -> BundleSpec {
+/// Returns the base with a source CIDR condition on the rule from `x` to service-a.
+fn with_source_cidr(cidr: &str) -> Spec {
     let rule = |extra: &str| format!("from: {{workload: x{extra}}}, to: {{workload: service-a, port: https}}");
     edit(&rule(""), &rule(&format!(", cidr: {cidr}")))
 }
@@ -71,16 +67,16 @@ const ENCODED_SLASH: &str = ", http: {methods: [GET], paths: [/a%2Fb], encoded_s
 const CHARGES: &str = ", http: {methods: [POST], paths: [/v1/charges]}";
 const WEBSOCKET: &str = ", upgrade: [websocket]";
 const ORDERS: &str = "paths: [/v1/orders]}}";
-/// Returns the base bundle with the options that `literal_paths` implies.
-fn ambiguous_paths() -> BundleSpec {
+/// Returns the base with the options that `literal_paths` implies.
+fn ambiguous_paths() -> Spec {
     edit("paths: [/status]", "paths: [/status], encoded_slash: true, encoded_percent: true, empty_segments: true")
 }
 
 const OTHER_HOST_RULE: &str = "{id: new, tenant: t, from: {workload: x}, to: {external: www.example.org, port: 443";
 const TOKEN_RULE: &str = "{id: token, tenant: t, from: {jwt: {issuer: i, subject: s}}, to: {workload: service-a, port: health}, http: {methods: [GET], paths: [/t]}}";
 
-/// Returns the base bundle with `paths` in the rule from `x` to service-a, followed by any further `http` keys.
-fn with_paths(paths: &str) -> BundleSpec {
+/// Returns the base with `paths` in the rule from `x` to service-a, followed by any further `http` keys.
+fn with_paths(paths: &str) -> Spec {
     edit(ORDERS, &format!("paths: {paths}}}}}"))
 }
 
@@ -98,7 +94,12 @@ fn requests() -> Vec<Case> {
     let option = |name: &str, value: bool| with_paths(&format!("[/v1/orders], {name}: {value}"));
     let open = || edit(", http: {methods: [GET], paths: [/v1/orders]}}", "}");
     vec![
-        case(RiskKind::WildcardHost, "an exact host under the wildcard", with_rule(&x_to(wildcard, STATUS)), with_rule(&x_to("www.example.org", STATUS))),
+        case(
+            RiskKind::WildcardHost,
+            "an exact host under the wildcard",
+            with_rule(&x_to(wildcard, STATUS)),
+            with_rule(&x_to("www.example.org", STATUS)),
+        ),
         case(
             RiskKind::WildcardPath,
             "one more path",
@@ -125,7 +126,12 @@ fn requests() -> Vec<Case> {
             edit("methods: [GET], paths: [/v1/orders]", "methods: [GET, DELETE], paths: [/v1/orders]"),
             edit("methods: [GET], paths: [/v1/orders]", "methods: [GET, HEAD], paths: [/v1/orders]"),
         ),
-        case(RiskKind::NewTcpPeer, "a peer of an http port", with_rule(&y_to("raw", "")), with_rule(&y_to("https", STATUS))),
+        case(
+            RiskKind::NewTcpPeer,
+            "a peer of an http port",
+            with_rule(&y_to("raw", "")),
+            with_rule(&y_to("https", STATUS)),
+        ),
         case(
             RiskKind::UpgradeAdded,
             "another path instead",
@@ -145,13 +151,8 @@ fn requests() -> Vec<Case> {
             with_paths("[/v1/orders], encoded_slash: true"),
             with_paths("[/v1/orders, /v1/items], encoded_slash: false"),
         ),
-        case(
-            RiskKind::EncodedSlashAdded,
-            "a removed option",
-            with_rule(&y_to("https", ENCODED_SLASH)),
-            unchanged(),
-        )
-        .with_near_miss_live(with_paths("[/v1/orders], encoded_slash: true")),
+        case(RiskKind::EncodedSlashAdded, "a removed option", with_rule(&y_to("https", ENCODED_SLASH)), unchanged())
+            .with_near_miss_live(with_paths("[/v1/orders], encoded_slash: true")),
         case(
             RiskKind::EncodedPercentAdded,
             "the option set to false",
@@ -178,15 +179,6 @@ fn requests() -> Vec<Case> {
             open().with_rule(&x_to_a("methods: [POST], paths: ['/**']")),
         )
         .with_near_miss_live(open()),
-        case(RiskKind::RuleRemoved, "a rule of another pair", unchanged().without_rule("x-to-raw"), unchanged().without_rule("by-label"))
-            .in_use("x -> service-a:raw"),
-        case(
-            RiskKind::RuleRemoved,
-            "a rule without recorded calls",
-            unchanged().without_rule("x-to-raw"),
-            unchanged().without_rule("lb"),
-        )
-        .in_use(r#"{"verdict":"allow","rule":"x-to-raw","input":{"direction":"egress","phase":"opaque","source":"x","dest_host":"service-a.t.nova","dest_port":5432}}"#),
     ]
 }
 
@@ -205,7 +197,7 @@ fn audit_and_credentials() -> Vec<Case> {
             with_rule(&x_to("api.stripe.com", CHARGES)),
         ),
         case(RiskKind::AuditOn, "one more rule, enforced", audit(), with_paths("[/v1/orders, /a]")),
-        case(RiskKind::AuditOff, "still audit", unchanged(), audit().edit("/v1/orders]", "/v1/orders, /a]")).with_live(audit()),
+        case(RiskKind::AuditOn, "audit mode turned off", audit(), unchanged()).with_near_miss_live(audit()),
         case(
             RiskKind::NewAuditPair,
             "a new pair that is enforced",
@@ -232,6 +224,13 @@ fn audit_and_credentials() -> Vec<Case> {
 }
 
 fn destinations() -> Vec<Case> {
+    let inspected = || edit_workloads("5432, mode: mtls, protocol: tcp", "5432, mode: mtls, protocol: http");
+    let icmp = |rate: u32| {
+        let to = "to: {cidr: 192.0.2.1/32, protocol: icmp}";
+        with_rule(&format!(
+            "{{id: new, tenant: t, from: {{workload: x}}, {to}, icmp: {{types: [echo], rate_per_s: {rate}}}}}"
+        ))
+    };
     vec![
         case(
             RiskKind::TlsChanged,
@@ -251,13 +250,14 @@ fn destinations() -> Vec<Case> {
             with_host_options(", ca: partner-ca"),
             with_rule(&format!("{OTHER_HOST_RULE}, ca: partner-ca}}{STATUS}}}")),
         ),
+        case(RiskKind::CaChanged, "one certificate less", edit("one.pem", "two.pem"), unchanged())
+            .with_near_miss_live(edit("one.pem", "two.pem")),
         case(
             RiskKind::CaChanged,
-            "one certificate less",
-            edit_data(|nova| nova["external_cas"]["partner-ca"][0] = json!("AAAA")),
-            unchanged(),
-        )
-        .with_live(edit_data(|nova| nova["external_cas"]["partner-ca"].as_array_mut().unwrap().push(json!("QUJD")))),
+            "the same certificates in another file",
+            edit("pem_file: one.pem", "federated: true"),
+            edit("one.pem", "copy.pem"),
+        ),
         case(
             RiskKind::RouteChanged,
             "a new host through that proxy",
@@ -282,59 +282,39 @@ fn destinations() -> Vec<Case> {
         case(
             RiskKind::PortChanged,
             "another target port",
-            edit_workloads("name: spare, port: 9000, mode: mtls", "name: spare, port: 9000, mode: tcp"),
+            edit_workloads("port: 8081, mode: tls", "port: 8081, mode: tcp"),
             edit_workloads("target_port: 8080", "target_port: 8090"),
         ),
-        case(
-            RiskKind::PortChanged,
-            "a new port",
-            edit_workloads(
-                "name: spare, port: 9000, mode: mtls, protocol: tcp",
-                "name: spare, port: 9000, mode: mtls, protocol: http",
-            ),
-            edit_workloads(
-                "name: spare, port: 9000, mode: mtls, protocol: tcp}",
-                "name: spare, port: 9000, mode: mtls, protocol: tcp}\n      - {name: more, port: 9001, mode: tcp, protocol: tcp}",
-            ),
-        ),
-        case(
-            RiskKind::IdentityChanged,
-            "another address of the same callee",
-            edit_data(|nova| {
-                let moved = nova.to_string().replace("spiffe://n/t/t/w/far", "spiffe://n/t/t/w/other");
-                *nova = serde_json::from_str(&moved).unwrap();
-            }),
-            edit_workloads("workload_ip: 10.64.4.21", "workload_ip: 10.64.4.22"),
-        ),
+        case(RiskKind::PortChanged, "a port that becomes inspected", unchanged(), inspected())
+            .with_live(inspected())
+            .with_near_miss_live(unchanged()),
+        case(RiskKind::IcmpAdded, "a lower rate", icmp(9), icmp(1)).with_live(icmp(5)),
     ]
 }
 
 fn workloads_and_callers() -> Vec<Case> {
     let token = || with_rule(TOKEN_RULE);
+    let from_tenant =
+        |name: &str| with_rule(&y_to("https", STATUS).replace("workload: y", &format!("tenant: {name}, workload: y")));
+    let to_tenant = |paths: &str| with_rule(&y_to("https, tenant: u", &STATUS.replace("[/status]", paths)));
     vec![
+        case(RiskKind::CrossTenant, "the rule's own tenant", from_tenant("u"), from_tenant("t")),
         case(
-            RiskKind::LabelsChanged,
-            "a new workload with labels",
-            edit_workloads("labels: {app: y}", "labels: {app: other}"),
-            edit_workloads(
-                "endpoints:\n",
-                "endpoints:\n  - {workload_id: w, tenant: t, labels: {app: w}, pod_uid: pod-w, workload_ip: 10.64.3.14}\n",
-            ),
-        ),
-        case(
-            RiskKind::IdentityChanged,
-            "a new workload with its own identity",
-            edit_data(|nova| nova["workloads"]["w"] = json!({"tenant": "t", "spiffe_id": "spiffe://n/t/t/w/x"})),
-            edit_data(|nova| nova["workloads"]["w"] = json!({"tenant": "t", "spiffe_id": "spiffe://n/t/t/w/w"})),
-        ),
+            RiskKind::CrossTenant,
+            "a renamed rule",
+            to_tenant("[/a, /b]"),
+            to_tenant("[/a]").edit("id: new", "id: renamed"),
+        )
+        .with_live(to_tenant("[/a]")),
+        case(RiskKind::ProfileUnrevoked, "one more revocation", unchanged(), with_revoked("ab"))
+            .with_live(with_revoked("a")),
         case(
             RiskKind::WiderRange,
-            "a narrower range that is not in use",
+            "a narrower range",
             edit("10.64.0.0/16", "10.0.0.0/8"),
             edit("10.64.0.0/16", "10.64.3.0/24"),
-        )
-        .in_use(""),
-        // The live bundle allows TCP to this host and port.
+        ),
+        // The live rules allow TCP to this host and port.
         case(
             RiskKind::NewUdpPeer,
             "an explicit protocol",
@@ -347,17 +327,15 @@ fn workloads_and_callers() -> Vec<Case> {
             udp_to("ns.example.org", 53),
             udp_to("ns.example.org", 53),
         )
-        .with_near_miss_live(udp_to("'*.example.org'", 53))
-        .in_use(""),
+        .with_near_miss_live(udp_to("'*.example.org'", 53)),
         case(RiskKind::WiderRange, "a narrower condition", unchanged(), with_source_cidr("10.64.3.0/24"))
             .with_live(with_source_cidr("10.64.0.0/16")),
         case(
             RiskKind::WiderPeer,
-            "a narrower prefix that is not in use",
+            "a narrower prefix",
             edit("partner/a/*", "partner/*"),
             edit("partner/a/*", "partner/a/b/*"),
-        )
-        .in_use(""),
+        ),
         case(
             RiskKind::WiderPeer,
             "one more path for the same token",
@@ -366,43 +344,28 @@ fn workloads_and_callers() -> Vec<Case> {
         )
         .with_live(token()),
         case(
-            RiskKind::PolicyCode,
-            "the same code again",
-            BundleSpec { rego: format!("{REGO}\n# other\n"), ..unchanged() },
-            unchanged(),
-        ),
-        case(
-            RiskKind::SchemaChanged,
-            "an unreferenced definition under the same schema",
-            unchanged(),
-            edit_data(|nova| {
-                nova["credentials"] = json!({"k": {"form": "bearer", "hosts": ["a.example.com"], "owner": "o"}})
-            }),
+            RiskKind::WiderPeer,
+            "one more required claim",
+            token().edit("subject: s", "claims: {role: a}"),
+            token().edit("subject: s", "subject: s, claims: {role: a}"),
         )
-        .with_live(edit_data(|nova| nova["schema"] = json!(0)))
-        .with_near_miss_live(unchanged()),
-        case(RiskKind::UnknownDifference, "a member that narrows", unchanged(), with_source_cidr("10.64.0.0/16"))
-            .with_live(edit_data(|nova| {
-                nova["egress"]["x"]["exact"]["api.example.com:443"][0]["surprise"] = json!(true)
-            }))
-            .with_near_miss_live(unchanged()),
+        .with_live(token()),
     ]
 }
 
 #[test]
 fn flags_each_risk_but_not_its_near_miss() {
-    for Case { kind, description, live, risky, near_miss_live, near_miss, in_use } in cases() {
-        let findings = risks(&live, &risky, in_use);
-        assert_eq!(kind_names(&findings), [kind.as_str()], "{findings:#?}");
-        let findings = risks(&near_miss_live, &near_miss, in_use);
-        assert!(findings.is_empty(), "{kind}, near miss ({description}): {findings:#?}");
+    for Case { kind, description, live, risky, near_miss_live, near_miss } in cases() {
+        assert_eq!(kinds(&live, &risky), [kind.to_string()], "{description}");
+        assert_eq!(review(&mut near_miss_live.approved(), &near_miss).held, [], "{kind}, near miss: {description}");
+        assert_eq!(approve(&mut live.approved(), &risky, "").held, [], "{kind} after approval");
     }
 }
 
 #[test]
 fn covers_every_risk_kind() {
     let cases = cases();
-    for kind in RiskKind::ALL {
+    for kind in RiskKind::VARIANTS {
         assert!(cases.iter().any(|case| case.kind == *kind), "{kind} has no fixture");
     }
 }

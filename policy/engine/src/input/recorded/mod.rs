@@ -35,6 +35,8 @@ thread_local! {
 pub struct AuditFields<'a> {
     /// ID of the workload whose rules applied.
     pub workload: &'a str,
+    /// Tenant of that workload. Records of earlier releases have none, and neither do their inputs.
+    pub tenant: &'a str,
     /// The caller: a SPIFFE ID, or a name prefixed with `token:`, `dns:` or `cn:`.
     pub peer: &'a str,
     /// Name of the CA that verified the caller, or the token issuer.
@@ -107,6 +109,8 @@ impl Input {
     pub fn patch_against<'a>(&'a self, fields: &AuditFields<'a>) -> InputPatch<'a> {
         let src_ip = self.src_ip().filter(|text| fields.src.is_some() && text.parse().ok() == fields.src);
         let (direction, phase) = (self.direction(), self.phase());
+        let key = if self.is_for(fields.tenant, fields.workload) { self.workload() } else { "" };
+        let fields = &AuditFields { workload: if fields.tenant.is_empty() { fields.workload } else { key }, ..*fields };
         InputPatch {
             input: self,
             strings: Self::STRING_FIELDS.map(|name| implied_string(name, direction, phase, fields, src_ip)),
@@ -304,8 +308,11 @@ fn implied_input(record: &Value) -> Result<Value, AuditInputError> {
     let text = |name: &str| record[name].as_str().unwrap_or_default();
     let src: Option<std::net::SocketAddr> = text("src").parse().ok();
     let src_ip = src.map(|src| src.ip().to_canonical().to_string());
+    let (tenant, name) = (text("tenant"), text("workload"));
+    let workload = if tenant.is_empty() { name.to_owned() } else { format!("{tenant}/{name}") };
     let fields = AuditFields {
-        workload: text("workload"),
+        workload: &workload,
+        tenant,
         peer: text("peer"),
         peer_ca: text("peer_ca"),
         src: src.map(|src| src.ip()),

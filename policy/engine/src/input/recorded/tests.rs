@@ -17,7 +17,7 @@ fn audit_record(input: &Input, fields: &AuditFields<'_>) -> Value {
     let mut record = json!({
         "direction": input.direction(), "phase": input.phase(), "workload": fields.workload, "peer": fields.peer,
         "peer_ca": fields.peer_ca, "dest_host": fields.dest_host, "dest_port": fields.dest_port, "method": fields.method,
-        "path": fields.path, "input_hash": input.audit_hash(),
+        "path": fields.path, "input_hash": input.audit_hash(), "tenant": fields.tenant,
     });
     if let Some(src) = fields.src {
         record["src"] = std::net::SocketAddr::new(src, 40_000).to_string().into();
@@ -30,6 +30,7 @@ fn audit_record(input: &Input, fields: &AuditFields<'_>) -> Value {
 
 const FIELDS: AuditFields<'_> = AuditFields {
     workload: "a",
+    tenant: "",
     peer: "",
     peer_ca: "",
     src: None,
@@ -159,4 +160,15 @@ fn reads_legacy_records_with_full_input() {
     }
     assert!(matches!(Input::from_audit_record(&json!({"workload": "a", "verdict": "deny"})), Ok(None)));
     assert!(Input::from_audit_record(&json!({"input": {"direction": "egress"}})).is_err());
+}
+
+#[test]
+fn implies_tenant_of_workload() {
+    let fields = AuditFields { tenant: "t", ..FIELDS };
+    for (source, patch) in [("t/a", Value::Null), ("u/a", json!({"source": "u/a"})), ("a", json!({"source": "a"}))] {
+        let input = Input::egress_request(source, &Host::parse("api.test").unwrap(), 443, "GET", &path());
+        let record = audit_record(&input, &fields);
+        assert_eq!(record["input"], patch);
+        assert_eq!(Input::from_audit_record(&record).unwrap(), Some(input));
+    }
 }

@@ -123,16 +123,11 @@ fn rejects_duplicate_ip_and_cid() {
 }
 
 #[test]
-fn parks_workload_id_of_other_tenant() {
+fn starts_same_name_in_other_tenant() {
     let mut table = table(vec![a(1)]);
     let mut other = b(1);
     other.workload.tenant = "u".parse().unwrap();
-    let actions = table.apply(upsert(other.clone()));
-    let (reason, message) = expect_rejection(&actions);
-    assert_eq!(reason, PhaseReason::WorkloadInUse);
-    assert!(message.contains("workload x of tenant t"), "{message}");
-    table.apply(remove(&a(1)));
-    assert_eq!(table.on_task_exit(&key(&a(1)))[1..], [Action::Start(other)]);
+    assert_eq!(table.apply(upsert(other.clone())), [Action::Start(other)]);
 }
 
 #[test]

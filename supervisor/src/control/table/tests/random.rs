@@ -125,9 +125,7 @@ impl Model {
         let generation = spec.generation;
         assert!(!(is_first && is_compared), "{pod} {generation} was confused with a generation of an earlier epoch");
         match rejection {
-            Some(PhaseReason::IpInUse | PhaseReason::CidInUse | PhaseReason::WorkloadInUse) => {
-                drop(self.parked.insert(pod, spec))
-            }
+            Some(PhaseReason::IpInUse | PhaseReason::CidInUse) => drop(self.parked.insert(pod, spec)),
             // A permanent rejection leaves the parked spec in place, unless it is for a newer generation.
             Some(_) if self.parked.get(&pod).is_some_and(|parked| parked.generation >= spec.generation) => {}
             _ => drop(self.parked.remove(&pod)),

@@ -12,7 +12,7 @@ mod expiry;
 mod watch;
 
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::digest;
@@ -20,7 +20,7 @@ use nova_daemon::component::Component;
 use nova_daemon::file_watch::{self, Fingerprint, fingerprint};
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_engine::engine::Policy;
-use nova_proto::ids::WorkloadId;
+use nova_model::WorkloadRef;
 
 use super::MAX_BUNDLE_BYTES;
 use super::http::FetchTiming;
@@ -63,6 +63,8 @@ pub struct BundleFeed {
     /// Also serializes updates.
     poll_state: Mutex<PollState>,
     state: Mutex<FeedState>,
+    /// The activated bundles that may still be in memory.
+    resident: Mutex<Vec<Weak<dyn Send + Sync>>>,
 }
 
 /// State carried from one poll to the next.
@@ -94,6 +96,7 @@ impl BundleFeed {
             on_activate,
             poll_state: Mutex::default(),
             state: Mutex::default(),
+            resident: Mutex::default(),
         })
     }
 
@@ -106,7 +109,7 @@ impl BundleFeed {
     /// Sets the workload that this instance is dedicated to, if any, so that it also accepts bundles scoped to that
     /// workload.
     #[must_use]
-    pub fn dedicated_to(mut self, dedicated: Option<WorkloadId>) -> Self {
+    pub fn dedicated_to(mut self, dedicated: Option<WorkloadRef>) -> Self {
         self.verifier.dedicated = dedicated;
         self
     }
@@ -266,6 +269,7 @@ impl BundleFeed {
         let (serial, revision, engine) = (policy.serial(), policy.revision().to_owned(), policy.engine_name());
         tracing::info!(serial, revision, engine, "policy bundle active");
         (self.on_activate)(&policy);
+        self.resident_bundles().push(policy.downgrade());
         let live = ActiveBundle {
             serial,
             revision,
@@ -280,6 +284,12 @@ impl BundleFeed {
         state.active = Some(live);
         state.clear_error();
         self.cell.activate(Some(Arc::new(policy)));
+    }
+
+    fn resident_bundles(&self) -> MutexGuard<'_, Vec<Weak<dyn Send + Sync>>> {
+        let mut resident = lock(&self.resident);
+        resident.retain(|bundle| bundle.strong_count() > 0);
+        resident
     }
 
     fn reject(&self, rejection: &BundleLoadError, now: SystemTime) -> FeedOutcome {
@@ -325,6 +335,8 @@ impl Component for BundleFeed {
 
     fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {
         lock(&self.state).collect_metrics(metrics);
+        let help = "Bundles in memory. More than one only briefly after an activation.";
+        metrics.gauge("nova_bundles_resident", help, &[], self.resident_bundles().len() as u64);
     }
 }
 

@@ -31,8 +31,12 @@ pub(crate) struct BundleClient {
 
 impl BundleClient {
     pub(crate) fn new(source: &HttpSource, timing: &FetchTiming) -> Self {
-        let service = RemoteService { url: source.url.clone(), ca: source.ca.clone(), guard: None, uid: None };
-        Self { service, wait: source.poll_wait, timeout: timing.timeout }
+        let HttpSource { url, ca, client, poll_wait } = source.clone();
+        Self {
+            service: RemoteService { url, ca, client, guard: None, uid: None },
+            wait: poll_wait,
+            timeout: timing.timeout,
+        }
     }
 
     /// Sends one request, and waits for at most the long poll time plus the timeout. The returned flag is whether the
@@ -85,6 +89,7 @@ impl BundleClient {
         let server = self.service.origin();
         match error {
             FetchError::Ca(message) => BundleFetchError::Ca(message),
+            FetchError::ClientCertificate(message) => BundleFetchError::ClientCertificate(message),
             FetchError::Unreachable(message) => BundleFetchError::Unreachable { server, problem: message },
             FetchError::TimedOut => BundleFetchError::TimedOut { server },
             FetchError::TooLarge(_) => BundleFetchError::TooLarge { server },

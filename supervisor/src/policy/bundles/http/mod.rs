@@ -67,6 +67,8 @@ pub(super) fn jitter(delay: Duration) -> Duration {
 pub enum BundleFetchError {
     #[error("policy.ca: {0}")]
     Ca(String),
+    #[error("policy.client_chain and policy.client_key: {0}")]
+    ClientCertificate(String),
     /// The connection failed, or the response was not HTTP.
     #[error("failed to fetch a bundle from {server}: {problem}; check policy.url and the server")]
     Unreachable { server: String, problem: String },

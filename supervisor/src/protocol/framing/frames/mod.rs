@@ -6,8 +6,13 @@
 //!
 //! [`FrameTracker`] is sans-io. It is given the bytes of both directions in order and parses only frame headers.
 
+mod budget;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
+
+pub(crate) use self::budget::ResetBudget;
+use self::budget::TokenBucket;
 
 /// The frame budget that a peer exhausted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +56,17 @@ pub enum StreamRejection {
     Responded,
 }
 
+/// Signs of life from a server.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PeerActivity {
+    /// Whether it has sent anything since the previous sample.
+    pub sent_bytes: bool,
+    /// Whether it has sent HEADERS or DATA since the previous sample.
+    pub sent_payload: bool,
+    /// Whether it has sent nothing at all since the latest request.
+    pub owes_reply: bool,
+}
+
 const PREFACE_LEN: usize = 24;
 const FRAME_HEADER_LEN: usize = 9;
 /// Length of an RST_STREAM frame: the header plus the error code.
@@ -71,9 +87,6 @@ const ACK: u8 = 1;
 /// A client normally sends SETTINGS only once or twice per connection.
 const SETTINGS_BURST: u32 = 32;
 const SETTINGS_PER_SECOND: u32 = 1;
-/// Clients cancel in bursts when one deadline expires for many requests.
-const RESETS_BURST: u32 = 200;
-const RESETS_PER_SECOND: u32 = 50;
 /// Budget for keepalive and RTT probes, on top of the credit earned by payload frames.
 const CONTROL_BURST: u32 = 1000;
 const CONTROL_PER_SECOND: u32 = 100;
@@ -105,6 +118,8 @@ pub struct FrameTracker {
     ended: BTreeSet<u32>,
     /// Streams on which the peer may still send. Only their frames earn control frame credit.
     open: BTreeSet<u32>,
+    activity: PeerActivity,
+    resets_sent: u32,
 }
 
 impl FrameTracker {
@@ -116,7 +131,7 @@ impl FrameTracker {
             received: preface(PeerRole::Client),
             sent: preface(PeerRole::Server),
             settings: TokenBucket::new(SETTINGS_BURST, SETTINGS_PER_SECOND, now),
-            resets: TokenBucket::new(RESETS_BURST, RESETS_PER_SECOND, now),
+            resets: TokenBucket::new(ResetBudget::DEFAULT.burst, ResetBudget::DEFAULT.per_second, now),
             control: TokenBucket::new(CONTROL_BURST, CONTROL_PER_SECOND, now),
             headers_budget: 0,
             pending_headers: None,
@@ -125,12 +140,21 @@ impl FrameTracker {
             rejected: VecDeque::new(),
             ended: BTreeSet::new(),
             open: BTreeSet::new(),
+            activity: PeerActivity::default(),
+            resets_sent: 0,
         }
+    }
+
+    /// Replaces the budget for resets from the peer.
+    pub(crate) fn set_reset_budget(&mut self, budget: ResetBudget) {
+        self.resets = TokenBucket::new(budget.burst, budget.per_second, self.resets.last_refill);
     }
 
     /// Processes bytes received from the peer. Fails with the budget that they exhaust, if any.
     pub fn on_received(&mut self, mut bytes: &[u8], now: Instant) -> Result<(), FloodReason> {
+        self.activity = PeerActivity { sent_bytes: true, owes_reply: false, ..self.activity };
         while let Some(Frame { length, kind, flags, stream, .. }) = self.received.next(&mut bytes) {
+            self.activity.sent_payload |= matches!(kind, HEADERS | DATA);
             self.finish_header_block();
             match kind {
                 HEADERS if self.peer == PeerRole::Client => self.on_client_headers(stream, flags),
@@ -184,15 +208,26 @@ impl FrameTracker {
             }
             if kind == RST_STREAM {
                 self.open.remove(&stream);
+                self.resets_sent = self.resets_sent.saturating_add(1);
             }
             if kind == HEADERS && self.peer == PeerRole::Server {
-                self.track(stream);
+                self.activity.owes_reply |= self.track(stream);
                 // Each request earns one reset, since a server may end any stream early.
                 self.resets.refill(1);
                 self.headers_budget = self.headers_budget.saturating_add(HEADERS_PER_REQUEST);
             }
         }
         self.rejected.len() > before
+    }
+
+    /// Returns the peer's activity, and starts a new sample.
+    pub(crate) fn take_activity(&mut self) -> PeerActivity {
+        let next = PeerActivity { owes_reply: self.activity.owes_reply, ..PeerActivity::default() };
+        std::mem::replace(&mut self.activity, next)
+    }
+
+    pub(crate) fn resets_sent(&self) -> u32 {
+        self.resets_sent
     }
 
     /// Returns the highest stream ID opened so far, or 0.
@@ -326,41 +361,6 @@ impl FrameScanner {
         self.filled += taken;
         *bytes = &bytes[taken..];
         (self.filled >= len).then_some(())
-    }
-}
-
-#[derive(Debug)]
-struct TokenBucket {
-    tokens: u32,
-    capacity: u32,
-    per_second: u32,
-    last_refill: Instant,
-}
-
-impl TokenBucket {
-    fn new(capacity: u32, per_second: u32, now: Instant) -> Self {
-        Self { tokens: capacity, capacity, per_second, last_refill: now }
-    }
-
-    /// Takes one token if available. Refills lazily, only when the bucket is empty.
-    fn try_acquire(&mut self, now: Instant) -> bool {
-        if self.tokens == 0 {
-            let elapsed = now.saturating_duration_since(self.last_refill);
-            let count = elapsed.as_millis() * u128::from(self.per_second) / 1000;
-            self.refill(u32::try_from(count).unwrap_or(u32::MAX));
-            if count > 0 {
-                self.last_refill = now;
-            }
-        }
-        let acquired = self.tokens > 0;
-        self.tokens = self.tokens.saturating_sub(1);
-        acquired
-    }
-
-    /// Adds tokens, up to the capacity. Always returns `true`.
-    fn refill(&mut self, count: u32) -> bool {
-        self.tokens = self.tokens.saturating_add(count).min(self.capacity);
-        true
     }
 }
 

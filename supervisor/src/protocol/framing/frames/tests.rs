@@ -31,7 +31,7 @@ fn enforces_each_budget_exactly() {
     let now = Instant::now();
     let cases = [
         (frame(SETTINGS, 0, 6), SETTINGS_BURST, FloodReason::Settings),
-        (frame(RST_STREAM, 0, 4), RESETS_BURST, FloodReason::Resets),
+        (frame(RST_STREAM, 0, 4), ResetBudget::DEFAULT.burst, FloodReason::Resets),
         (frame(PING, 0, 8), CONTROL_BURST, FloodReason::Control),
         (frame(PING, ACK, 8), CONTROL_BURST, FloodReason::Control),
         (frame(2, 0, 5), CONTROL_BURST, FloodReason::Control),
@@ -50,6 +50,41 @@ fn enforces_each_budget_exactly() {
         frames.on_received(&bytes, now + Duration::from_secs(2)).unwrap();
         let (refilled, _) = count_until_flood(&mut frames, &bytes, now + Duration::from_secs(1_000_000));
         assert!((burst..=burst + 200).contains(&refilled), "{bytes:?}: {refilled}");
+    }
+}
+
+#[test]
+fn limits_resets_of_authenticated_client() {
+    let (start, reset) = (Instant::now(), frame(RST_STREAM, 0, 4));
+    let mut frames = client_tracker(start);
+    frames.set_reset_budget(ResetBudget::AUTHENTICATED);
+    for millis in 0..10_000 {
+        frames.on_received(&reset, start + Duration::from_millis(millis)).unwrap();
+    }
+    let (count, flood) = count_until_flood(&mut frames, &reset, start + Duration::from_secs(10));
+    assert!(count <= 2 * ResetBudget::AUTHENTICATED.burst && flood == FloodReason::Resets, "{count}");
+}
+
+#[test]
+fn tolerates_keepalive_pings() {
+    let start = Instant::now();
+    let mut frames = client_tracker(start);
+    for second in 0..86_400 {
+        frames.on_received(&frame(PING, 0, 8), start + Duration::from_secs(second)).unwrap();
+    }
+}
+
+#[test]
+fn samples_server_activity() {
+    let now = Instant::now();
+    let mut frames = FrameTracker::new(PeerRole::Server, now);
+    frames.on_sent(&[&[0; PREFACE_LEN][..], &frame(HEADERS, END_HEADERS, 3)].concat());
+    let quiet = PeerActivity::default();
+    assert_eq!([(); 2].map(|()| frames.take_activity()), [PeerActivity { owes_reply: true, ..quiet }; 2]);
+    for (kind, sent_payload) in [(PING, false), (DATA, true)] {
+        frames.on_received(&frame(kind, 0, 8), now).unwrap();
+        assert_eq!(frames.take_activity(), PeerActivity { sent_bytes: true, sent_payload, ..quiet });
+        assert_eq!(frames.take_activity(), quiet);
     }
 }
 

@@ -20,6 +20,7 @@ use crate::authz::{Decider, Permit};
 use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::{CloseWatcher, HttpLimits};
 use crate::credentials::BodyAction;
+use crate::dial::Selection;
 use crate::endpoint::quota::UpstreamQuota;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 use crate::limits::flow::Flow;
@@ -42,7 +43,7 @@ pub(super) enum HttpMode {
 /// State shared by all requests on a connection.
 struct Connection {
     guest: Rc<GuestConnection>,
-    /// The workload ID, for decision inputs.
+    /// The workload's `tenant/name`, for decision inputs.
     workload: Arc<str>,
     mode: HttpMode,
     /// Proof that requests arrive in cleartext. `None` if the supervisor terminated the app's TLS.
@@ -72,7 +73,7 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, stream: PrefixedStream, mo
     let opened_while_draining = guest.endpoint.stage() >= EndpointStage::Draining;
     let connection = Connection {
         quota: UpstreamQuota::new(&guest.endpoint),
-        workload: guest.spec.workload.id.as_str().into(),
+        workload: guest.spec.workload.key().to_string().into(),
         authority_cache: AuthorityCache::default(),
         guest,
         mode,
@@ -170,7 +171,7 @@ impl ProxySide for Connection {
         credential::complete_injection(&self.guest, permit, forward, body, record).await
     }
 
-    async fn connect(&self, permit: &Permit, record: &mut Record) -> Result<Stream, Reason> {
-        self.guest.egress.dialer.connect_upstream(permit, &self.guest.endpoint, record).await
+    async fn connect(&self, permit: &Permit, selection: &Selection, record: &mut Record) -> Result<Stream, Reason> {
+        self.guest.egress.dialer.connect_selected(permit, &self.guest.endpoint, selection, record).await
     }
 }

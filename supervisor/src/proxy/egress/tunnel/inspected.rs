@@ -41,7 +41,7 @@ pub(super) async fn into_plaintext(
 /// Returns whether the active policy intercepts TLS to `host:port`. Returns `true` if no policy is loaded.
 pub(crate) fn is_intercepted(guest: &GuestConnection, host: &Host, port: u16) -> bool {
     let Some(policy) = guest.egress.policy.load() else { return true };
-    let workload = guest.spec.workload.id.as_str();
+    let workload = &*guest.spec.workload.key().to_string();
     let is_opaque = || {
         let input = Input::egress_opaque(workload, host, port);
         guest.egress.decider.would_allow(guest.spec.pod_uid.as_str(), input)

@@ -48,13 +48,15 @@ pub(super) async fn open(
 ) -> Result<OpenTunnel, Reason> {
     record.set_dest(host.as_str(), port);
     let decider = &guest.egress.decider;
-    let input = Input::egress_connect(guest.spec.workload.id.as_str(), host, port);
+    let workload = guest.spec.workload.key().to_string();
+    let input = Input::egress_connect(&*workload, host, port);
     let permit = match decider.decide(input.opaque(), record) {
         Ok(permit) => permit,
         Err(Reason::NeedsOpaqueGrant) => {
             // This permit is never used to dial. Each inner request needs its own.
             let connect_permit = decider.decide(input, record)?;
-            let targets = connect_permit.policy().egress_targets(guest.spec.workload.id.as_str(), host, port);
+            let policy = connect_permit.policy().ok_or(Reason::NoPolicy)?;
+            let targets = policy.egress_targets(&workload, host, port);
             let (mut to_workload, mut intercept) = (false, false);
             for (_, target) in targets {
                 to_workload |= matches!(target, EgressTarget::Workload { .. });

@@ -14,6 +14,7 @@ use http::{HeaderValue, Request, Response};
 use nova_daemon::clock::Deadline;
 use nova_engine::input::Direction;
 
+use super::client::PendingClient;
 use super::origin::ForwardedHeaders;
 use super::token::BearerAuth;
 use super::{Ingress, xfcc};
@@ -21,13 +22,14 @@ use crate::audit::{AuditSink, Record, RecordKind};
 use crate::authz::{Decider, Permit};
 use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::{Caller, HttpLimits, Identified};
-use crate::dial::{Pool, PoolKey, UpstreamProtocol};
+use crate::dial::{Pool, PoolKey, Selection, UpstreamProtocol};
 use crate::endpoint::port::OpenPort;
 use crate::endpoint::quota::UpstreamQuota;
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::limits::flow::Flow;
 use crate::net::stream::Stream;
 use crate::protocol::framing::MessageLimits;
+use crate::protocol::preamble::{Hello, Reply};
 use crate::proxy::serve::{self, AuthorityCache, CallState, PreparedRequest, ProxySide};
 use crate::reason::Reason;
 
@@ -37,6 +39,8 @@ struct Connection<'a> {
     endpoint: Arc<Endpoint>,
     spec: Arc<EndpointSpec>,
     caller: Caller,
+    /// Present if the client is a supervisor.
+    hello: Option<Hello>,
     connect_permit: Permit,
     bearer: BearerAuth,
     /// The app's HTTP version.
@@ -57,10 +61,10 @@ pub(super) async fn serve(
     mut conn: Identified,
     port: &OpenPort,
     connect_permit: Permit,
-    stream: Stream,
+    client: PendingClient,
     protocol: UpstreamProtocol,
 ) {
-    let close_watcher = ingress.close_watcher(&conn, port);
+    let close_watcher = ingress.close_watcher(&conn, port).with_health(&conn.endpoint);
     let eviction = conn.endpoint.register_evictable(conn.caller.addr.map(|addr| addr.ip()));
     let limits = HttpLimits::new(&conn.endpoint, &conn.spec.limits, Flow::ToGuest);
     let connection = Connection {
@@ -75,10 +79,14 @@ pub(super) async fn serve(
         endpoint: Arc::clone(&conn.endpoint),
         spec: Arc::clone(&conn.spec),
         caller: conn.caller.clone(),
+        hello: client.hello.clone(),
         connect_permit,
         served: Cell::new(false),
         authority_cache: AuthorityCache::default(),
     };
+    // From here on the requests have the call ID, so that a search for it does not find the connection instead.
+    conn.record.set_call_id("");
+    let stream = client.accept(Reply::Http).await;
     let outcome = serve::serve(&connection, stream.into(), close_watcher.with_eviction(eviction)).await;
     conn.record.set_close_reason(outcome.reason);
     let has_served = connection.served.get();
@@ -107,6 +115,10 @@ impl ProxySide for Connection<'_> {
 
     fn client_addr(&self) -> Option<SocketAddr> {
         self.caller.addr
+    }
+
+    fn is_authenticated(&self) -> bool {
+        self.caller.identity.is_some()
     }
 
     fn limits(&self) -> &HttpLimits {
@@ -144,7 +156,7 @@ impl ProxySide for Connection<'_> {
         self.prepare_request(request, call)
     }
 
-    async fn connect(&self, permit: &Permit, record: &mut Record) -> Result<Stream, Reason> {
+    async fn connect(&self, permit: &Permit, _: &Selection, record: &mut Record) -> Result<Stream, Reason> {
         let dial = self.ingress.dialer.connect_guest(permit, &self.endpoint, &self.spec, self.caller.addr);
         match dial.await {
             Ok((guest, link)) => Ok(Stream::Guest(Box::new(guest), link)),
@@ -172,6 +184,9 @@ impl Connection<'_> {
         }
         if let Some(addr) = self.caller.addr {
             record.set_src(addr);
+        }
+        if let Some(tunnel) = self.hello.as_ref().filter(|hello| !hello.forwards_requests) {
+            record.set_call_id(&tunnel.call_id);
         }
         record
     }

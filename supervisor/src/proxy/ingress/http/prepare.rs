@@ -15,6 +15,7 @@ use crate::conn::reply::{ErrorFormat, error_response};
 use crate::credentials::BodyAction;
 use crate::dial::UpstreamProtocol;
 use crate::protocol::headers;
+use crate::protocol::preamble::{CALL_ID, parse_call_id};
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve::{
     CallState, ParsedAuthority, PreparedRequest, body_rules, check_fields, is_websocket_upgrade, method_override,
@@ -33,6 +34,11 @@ impl Connection<'_> {
         call: &CallState,
     ) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
         let mut record = self.open_record();
+        let is_from_supervisor = self.hello.as_ref().is_some_and(|hello| hello.forwards_requests);
+        if is_from_supervisor {
+            record.mark_from_supervisor();
+            record.set_call_id(request.headers().get(CALL_ID).map_or("", |id| parse_call_id(id.as_bytes())));
+        }
         let error_format = ErrorFormat::from_headers(request.headers());
         let expects_continue = headers::expects_continue(request.headers());
         match self.authorize(request, call, &mut record) {

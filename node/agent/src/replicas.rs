@@ -1,0 +1,59 @@
+//! Publishes the ready addresses in the fleet's workload table, so that supervisors find other nodes without DNS.
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::Context;
+use nova_daemon::file_watch::{self, FileWatcher};
+use nova_daemon::report::decode_utf8;
+use nova_model::DEV_TRUST_DOMAIN;
+use nova_model::yaml::MAX_FILE_BYTES;
+
+use crate::cli::RunOptions;
+use crate::table::EndpointTable;
+
+/// The watched workload table: `--workloads`, or else the placements file.
+pub(crate) struct ReplicaSource {
+    path: PathBuf,
+    node: String,
+    trust_domain: String,
+    table: Arc<EndpointTable>,
+    watcher: FileWatcher,
+}
+
+impl ReplicaSource {
+    /// Publishes the current addresses. Call this before accepting supervisors, whose addresses a snapshot replaces.
+    ///
+    /// Returns `None` if there is no table, or no node name to tell other nodes' rows apart.
+    pub(crate) async fn open(options: &RunOptions, table: &Arc<EndpointTable>) -> anyhow::Result<Option<Self>> {
+        let path = options.workloads.clone().or_else(|| options.placements.clone());
+        let Some((path, node)) = path.zip(options.node.clone()) else { return Ok(None) };
+        let trust_domain = options.supervisors.trust_domain.as_deref().unwrap_or(DEV_TRUST_DOMAIN).to_owned();
+        let mut source = Self { path, node, trust_domain, table: Arc::clone(table), watcher: FileWatcher::default() };
+        source.publish_next().await.context("failed to load the workload table")?;
+        Ok(Some(source))
+    }
+
+    /// Publishes the addresses after every change to the file.
+    pub(crate) async fn run(mut self) -> Infallible {
+        loop {
+            if let Err(error) = self.publish_next().await {
+                tracing::warn!(%error, "failed to load the workload table; keeping the previous replica addresses");
+            }
+        }
+    }
+
+    async fn publish_next(&mut self) -> anyhow::Result<()> {
+        self.watcher.next(|| file_watch::versions([self.path.clone()])).await;
+        let bytes = file_watch::read(&self.path, MAX_FILE_BYTES as u64)?;
+        let file = self.path.display().to_string();
+        let (rows, report) = nova_model::parse_all(&file, decode_utf8(&file, &bytes)?, &self.trust_domain);
+        if let Some(first) = report.problems.first() {
+            anyhow::ensure!(!rows.endpoints.is_empty(), "{report}");
+            tracing::warn!(count = report.problems.len(), %first, "skipped invalid rows of the workload table");
+        }
+        self.table.set_replicas(rows.replicas(&self.node));
+        Ok(())
+    }
+}

@@ -1,0 +1,130 @@
+//! Detects rules with the same source and external destination that differ in credential, TLS mode, CA, proxy or
+//! request type.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::budget::Problem;
+use crate::rules::{Destination, HostPattern, Rule};
+
+/// A setting on which all rules of a pair must agree.
+struct SharedSetting {
+    name: &'static str,
+    remedy: &'static str,
+    value_of: fn(&Rule) -> Option<String>,
+}
+
+const SHARED_SETTINGS: [SharedSetting; 5] = [
+    SharedSetting { name: "credential", remedy: "use one credential per pair", value_of: credential },
+    SharedSetting {
+        name: "tls",
+        remedy: "use one tls mode per destination",
+        value_of: |rule| (!rule.entry.l4).then(|| format!("{:?} {}", rule.tls, rule.intercept)),
+    },
+    SharedSetting { name: "ca", remedy: "use one CA per destination", value_of: ca },
+    SharedSetting { name: "via", remedy: "use one parent proxy per destination", value_of: via },
+    SharedSetting {
+        name: "request type",
+        remedy: "use http or grpc for all rules of a destination",
+        value_of: |rule| (!rule.entry.l4).then(|| rule.grpc.to_string()),
+    },
+];
+
+/// Rules must also agree on interception if one's wildcard covers the other's host. The request path would select the
+/// granting rule, so the app could not know whether its TLS is intercepted.
+const INTERCEPTION: SharedSetting = SharedSetting {
+    name: "tls",
+    remedy: "use one tls mode per destination",
+    value_of: |rule| (!rule.entry.l4).then(|| rule.intercept.to_string()),
+};
+
+/// The tenant, the host or suffix, the port, and the index of a setting. The index after the last one of
+/// [`SHARED_SETTINGS`] stands for [`INTERCEPTION`] by a wildcard, and the next for that by the hosts below it.
+type Slot<'a> = (&'a str, &'a str, u16, usize);
+
+const WILDCARD: usize = SHARED_SETTINGS.len();
+const COVERED: usize = WILDCARD + 1;
+
+/// A value that a rule has for a setting.
+struct Claim<'a> {
+    setting: &'static SharedSetting,
+    value: String,
+    /// The slot in which the value is recorded.
+    own: Slot<'a>,
+    /// The slot in which no other value may be recorded for the same caller.
+    opposite: Slot<'a>,
+}
+
+/// The settings of the rules accepted so far.
+pub(super) struct Conflicts<'a> {
+    /// The values in each slot, over all rules. Callers are compared only where these differ, which is rare.
+    values: BTreeMap<Slot<'a>, BTreeSet<String>>,
+    /// The first rule with each value, by slot and caller.
+    accepted: BTreeMap<(Slot<'a>, usize), BTreeMap<String, &'a Rule>>,
+}
+
+impl<'a> Conflicts<'a> {
+    /// Prepares for adding any of `rules`.
+    pub(super) fn new(rules: &'a [Rule]) -> Self {
+        let mut values: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for claim in rules.iter().flat_map(claims) {
+            values.entry(claim.own).or_default().insert(claim.value);
+        }
+        Self { values, accepted: BTreeMap::new() }
+    }
+
+    /// Accepts `rule`, unless it conflicts with an accepted rule for one of its `callers`.
+    pub(super) fn add(&mut self, rule: &'a Rule, callers: &[usize]) -> Result<(), Problem> {
+        let mut claims = claims(rule);
+        claims
+            .retain(|claim| self.values.get(&claim.opposite).into_iter().flatten().any(|other| *other != claim.value));
+        for claim in &claims {
+            let mut others =
+                callers.iter().filter_map(|caller| self.accepted.get(&(claim.opposite, *caller))).flatten();
+            if let Some((_, other)) = others.find(|(value, _)| **value != claim.value) {
+                let file = if other.file == rule.file { String::new() } else { format!("{}, ", other.file) };
+                let (id, line, name) = (&other.entry.id, other.position.line, claim.setting.name);
+                let message = format!(
+                    "rule {id} ({file}line {line}) covers the same source and destination with a different {name}"
+                );
+                return Err((message, claim.setting.remedy));
+            }
+        }
+        for (claim, caller) in claims.iter().flat_map(|claim| callers.iter().map(move |caller| (claim, *caller))) {
+            self.accepted.entry((claim.own, caller)).or_default().entry(claim.value.clone()).or_insert(rule);
+        }
+        Ok(())
+    }
+}
+
+fn claims(rule: &Rule) -> Vec<Claim<'_>> {
+    let Destination::External { host, port, udp: false, .. } = &rule.to else { return Vec::new() };
+    let name = match host {
+        HostPattern::Exact(host) => host.as_str(),
+        HostPattern::Suffix(suffix) => suffix.as_str(),
+    };
+    let claim = |setting: &'static SharedSetting, name, own, opposite| {
+        let slot = |index| (rule.tenant.as_str(), name, *port, index);
+        Some(Claim { setting, value: (setting.value_of)(rule)?, own: slot(own), opposite: slot(opposite) })
+    };
+    let shared = SHARED_SETTINGS.iter().enumerate().map(|(index, setting)| claim(setting, name, index, index));
+    // Suffixes are keyed with their leading dot.
+    let suffixes = name.match_indices('.').filter(|(index, _)| *index > 0).map(|(index, _)| &name[index..]);
+    let covered = suffixes.map(|suffix| claim(&INTERCEPTION, suffix, COVERED, WILDCARD));
+    let wildcard = name.starts_with('.').then(|| claim(&INTERCEPTION, name, WILDCARD, COVERED));
+    shared.chain(covered).chain(wildcard).flatten().collect()
+}
+
+fn credential(rule: &Rule) -> Option<String> {
+    Some(rule.entry.credential.clone()).filter(|name| !name.is_empty())
+}
+
+fn ca(rule: &Rule) -> Option<String> {
+    let Destination::External { ca, .. } = &rule.to else { return None };
+    (!rule.entry.l4).then(|| ca.clone().unwrap_or_default())
+}
+
+/// Returns an empty name for direct rules, so that they conflict with proxied ones.
+fn via(rule: &Rule) -> Option<String> {
+    let Destination::External { via, .. } = &rule.to else { return None };
+    Some(via.clone().unwrap_or_default())
+}

@@ -1,0 +1,278 @@
+//! Tests of tenants, groups, and rules that do not fit the workloads.
+
+use std::fmt::Write;
+
+use nova_engine::data::{EgressTarget, NodeData};
+use nova_engine::decision::DecisionReason::{self, Connect, L7Mismatch, NoGrant};
+use nova_engine::engine::{Evaluator, Policy};
+use nova_engine::explain::explain;
+use nova_engine::input::{Input, Peer};
+use nova_engine::query::{Query, QueryError};
+use nova_proto::ids::SpiffeId;
+
+use super::Compiled;
+use crate::rules::{self, RuleSet};
+use crate::testing::{data, host, load_policy, path};
+
+const WEB: &str = "ports: [{name: web, port: 443, mode: mtls, protocol: http}]";
+const PROD: &str = "labels: {env: prod}, ports: [{name: web, port: 443, mode: mtls, protocol: http}]";
+
+/// Returns a table with one row for each `tenant/name`, node and further keys.
+fn table(rows: &[(&str, &str, &str)]) -> String {
+    let mut text = "trust_domain: n\nendpoints:\n".to_owned();
+    for (index, (key, node, extra)) in rows.iter().enumerate() {
+        let (tenant, name) = key.split_once('/').unwrap();
+        let pod = format!("pod_uid: p{index}, workload_ip: 10.0.{}.{}", index / 250, index % 250 + 1);
+        let _ = writeln!(text, "- {{workload_id: {name}, tenant: {tenant}, {pod}, node: {node}, {extra}}}");
+    }
+    text
+}
+
+fn parse(text: &str) -> RuleSet {
+    rules::parse("rules.yaml", text, false, &|_| Ok(Vec::new())).unwrap()
+}
+
+/// Compiles leniently, and returns the data of `n1` and the IDs of the rules with problems.
+fn compile(rules: &RuleSet, table: &str) -> (NodeData, Vec<String>) {
+    let (table, report) = nova_model::parse_all("endpoints.yaml", table, "n");
+    report.into_result().unwrap();
+    let compiled = Compiled::new(rules, &table);
+    (compiled.node_data("n1"), compiled.problems().iter().map(|(rule, _)| rule.entry.id.clone()).collect())
+}
+
+fn load(rules: &str, rows: &[(&str, &str, &str)]) -> (Policy, Vec<String>) {
+    let (data, problems) = compile(&parse(rules), &table(rows));
+    let policy = load_policy(&data);
+    policy.self_test().unwrap();
+    (policy, problems)
+}
+
+#[track_caller]
+fn decide(policy: &Policy, input: &Input) -> DecisionReason {
+    let decision = Evaluator::new().decide(policy, input);
+    assert_eq!(decision, explain(policy, input).decision);
+    decision.reason
+}
+
+fn egress(source: &str, name: &str, port: u16) -> Input {
+    Input::egress_connect(source, &host(name), port)
+}
+
+fn ingress(caller: &str, target: &str) -> Input {
+    let peer = caller.split_once('/').map_or(Peer::Anonymous, |(tenant, name)| {
+        Peer::Local(SpiffeId::new(format!("spiffe://n/t/{tenant}/w/{name}")).unwrap())
+    });
+    Input::ingress_connect(target, "web", &peer, [10, 0, 0, 1].into())
+}
+
+#[test]
+fn cross_tenant_call_needs_both_rules() {
+    let rows = ["a/x", "a/api", "b/x", "b/api"].map(|key| (key, "n1", PROD));
+    for [from, to] in [["workload: x", "workload: api"], ["labels: {env: prod}"; 2]] {
+        let caller = format!("- {{id: r, tenant: a, from: {{{from}}}, to: {{tenant: b, {to}, port: web}}}}\n");
+        let callee = format!("- {{id: r, tenant: b, from: {{tenant: a, {from}}}, to: {{{to}, port: web}}}}\n");
+        let both = format!("{caller}{callee}");
+        for (rules, expected) in [(&caller, [Connect, NoGrant]), (&callee, [NoGrant, Connect]), (&both, [Connect; 2])] {
+            let (policy, _) = load(rules, &rows);
+            let call = [egress("a/x", "api.b.nova", 443), ingress("a/x", "b/api")];
+            assert_eq!(call.map(|input| decide(&policy, &input)), expected, "{rules}");
+            let namesakes = [egress("a/x", "api", 443), egress("b/x", "api.b.nova", 443), ingress("b/x", "b/api")];
+            assert_eq!(namesakes.map(|input| decide(&policy, &input)), [NoGrant; 3], "{rules}");
+            assert_eq!(decide(&policy, &ingress("a/x", "a/api")), NoGrant, "{rules}");
+        }
+        let (policy, _) = load(&both, &rows);
+        let target = policy.egress_target("a/x", "r", &host("api.b.nova"), 443);
+        let Some(EgressTarget::Workload { spiffe_id, aliases, .. }) = target else { panic!("{target:?}") };
+        assert_eq!((spiffe_id.as_str(), aliases.len()), ("spiffe://n/t/b/w/api", 0));
+    }
+}
+
+#[test]
+fn queries_name_tenants() {
+    let rows = [("a/x", "n1", PROD), ("b/x", "n1", PROD), ("a/api", "n1", PROD), ("b/api", "n1", PROD)];
+    let (policy, _) =
+        load("- {id: r, tenant: a, from: {labels: {env: prod}}, to: {labels: {env: prod}, port: web}}", &rows);
+    let ask = |text: &str| {
+        let inputs = text.parse::<Query>().unwrap().inputs(&policy, &|_| Vec::new())?;
+        Ok::<_, QueryError>(inputs.iter().map(|input| decide(&policy, input)).collect::<Vec<_>>())
+    };
+    for query in ["a/x -> api", "x -> a/api:web", "x.a.nova -> api.a.nova:443"] {
+        assert_eq!(ask(query).unwrap(), [Connect; 2], "{query}");
+    }
+    assert_eq!(ask("b/x -> a/api").unwrap(), [NoGrant; 2]);
+    assert!(matches!(ask("x -> api"), Err(QueryError::Ambiguous(_))));
+    assert_eq!(decide(&policy, &egress("x", "api", 443)), NoGrant, "a bare name must not pick a tenant");
+}
+
+#[test]
+fn rejects_credential_of_another_tenant() {
+    let table = table(&[("a/x", "n1", WEB), ("b/x", "n1", WEB)]);
+    let rules = |declared: &str| {
+        format!(
+            "credentials: [{{name: k, {declared}form: bearer, hosts: [k.test], owner: o}}]\nrules:\n\
+             - {{id: r, tenant: a, from: {{workload: x}}, to: {{workload: x, port: web}}}}\n\
+             - {{id: r, tenant: b, from: {{workload: x}}, to: {{external: k.test, port: 443}}, \
+                 http: {{methods: [GET]}}, credential: k}}\n"
+        )
+    };
+    assert_eq!(data(&rules("tenant: b, "), &table, "n1").unwrap().credentials["k"].tenant, "b");
+    for (declared, expected) in [("tenant: a, ", "belongs to another tenant"), ("", "\"tenant\" is missing")] {
+        let actual = data(&rules(declared), &table, "n1").unwrap_err().to_string();
+        assert!(actual.contains(expected), "{actual}");
+    }
+}
+
+#[test]
+fn mismatch_affects_only_its_rule_and_port() {
+    let rules = "
+- {id: gone, tenant: t, from: {workload: x}, to: {workload: gone, port: web}}
+- {id: empty, tenant: t, from: {labels: {role: batch}}, to: {workload: x, port: web}}
+- {id: prod, tenant: t, from: {workload: x}, to: {labels: {env: prod}, port: web}}
+";
+    let rows = [
+        ("t/x", "n1", WEB),
+        ("t/good", "n1", PROD),
+        ("t/portless", "n1", "labels: {env: prod}"),
+        ("t/plain", "n1", "labels: {env: prod}, ports: [{name: web, port: 443, mode: tls}]"),
+    ];
+    let (policy, problems) = load(rules, &rows);
+    assert_eq!(problems, ["gone", "empty", "prod", "prod"]);
+    for (name, expected) in [("good", Connect), ("portless", NoGrant), ("plain", NoGrant), ("gone", NoGrant)] {
+        let call = [egress("t/x", name, 443), ingress("t/x", &format!("t/{name}"))];
+        assert_eq!(call.map(|input| decide(&policy, &input)), [expected; 2], "{name}");
+    }
+}
+
+#[test]
+fn merges_differing_replicas() {
+    let rule = |id: &str, labels: &str| {
+        format!("- {{id: {id}, tenant: t, from: {{workload: x}}, to: {{labels: {{{labels}}}, port: web}}}}\n")
+    };
+    let rows = [
+        ("t/x", "n1", WEB),
+        ("t/api", "n1", PROD),
+        ("t/api", "n2", "labels: {v: two}, ports: [{name: web, port: 8443, mode: mtls}]"),
+    ];
+    let (policy, problems) = load(&(rule("split", "env: prod, v: two") + &rule("new", "v: two")), &rows);
+    assert_eq!(problems, ["split"], "one replica must have all labels");
+    let calls = [egress("t/x", "api", 443), egress("t/x", "api", 8443), ingress("t/x", "t/api")];
+    assert_eq!(calls.map(|input| decide(&policy, &input)), [Connect; 3]);
+}
+
+#[test]
+fn address_rule_never_applies_to_mtls_replica() {
+    let rules = "- {id: lb, tenant: t, from: {cidr: 10.0.0.0/8}, to: {workload: api, port: web}}";
+    let plain = "ports: [{name: web, port: 443, mode: tls}]";
+    for ([plain_node, mtls_node], expected) in [(["n1", "n2"], Connect), (["n2", "n1"], NoGrant), (["n1"; 2], NoGrant)]
+    {
+        let (policy, problems) = load(rules, &[("t/api", plain_node, plain), ("t/api", mtls_node, WEB)]);
+        assert_eq!(problems, ["lb"]);
+        assert_eq!(decide(&policy, &ingress("", "t/api")), expected);
+        // An mtls replica can start on the node before its bundle changes.
+        assert_eq!(decide(&policy, &ingress("u/y", "t/api")), NoGrant);
+    }
+}
+
+#[test]
+fn keeps_rule_off_excluded_port() {
+    let mut rules = parse(
+        "- {id: held, tenant: t, from: {workload: x}, to: {labels: {env: prod}, port: web}}\n\
+         - {id: other, tenant: t, from: {workload: a}, to: {labels: {env: prod}, port: web}}\n",
+    );
+    rules.rules[0].excluded_ports.insert(("t/b".parse().unwrap(), "web".parse().unwrap()));
+    let (data, problems) = compile(&rules, &table(&[("t/x", "n1", WEB), ("t/a", "n1", PROD), ("t/b", "n1", PROD)]));
+    assert!(problems.is_empty());
+    let policy = load_policy(&data);
+    for (from, to, expected) in [("t/x", "a", Connect), ("t/x", "b", NoGrant), ("t/a", "b", Connect)] {
+        let call = [egress(from, to, 443), ingress(from, &format!("t/{to}"))];
+        assert_eq!(call.map(|input| decide(&policy, &input)), [expected; 2], "{from} -> {to}");
+    }
+}
+
+#[test]
+fn invalid_rule_does_not_enable_audit_mode() {
+    let get = "http: {methods: [GET]}";
+    for (to, name, invalid) in [
+        ("external: a.test, port: 443", "a.test", "http: {methods: [PUT]}, tls: none"),
+        ("workload: x, port: web", "x", "grpc: {services: [o.O]}"),
+        ("labels: {env: prod}, port: web", "x", "grpc: {services: [o.O]}"),
+    ] {
+        let pair = format!("tenant: t, from: {{labels: {{env: prod}}}}, to: {{{to}}}");
+        let rules = format!("- {{id: audited, {pair}, {get}, audit: true}}\n- {{id: bad, {pair}, {invalid}}}\n");
+        let (policy, problems) = load(&rules, &[("t/x", "n1", PROD)]);
+        assert_eq!(problems, ["bad"]);
+        let request = |method| decide(&policy, &egress("t/x", name, 443).request(method, &path("/o.O/Get")));
+        assert_eq!(["GET", "PUT", "POST"].map(request), [DecisionReason::Rule, L7Mismatch, L7Mismatch], "{rules}");
+    }
+}
+
+#[test]
+fn conflicts_stay_within_tenant_and_caller() {
+    let rule = |id: &str, tenant: &str, from: &str, tls: &str| {
+        let to = "to: {external: a.test, port: 443}, http: {methods: [GET]}";
+        format!("- {{id: {id}, tenant: {tenant}, from: {{{from}}}, {to}, tls: {tls}}}\n")
+    };
+    let rules = [
+        rule("first", "t", "labels: {env: prod}", "originate"),
+        rule("namesake", "u", "workload: x", "none"),
+        rule("overlap", "t", "workload: x", "none"),
+        rule("apart", "t", "workload: y", "none"),
+    ];
+    let (_, problems) = load(&rules.concat(), &[("t/x", "n1", PROD), ("t/y", "n1", WEB), ("u/x", "n1", PROD)]);
+    assert_eq!(problems, ["overlap"]);
+}
+
+#[test]
+fn unrelated_changes_leave_node_data_unchanged() {
+    let own = "- {id: own, tenant: t, from: {workload: x}, to: {labels: {env: prod}, port: web}}\n";
+    let other = "- {id: other, tenant: t, from: {workload: y}, to: {labels: {env: prod}, port: web}}\n";
+    let before = [("t/x", "n1", WEB), ("t/api", "n2", PROD), ("t/y", "n2", WEB)];
+    let relabelled = format!("labels: {{unused: label}}, {WEB}");
+    let after = [("t/api", "n3", PROD), ("t/api", "n4", PROD), ("t/x", "n1", &relabelled), ("t/y", "n3", WEB)];
+    assert_eq!(compile(&parse(own), &table(&before)), compile(&parse(&format!("{other}{own}")), &table(&after)));
+}
+
+/// Returns a table of `count` workloads with the same label, all on one node.
+fn large_table(count: usize) -> String {
+    let keys: Vec<String> = (0..count).map(|index| format!("t/w{index}")).collect();
+    table(&keys.iter().map(|key| (key.as_str(), "n1", PROD)).chain([("u/x", "n1", WEB)]).collect::<Vec<_>>())
+}
+
+#[test]
+fn data_grows_linearly() {
+    let prod = "labels: {env: prod}";
+    let size = |count: usize| {
+        let mut rules = format!("- {{id: all, tenant: t, from: {{{prod}}}, to: {{{prod}, port: web}}}}\n");
+        for i in 0..count {
+            let _ = writeln!(rules, "- {{id: in{i}, tenant: t, from: {{{prod}}}, to: {{workload: w{i}, port: web}}}}");
+            let _ = writeln!(rules, "- {{id: out{i}, tenant: t, from: {{workload: w{i}}}, to: {{{prod}, port: web}}}}");
+        }
+        serde_json::to_vec(&compile(&parse(&rules), &large_table(count)).0).unwrap().len()
+    };
+    assert!(size(400) < size(100) * 5);
+}
+
+#[test]
+fn oversized_tenant_does_not_affect_others() {
+    let paths: String = (0..1000).map(|path| format!("/{}{path}, ", "p".repeat(1000))).collect();
+    let mut rules = parse(&format!(
+        "- {{id: big, tenant: t, from: {{workload: w0}}, to: {{workload: w0, port: web}}, http: {{paths: [{paths}]}}}}\n\
+         - {{id: small, tenant: u, from: {{workload: x}}, to: {{workload: x, port: web}}}}\n"
+    ));
+    rules.rules.splice(0..0, vec![rules.rules[0].clone(); 17]);
+    let (data, problems) = compile(&rules, &large_table(1));
+    assert_eq!(problems, ["big"; 2]);
+    assert!(data.egress.contains_key("u/x"));
+}
+
+#[test]
+fn expensive_overlap_passes_self_test() {
+    let paths: String = (0..1000).map(|path| format!("'/r/*/*/p{path}/*', ")).collect();
+    let rule = |(index, host)| {
+        let to = format!("to: {{external: '{host}', port: 443}}, http: {{paths: [{paths}]}}");
+        format!("- {{id: r{index}, tenant: t, from: {{workload: x}}, {to}}}\n")
+    };
+    let hosts = ["a.b.c.d.test", "*.b.c.d.test", "*.c.d.test", "*.d.test"].repeat(2);
+    let (_, problems) = load(&hosts.into_iter().enumerate().map(rule).collect::<String>(), &[("t/x", "n1", WEB)]);
+    assert!(problems.is_empty());
+}

@@ -1,0 +1,252 @@
+//! The record of signed bundles, which decides when to sign one again and with which serial.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Range;
+use std::str::FromStr;
+
+use aws_lc_rs::digest;
+use nova_bundle::SigningKey;
+use nova_engine::data::NodeData;
+use nova_engine::{REGO, WASM};
+use nova_proto::ids::WorkloadKey;
+use serde::{Deserialize, Serialize};
+
+use crate::publish::{EngineKind, MAX_SERIAL, PublishError, PublishOptions, build_tested_bundle};
+
+/// Seconds for which a bundle without workloads is still renewed, beyond one lifetime. A node that is offline for
+/// longer has no usable grants left, unless its `stale_grace` is longer too.
+const VACANT_RETENTION: u64 = 7 * 24 * 3600;
+/// Maximum number of bundles that are built at once. Each needs as much memory as it does on a node.
+const MAX_THREADS: usize = 4;
+
+/// The `node.id` of a supervisor. It is also a safe file name.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct NodeId(String);
+
+/// A string that is not a [`NodeId`] or a [`BundleId`].
+#[derive(Debug, thiserror::Error)]
+#[error("expected the supervisor's node.id: 1 to 253 characters of a-z 0-9 - ., not starting with a dot")]
+pub struct InvalidNodeIdError;
+
+/// The identity of a bundle, written `NODE` or `NODE/TENANT/WORKLOAD`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct BundleId {
+    /// The node that the bundle is signed for.
+    pub node: NodeId,
+    /// The workload, if the bundle is for a dedicated supervisor.
+    pub only: Option<WorkloadKey>,
+}
+
+/// A summary of a bundle file as it is found in the store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct StoredBundle {
+    /// Hex SHA-256 digest of the file.
+    pub sha256: String,
+    /// The serial, or 0 if the file is damaged.
+    pub serial: u64,
+    /// Expiry time in Unix seconds, or 0 if the file is damaged.
+    pub expires: u64,
+}
+
+/// The contents of a bundle store.
+pub type StoredBundles = BTreeMap<BundleId, StoredBundle>;
+
+/// The key and the settings of new bundles. If any of them changes, all bundles are signed again.
+pub struct Signer<'a> {
+    /// The private key.
+    pub key: &'a SigningKey,
+    /// ID under which verifiers know the key.
+    pub key_id: &'a str,
+    /// Validity period in seconds. A bundle is renewed after a quarter to a half of it.
+    pub lifetime: u64,
+    /// The engine that nodes evaluate the bundles with.
+    pub engine: EngineKind,
+}
+
+/// The highest serial so far, and the latest version of each bundle.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Ledger {
+    serial: u64,
+    bundles: BTreeMap<BundleId, Record>,
+    /// The time since which each bundle has had no workloads, in Unix seconds.
+    vacant: BTreeMap<BundleId, u64>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Record {
+    /// Digest of everything that the bundle was built from, except for the time.
+    inputs: String,
+    sha256: String,
+    /// From signing to renewal, in Unix seconds. An earlier time means that the clock was set back, so that nodes may
+    /// reject the bundle as not yet valid.
+    fresh: Range<u64>,
+}
+
+impl Ledger {
+    /// Signs each of `ids` that is not stored as last signed, whose data or signer has changed, or that is due for
+    /// renewal. The ledger must be persisted before the bundles are published.
+    pub fn sign_due(
+        &mut self,
+        ids: &[BundleId],
+        data: impl Fn(&BundleId) -> NodeData + Sync,
+        stored: &StoredBundles,
+        signer: &Signer<'_>,
+        now_ms: u64,
+    ) -> Vec<(BundleId, Result<Vec<u8>, PublishError>)> {
+        // The store covers for a lost ledger, and both cover for a clock that was set back.
+        let highest = stored.values().map(|bundle| bundle.serial).fold(self.serial, u64::max);
+        let (serial, now) = (now_ms.max(highest.saturating_add(1)), now_ms / 1000);
+        let Signer { key, key_id, lifetime, engine } = *signer;
+        let options = PublishOptions { key, key_id, serial, now, expires_in: lifetime };
+        let signer_digest = signer.digest();
+        let signed = filter_map_parallel(ids, |id| {
+            let data = data(id);
+            // The data has only string keys, so it always serializes.
+            let inputs = sha256(&[signer_digest.as_bytes(), &serde_json::to_vec(&data).unwrap_or_default()]);
+            let is_current = self.bundles.get(id).zip(stored.get(id)).is_some_and(|(record, stored)| {
+                record.inputs == inputs && record.sha256 == stored.sha256 && record.fresh.contains(&now)
+            });
+            (!is_current).then(|| (id.clone(), inputs, build_tested_bundle(&data, engine, &options)))
+        });
+        let record = |(id, inputs, result): (BundleId, String, Result<Vec<u8>, _>)| {
+            if let Ok(bundle) = &result {
+                let fresh = now..now.saturating_add(renewal_delay(&id, lifetime));
+                self.bundles.insert(id.clone(), Record { inputs, sha256: sha256(&[bundle]), fresh });
+                self.serial = serial;
+            }
+            (id, result)
+        };
+        signed.into_iter().map(record).collect()
+    }
+
+    /// Returns the bundles to keep current and those to delete. A bundle that is no longer wanted stays for a while,
+    /// because its node keeps the old grants until it has fetched the empty version.
+    pub(super) fn retain(
+        &mut self,
+        mut wanted: BTreeSet<BundleId>,
+        stored: &StoredBundles,
+        lifetime: u64,
+        now: u64,
+    ) -> (Vec<BundleId>, Vec<BundleId>) {
+        let unwanted = self.bundles.keys().chain(stored.keys()).filter(|id| !wanted.contains(id));
+        self.vacant = unwanted.map(|id| (id.clone(), self.vacant.get(id).copied().unwrap_or(now))).collect();
+        let mut expired = Vec::new();
+        for (id, since) in &self.vacant {
+            if now.saturating_sub(*since) > VACANT_RETENTION.saturating_add(lifetime) {
+                self.bundles.remove(id);
+                expired.push(id.clone());
+            } else {
+                wanted.insert(id.clone());
+            }
+        }
+        (wanted.into_iter().collect(), expired)
+    }
+
+    /// Returns the first renewal time after `now`.
+    pub(super) fn next_renewal(&self, now: u64) -> Option<u64> {
+        self.bundles.values().map(|record| record.fresh.end).filter(|time| *time > now).min()
+    }
+}
+
+impl StoredBundle {
+    /// Summarizes the contents of a bundle file, without verifying them.
+    pub fn new(file: &[u8]) -> Self {
+        let inspection = nova_bundle::inspect(file).ok();
+        let serial = inspection.as_ref().and_then(|bundle| bundle.manifest.serial());
+        Self {
+            sha256: sha256(&[file]),
+            // Following an absurd serial would use up the range for every node.
+            serial: serial.filter(|serial| *serial < MAX_SERIAL / 2).unwrap_or(0),
+            expires: inspection.and_then(|bundle| bundle.expires).unwrap_or(0),
+        }
+    }
+}
+
+impl Signer<'_> {
+    fn digest(&self) -> String {
+        let Self { key, key_id, lifetime, engine } = self;
+        let settings = format!("{} {key_id:?} {lifetime} {engine:?}", key.fingerprint());
+        sha256(&[settings.as_bytes(), REGO.as_bytes(), if *engine == EngineKind::Wasm { WASM } else { &[] }])
+    }
+}
+
+impl NodeId {
+    /// Returns the ID as a string.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+/// Returns a delay that depends on `id`, so that bundles which were signed together are not renewed together.
+fn renewal_delay(id: &BundleId, lifetime: u64) -> u64 {
+    let (quarter, mut hasher) = ((lifetime / 4).max(1), DefaultHasher::new());
+    id.hash(&mut hasher);
+    quarter + hasher.finish() % quarter
+}
+
+fn sha256(parts: &[&[u8]]) -> String {
+    let mut context = digest::Context::new(&digest::SHA256);
+    parts.iter().for_each(|part| context.update(part));
+    hex::encode(context.finish())
+}
+
+fn filter_map_parallel<T: Sync, U: Send>(items: &[T], map: impl Fn(&T) -> Option<U> + Sync) -> Vec<U> {
+    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
+    let run = |chunk: &[T]| chunk.iter().filter_map(&map).collect::<Vec<_>>();
+    let mut chunks = items.chunks(items.len().div_ceil(threads).max(1));
+    std::thread::scope(|scope| {
+        let first = chunks.next().unwrap_or_default();
+        let others: Vec<_> = chunks.map(|chunk| scope.spawn(move || run(chunk))).collect();
+        let others = others.into_iter().map(|thread| thread.join());
+        let others = others.flat_map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        run(first).into_iter().chain(others).collect()
+    })
+}
+
+impl FromStr for NodeId {
+    type Err = InvalidNodeIdError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let is_valid_byte = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-.".contains(&byte);
+        let is_valid = (1..=253).contains(&text.len()) && text.bytes().all(is_valid_byte);
+        if is_valid && !text.starts_with('.') { Ok(Self(text.to_owned())) } else { Err(InvalidNodeIdError) }
+    }
+}
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl From<NodeId> for BundleId {
+    fn from(node: NodeId) -> Self {
+        Self { node, only: None }
+    }
+}
+
+impl fmt::Display for BundleId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.node.as_str())?;
+        self.only.iter().try_for_each(|workload| write!(f, "/{workload}"))
+    }
+}
+
+impl From<BundleId> for String {
+    fn from(id: BundleId) -> Self {
+        id.to_string()
+    }
+}
+
+impl TryFrom<String> for BundleId {
+    type Error = InvalidNodeIdError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let Some((node, workload)) = text.split_once('/') else { return text.parse::<NodeId>().map(Self::from) };
+        Ok(Self { node: node.parse()?, only: Some(workload.parse().map_err(|_| InvalidNodeIdError)?) })
+    }
+}

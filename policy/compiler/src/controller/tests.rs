@@ -1,0 +1,231 @@
+//! The core, driven with an in-memory store and an explicit clock.
+
+use nova_bundle::{KeyPair, SigningKey, VerifyKeys};
+
+use super::*;
+use crate::publish::EngineKind;
+use crate::review::BundleSigner;
+use crate::rules::{ObjectId, SourceText, parse_sources};
+
+const START: u64 = 1_800_000_000;
+const LIFETIME: u64 = 24 * 3600;
+const A_TO_B: &str = "- {id: a-to-b, tenant: t, from: {workload: a}, to: {workload: b, port: web}}\n";
+const C_OUT: &str = "- {id: c-out, tenant: t, from: {workload: c}, to: {external: c.example.com, port: 443}}\n";
+
+struct Fixture {
+    state: State,
+    rules: Vec<(&'static str, String)>,
+    /// Each workload with the rest of its row.
+    rows: Vec<(&'static str, &'static str)>,
+    key: SigningKey,
+    is_gated: bool,
+    now: u64,
+    files: BTreeMap<String, Vec<u8>>,
+}
+
+impl Fixture {
+    /// Publishes the first bundles of three nodes.
+    fn new() -> Self {
+        let mut fixture = Self {
+            state: State::new("test"),
+            rules: vec![("ab.yaml", A_TO_B.to_owned()), ("c.yaml", C_OUT.to_owned())],
+            rows: vec![("a", "node: n1"), ("b", "node: n2"), ("c", "node: n3")],
+            key: new_key(),
+            is_gated: false,
+            now: START,
+            files: BTreeMap::new(),
+        };
+        assert_eq!(fixture.written(), ["n1", "n2", "n3"]);
+        fixture
+    }
+
+    fn reconcile(&mut self) -> Plan {
+        let row = |(index, (name, rest)): (usize, &(&str, &str))| {
+            format!(
+                "- {{workload_id: {name}, tenant: t, pod_uid: p{index}, workload_ip: 10.0.0.1{index}, {rest}, \
+                 ports: [{{name: web, port: 443, mode: mtls, protocol: http}}]}}\n"
+            )
+        };
+        let table = format!("endpoints:\n{}", self.rows.iter().enumerate().map(row).collect::<String>());
+        let stored = self.files.iter().map(|(id, file)| (id.clone().try_into().unwrap(), StoredBundle::new(file)));
+        let signer = BundleSigner::Key(&self.key);
+        let approvers = &VerifyKeys::default();
+        let inputs = Inputs {
+            proposal: &propose(&self.rules),
+            table: &nova_model::parse("table", &table).unwrap(),
+            nodes: &[],
+            approvals: if self.is_gated {
+                Approvals::Signed { approvals: &[], approvers, signer }
+            } else {
+                Approvals::NotRequired
+            },
+            stored: &stored.collect(),
+            signer: &Signer { key: &self.key, key_id: "k1", lifetime: LIFETIME, engine: EngineKind::Rego },
+        };
+        let plan = self.state.reconcile(inputs, self.now * 1000);
+        self.state = serde_json::from_value(serde_json::to_value(&self.state).unwrap()).unwrap();
+        self.files.extend(plan.write.iter().map(|(id, file)| (id.to_string(), file.clone())));
+        plan.delete.iter().for_each(|id| drop(self.files.remove(&id.to_string())));
+        plan
+    }
+
+    fn written(&mut self) -> Vec<String> {
+        self.reconcile().write.keys().map(ToString::to_string).collect()
+    }
+
+    fn mentions(&self, bundle: &str, text: &str) -> bool {
+        nova_engine::dangerous_unverified(&self.files[bundle]).unwrap().data_json().contains(text)
+    }
+
+    fn serial(&self, bundle: &str) -> u64 {
+        StoredBundle::new(&self.files[bundle]).serial
+    }
+}
+
+fn new_key() -> SigningKey {
+    SigningKey::from_pem(KeyPair::es256().unwrap().private_pem.as_bytes()).unwrap()
+}
+
+fn propose(files: &[(&str, String)]) -> Proposal {
+    let sources: Vec<_> = files.iter().map(|(file, text)| SourceText { file, text }).collect();
+    parse_sources(&sources, false, &|_| Ok(include_bytes!("../../tests/data/partner-ca.pem").to_vec()))
+}
+
+fn id(text: &str) -> ObjectId {
+    text.parse().unwrap()
+}
+
+#[test]
+fn signs_only_changed_bundles() {
+    let mut fixture = Fixture::new();
+    assert!(fixture.written().is_empty());
+    // A rule that is inserted first must not renumber the rules of other nodes.
+    fixture.rules.push(("0.yaml", C_OUT.replace("c-out", "c-more").replace("443", "8443")));
+    assert_eq!(fixture.written(), ["n3"]);
+    fixture.rules[0].1 = "[]".to_owned();
+    assert_eq!(fixture.written(), ["n1", "n2"]);
+}
+
+#[test]
+fn empties_then_deletes_bundle_of_vacant_node() {
+    let mut fixture = Fixture::new();
+    fixture.is_gated = true;
+    fixture.rows[2].1 = "node: n1";
+    let plan = fixture.reconcile();
+    assert!(plan.status.held.is_empty(), "a pod move needs no approval");
+    assert_eq!(plan.write.len(), 2);
+    assert!(fixture.mentions("n1", "c-out") && !fixture.mentions("n3", "c-out"));
+    fixture.now += 7 * LIFETIME;
+    assert_eq!(fixture.written(), ["n1", "n2", "n3"]);
+    fixture.now += 2 * LIFETIME;
+    assert_eq!(fixture.written(), ["n1", "n2"]);
+    assert!(!fixture.files.contains_key("n3"));
+}
+
+#[test]
+fn staggers_renewals() {
+    let (mut fixture, mut renewals) = (Fixture::new(), BTreeMap::new());
+    while renewals.len() < 3 {
+        fixture.now = fixture.state.ledger.next_renewal(fixture.now).unwrap() - 1;
+        let plan = fixture.reconcile();
+        assert_eq!((plan.write.len(), plan.deadline), (0, fixture.now + 1));
+        fixture.now += 1;
+        let [bundle] = &fixture.written()[..] else { panic!("not one bundle at a time") };
+        renewals.insert(bundle.clone(), fixture.now - START);
+    }
+    assert!(renewals.values().all(|age| (LIFETIME / 4..LIFETIME / 2).contains(age)), "{renewals:?}");
+}
+
+#[test]
+fn signs_again_after_damage_or_key_change() {
+    let mut fixture = Fixture::new();
+    fixture.files.remove("n1");
+    fixture.files.get_mut("n2").unwrap().pop();
+    assert_eq!(fixture.written(), ["n1", "n2"]);
+    fixture.key = new_key();
+    assert_eq!(fixture.written(), ["n1", "n2", "n3"]);
+}
+
+#[test]
+fn serial_survives_clock_step_and_lost_state() {
+    let mut fixture = Fixture::new();
+    let first = fixture.serial("n1");
+    fixture.now -= 3600;
+    assert_eq!(fixture.written().len(), 3, "nodes reject bundles from the future");
+    fixture.files.clear();
+    fixture.written();
+    assert_eq!(fixture.serial("n1"), first + 2);
+    fixture.state = State::new("other");
+    fixture.written();
+    assert_eq!(fixture.serial("n1"), first + 3);
+}
+
+#[test]
+fn bad_objects_do_not_block_revocation() {
+    let mut fixture = Fixture::new();
+    fixture.is_gated = true;
+    let invalid = (0..300).map(|index| format!("- {{id: bad{index}, tenant: t}}\n")).collect::<String>();
+    let held = C_OUT.replace("c-out", "c-wide").replace("c.example", "wide.example");
+    fixture.rules = vec![("ab.yaml", invalid + &held), ("c.yaml", "- {id: c-".to_owned())];
+    let Plan { write, status, .. } = fixture.reconcile();
+    assert_eq!((write.len(), status.invalid_count(), status.held.len(), status.problems.len()), (2, 301, 1, 1));
+    assert!(!fixture.mentions("n1", "a-to-b") && fixture.mentions("n3", "c-out") && !fixture.mentions("n3", "c-wide"));
+    let state = |name| (status.objects[&id(name)].state, status.objects[&id(name)].in_force);
+    assert_eq!(state("rule/t/c-out"), (ObjectState::Invalid, true));
+    assert_eq!(state("rule/t/c-wide"), (ObjectState::Held, false));
+}
+
+#[test]
+fn rejects_unsafe_node_names() {
+    let mut fixture = Fixture::new();
+    fixture.rows.extend([("d", "node: '..'"), ("e", "node: .lock"), ("f", "node: Upper"), ("g", "node: n4")]);
+    let plan = fixture.reconcile();
+    assert_eq!((plan.write.len(), plan.status.problems.len()), (1, 3));
+}
+
+#[test]
+fn restricts_dedicated_bundles() {
+    let mut fixture = Fixture::new();
+    fixture.rows[2].1 = "node: n1, isolation: dedicated";
+    fixture.written();
+    assert!(fixture.mentions("n1/t/c", "c-out") && !fixture.mentions("n1/t/c", "a-to-b"));
+    fixture.rows[2].1 = "node: n3, isolation: dedicated";
+    fixture.written();
+    assert!(fixture.mentions("n3/t/c", "c-out") && !fixture.mentions("n1/t/c", "c-out"));
+}
+
+#[test]
+fn first_declaration_wins() {
+    let files = [("b.yaml", A_TO_B.replace("workload: b", "workload: c") + C_OUT), ("a.yaml", A_TO_B.to_owned())];
+    let proposal = propose(&files);
+    let origins: Vec<_> = proposal.rules.rules.iter().map(|rule| (&*rule.file, &*rule.entry.id)).collect();
+    assert_eq!(origins, [("a.yaml", "a-to-b"), ("b.yaml", "c-out")]);
+    assert!(proposal.invalid.is_empty() && proposal.report.to_string().contains("line 1 of a.yaml"));
+}
+
+#[test]
+fn rule_is_not_blamed_for_its_credential() {
+    let rule = C_OUT.replace("}}", "}, credential: k, http: {methods: [GET], paths: ['/**']}}");
+    let invalid_with = |fields: &str| {
+        let credentials = format!("credentials: [{{tenant: t, form: bearer, owner: o, {fields}}}]\nrules: []");
+        let proposal = propose(&[("a.yaml", rule.clone()), ("b.yaml", credentials)]);
+        proposal.invalid.into_keys().collect::<Vec<_>>()
+    };
+    assert_eq!(invalid_with("name: k, hosts: [c.example.com]"), []);
+    assert_eq!(invalid_with("name: k, hosts: ["), []);
+    assert_eq!(invalid_with("name: k, hosts: []"), [id("credential/k")]);
+    assert_eq!(invalid_with("name: k, hosts: [other.example.com]"), [id("rule/t/c-out")]);
+    assert_eq!(invalid_with("name: other, hosts: [c.example.com]"), [id("rule/t/c-out")]);
+}
+
+#[test]
+fn declarations_restore_their_objects() {
+    let proposal = propose(&[("rules.yaml", include_str!("../../tests/data/decision-rules.yaml").to_owned())]);
+    let restored = crate::rules::restore(proposal.objects.values());
+    assert!(proposal.report.is_empty() && !proposal.rules.external_cas.is_empty(), "{}", proposal.report);
+    assert_eq!(restored.objects, proposal.objects);
+    for rule in restored.rules.rules {
+        let original = proposal.rules.rules.iter().find(|original| original.object_id() == rule.object_id()).unwrap();
+        assert_eq!(crate::rules::Rule { position: original.position, ..rule }, *original);
+    }
+}

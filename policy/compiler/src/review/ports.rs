@@ -1,0 +1,143 @@
+//! Reviews changes to the mode and protocol of workload ports, which change what the rules for a port allow.
+//!
+//! A port is accepted as it first appears. It is remembered while its workload is absent, so scaling to zero hides no
+//! change.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+
+use nova_model::{Mode, Protocol, Table, Workload};
+use nova_proto::ids::PortName;
+
+use super::grant::Grant;
+use super::held::{Accepted, Held};
+use super::risk::{Risk, RiskKind, join};
+use super::scope;
+use crate::rules::{Destination, PeerTenant, Rule, incompatibility};
+
+/// Maximum number of remembered ports of absent workloads. Beyond it, only those that a rule names are kept. A selector
+/// also admits any new workload, so forgetting the others allows nothing more.
+pub(super) const MAX_ABSENT_PORTS: usize = 20_000;
+
+/// The modes and protocols of one port, of which there are several while replicas differ.
+type PortKinds = BTreeSet<(Mode, Protocol)>;
+
+/// The approved kinds of the ports that rules may apply to, by `TENANT/WORKLOAD/PORT`.
+pub(super) type ApprovedPorts = BTreeMap<String, PortKinds>;
+
+/// The indexes of rules by tenant, port name and the workload that they name, if any.
+type RulesByPort<'a> = HashMap<(&'a str, &'a str, Option<&'a str>), Vec<usize>>;
+
+/// A port in the workload table.
+struct TablePort<'a> {
+    name: &'a PortName,
+    kinds: PortKinds,
+    replicas: Vec<&'a Workload>,
+}
+
+/// Updates `approved` and returns the held changes. `rules` are the rules of `in_force`, and each one that a held
+/// change would widen is kept off that port.
+pub(super) fn step(
+    approved: &mut ApprovedPorts,
+    (in_force, rules): (&[Arc<Grant>], &mut [Rule]),
+    table: &Table,
+    accepted: &Accepted,
+) -> Vec<Held> {
+    let by_port = index_rules(in_force);
+    let targeted: HashSet<_> = by_port.keys().map(|(tenant, port, _)| (*tenant, *port)).collect();
+    let ports = table_ports(table, &targeted);
+    let mut held = Vec::new();
+    for (key, port) in &ports {
+        let before = approved.entry(key.clone()).or_insert_with(|| port.kinds.clone());
+        if *before == port.kinds {
+            continue;
+        }
+        let (object, selecting) = (format!("port/{key}"), selecting_rules(port, &by_port, in_force));
+        let find_risk = |index: &usize| Some((&*in_force[*index], risk(&in_force[*index].rule, before, &port.kinds)?));
+        let (widened, risks): (Vec<_>, BTreeSet<_>) = selecting.iter().filter_map(find_risk).unzip();
+        if widened.is_empty() || accepted.contains(&object) {
+            before.clone_from(&port.kinds);
+            continue;
+        }
+        for index in selecting.into_iter().filter(|index| must_exclude(&in_force[*index], &widened)) {
+            rules[index].excluded_ports.insert((port.replicas[0].key(), port.name.clone()));
+        }
+        // Only the new kinds are described, so that an approval stays valid as a rollout replaces the old replicas.
+        held.push(Held::new(&object, Some(describe(before.iter())), describe(port.kinds.difference(before)), risks));
+    }
+    let is_over_limit = approved.len() - ports.len() > MAX_ABSENT_PORTS;
+    approved.retain(|key, _| {
+        let [tenant, workload, port] = key.split('/').collect::<Vec<_>>()[..] else { return false };
+        targeted.contains(&(tenant, port))
+            && (!is_over_limit || ports.contains_key(key) || by_port.contains_key(&(tenant, port, Some(workload))))
+    });
+    held
+}
+
+fn index_rules(in_force: &[Arc<Grant>]) -> RulesByPort<'_> {
+    let mut by_port = RulesByPort::new();
+    for (index, rule) in in_force.iter().map(|grant| &grant.rule).enumerate() {
+        let (port, workload) = match &rule.to {
+            // Only the callee's own rules admit calls to a port.
+            _ if matches!(rule.peer_tenant, Some(PeerTenant::Callee(_))) => continue,
+            Destination::Workload { workload, port } => (port, Some(workload.as_str())),
+            Destination::Labels { port, .. } => (port, None),
+            Destination::External { .. } | Destination::Cidr { .. } | Destination::Icmp { .. } => continue,
+        };
+        by_port.entry((rule.tenant.as_str(), port.as_str(), workload)).or_default().push(index);
+    }
+    by_port
+}
+
+fn table_ports<'a>(table: &'a Table, targeted: &HashSet<(&str, &str)>) -> BTreeMap<String, TablePort<'a>> {
+    let mut replicas: HashMap<_, Vec<&Workload>> = HashMap::new();
+    for workload in table.endpoints.iter().map(|row| &row.endpoint.workload) {
+        replicas.entry((workload.tenant.as_str(), workload.id.as_str())).or_default().push(workload);
+    }
+    let mut ports = BTreeMap::new();
+    for ((tenant, id), replicas) in replicas {
+        let all = replicas.iter().flat_map(|workload| &workload.ports);
+        for port in all.filter(|port| targeted.contains(&(tenant, port.name.as_str()))) {
+            let new = || TablePort { name: &port.name, kinds: PortKinds::new(), replicas: replicas.clone() };
+            let entry = ports.entry(format!("{tenant}/{id}/{}", port.name)).or_insert_with(new);
+            entry.kinds.insert((port.mode, port.protocol));
+        }
+    }
+    ports
+}
+
+fn selecting_rules(port: &TablePort<'_>, by_port: &RulesByPort<'_>, in_force: &[Arc<Grant>]) -> Vec<usize> {
+    let Workload { tenant, id, .. } = port.replicas[0];
+    let keys = [Some(id.as_str()), None].map(|workload| (tenant.as_str(), port.name.as_str(), workload));
+    let selects = |index: &usize| match &in_force[*index].rule.to {
+        Destination::Labels { labels, .. } => port.replicas.iter().any(|own| scope::selects(labels, &own.labels)),
+        _ => true,
+    };
+    keys.iter().filter_map(|key| by_port.get(key)).flatten().copied().filter(selects).collect()
+}
+
+fn risk(rule: &Rule, before: &PortKinds, after: &PortKinds) -> Option<Risk> {
+    let applies = |(mode, protocol): &&(Mode, Protocol)| incompatibility(rule, *mode, *protocol).is_none();
+    let effect = after.iter().filter(applies).find_map(|(mode, protocol)| {
+        let mut old = before.iter().filter(applies).peekable();
+        if old.peek().is_none() {
+            Some("starts to apply")
+        } else if *protocol == Protocol::Tcp && old.clone().all(|(_, old)| *old != Protocol::Tcp) {
+            Some("allows opaque bytes")
+        } else {
+            (*mode == Mode::Tcp && old.all(|(old, _)| *old != Mode::Tcp)).then_some("allows plaintext")
+        }
+    })?;
+    Some(Risk::new(RiskKind::PortChanged, format!("rule {} {effect}", rule.entry.id)))
+}
+
+/// Returns whether `grant` is one of `widened`, or an audit-mode rule that would open a pair without them.
+fn must_exclude(grant: &Grant, widened: &[&Grant]) -> bool {
+    widened.iter().any(|other| {
+        other.id == grant.id || (grant.audits() && other.enforces() && scope::overlaps(&grant.rule, &other.rule))
+    })
+}
+
+fn describe<'a>(kinds: impl Iterator<Item = &'a (Mode, Protocol)>) -> String {
+    join(kinds.map(|(mode, protocol)| format!("mode {} with protocol {}", mode.as_str(), protocol.as_str())))
+}

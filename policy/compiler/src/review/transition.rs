@@ -1,0 +1,337 @@
+//! Moves the list of rules in force one step towards the proposed list.
+//!
+//! Every form of a rule (in force, proposed or retired) is an [`Entry`] with its rank before and after the step. The
+//! step starts from the proposed ranks, and withdraws whatever is risky:
+//!
+//! | Finding | Remedy |
+//! |---|---|
+//! | A new form widens, or takes over requests | Its previous form, if any, takes its rank |
+//! | A rule moved ahead of one with other settings | It stays behind that rule |
+//! | A rule takes over from a removed or narrowed one | It is suspended, and the removal publishes |
+//! | An audit-mode rule loses the rule that enforced its pair | It is enforced, and the removal publishes |
+//!
+//! The next step sees a suspended or enforced rule as a proposed change, and holds it.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+
+use super::grant::Grant;
+use super::held::{Accepted, Held};
+use super::risk::{Risk, RiskKind, Risks, join};
+use super::scope::{self, OverlapIndex};
+use super::{precedence, widening};
+use crate::rules::{ObjectId, Proposal, RuleSet};
+
+/// Maximum number of retired rules per tenant and in total. The oldest are forgotten first.
+pub(super) const MAX_RETIRED_PER_TENANT: usize = 1_000;
+const MAX_RETIRED: usize = 20_000;
+
+/// A position in the proposed list, and a tie-breaker for the rules that are placed behind it.
+type Rank = (usize, usize);
+
+/// The rules before a step, and the proposed ones.
+pub(super) struct Inputs<'a> {
+    pub(super) in_force: &'a [Arc<Grant>],
+    pub(super) retired: &'a [Arc<Grant>],
+    pub(super) proposed: &'a [Arc<Grant>],
+    pub(super) proposal: &'a Proposal,
+    /// The credentials and CAs in force after the step.
+    pub(super) definitions: &'a RuleSet,
+    pub(super) accepted: &'a Accepted,
+}
+
+/// The rules after a step.
+pub(super) struct Outcome {
+    pub(super) in_force: Vec<Arc<Grant>>,
+    pub(super) retired: Vec<Arc<Grant>>,
+    pub(super) held: Vec<Held>,
+    /// Whether nothing was withdrawn, so that another step would find nothing to do.
+    pub(super) is_complete: bool,
+}
+
+/// One form of a rule. The entries in force come first, so their index is their previous rank. Retired ones follow.
+struct Entry<'a> {
+    grant: &'a Arc<Grant>,
+    /// The rank after the step, or `None` if this form will not be in force.
+    rank: Option<Rank>,
+    /// The entry in force for a proposed form, and the reverse.
+    other_form: Option<usize>,
+    is_moved: bool,
+    is_enforced: bool,
+}
+
+/// A remedy for an entry, in the order of preference.
+#[derive(PartialEq, Eq, PartialOrd, Ord, Clone, Copy)]
+enum Remedy {
+    KeepBehind,
+    Hold,
+    Enforce,
+    Suspend,
+}
+
+struct Transition<'a> {
+    inputs: &'a Inputs<'a>,
+    entries: Vec<Entry<'a>>,
+    /// The number of entries that are in force or retired.
+    known: usize,
+    known_index: OverlapIndex<'a>,
+    full_index: OverlapIndex<'a>,
+    /// The held entries, with their proposed rank and their risks.
+    held: BTreeMap<usize, (Rank, Risks)>,
+    is_complete: bool,
+}
+
+/// Puts every proposed change in force that is harmless or accepted.
+pub(super) fn step(inputs: &Inputs<'_>) -> Outcome {
+    let mut transition = Transition::new(inputs);
+    transition.hold_widenings();
+    while transition.apply_best_remedies() {}
+    transition.finish()
+}
+
+impl<'a> Transition<'a> {
+    fn new(inputs: &'a Inputs<'a>) -> Self {
+        let entry = |grant| Entry { grant, rank: None, other_form: None, is_moved: false, is_enforced: false };
+        let mut entries: Vec<_> = inputs.in_force.iter().chain(inputs.retired).map(entry).collect();
+        let known = entries.len();
+        let by_id: HashMap<&ObjectId, usize> = inputs.in_force.iter().map(|grant| &grant.id).zip(0..).collect();
+        let mut positions = vec![None; inputs.in_force.len()];
+        for (position, grant) in (1..).zip(inputs.proposed) {
+            let (rank, previous) = (Some((position, 0)), by_id.get(&grant.id).copied());
+            previous.into_iter().for_each(|index| positions[index] = Some(position));
+            match previous.filter(|index| entries[*index].grant.declaration.source == grant.declaration.source) {
+                Some(index) => entries[index] = Entry { rank, ..entry(grant) },
+                None => {
+                    let own = entries.len();
+                    previous.into_iter().for_each(|index| entries[index].other_form = Some(own));
+                    entries.push(Entry { rank, other_form: previous, ..entry(grant) });
+                }
+            }
+        }
+        // Of any two rules that swap places, this marks the one that used to be later.
+        let (mut last, mut highest) = (0, 0);
+        for (index, (entry, position)) in entries.iter_mut().zip(positions).enumerate() {
+            last = position.unwrap_or(last);
+            highest = highest.max(last);
+            entry.is_moved = last < highest;
+            if position.is_none() && inputs.proposal.is_unknown(&entry.grant.id, &entry.grant.declaration) {
+                entry.rank = Some((last, index + 1));
+            }
+            // Removing a credential or a CA revokes the rules that use it.
+            entry.rank = entry.rank.filter(|_| inputs.definitions.permits(&entry.grant.rule));
+        }
+        let index = |entries: &[Entry<'a>]| OverlapIndex::new(entries.iter().map(|entry| &entry.grant.rule));
+        let (known_index, full_index) = (index(&entries[..known]), index(&entries));
+        Self { inputs, entries, known, known_index, full_index, held: BTreeMap::new(), is_complete: true }
+    }
+
+    fn hold_widenings(&mut self) {
+        for index in self.known..self.entries.len() {
+            let grant = self.grant(index);
+            let mut risks = Risks::new();
+            if !self.inputs.accepted.contains(&grant.id) {
+                let related = self.known_overlapping(index);
+                let in_force =
+                    related.iter().filter(|other| self.was_in_force(**other)).map(|other| self.grant(*other));
+                let covering: Vec<_> = in_force.filter(|other| scope::covers(&other.rule, &grant.rule)).collect();
+                let related: Vec<_> = related.iter().map(|other| self.grant(*other)).collect();
+                risks = widening::risks(grant, &covering, &related);
+            }
+            if !risks.is_empty() || !self.inputs.definitions.permits(&grant.rule) {
+                self.hold(index, risks);
+            }
+        }
+    }
+
+    fn hold(&mut self, index: usize, risks: Risks) {
+        let Some(rank) = self.entries[index].rank.take() else { return };
+        self.is_complete = false;
+        self.held.entry(index).or_insert((rank, Risks::new())).1.extend(risks);
+        let previous = self.entries[index].other_form;
+        if let Some(previous) = previous.filter(|index| self.inputs.definitions.permits(&self.grant(*index).rule)) {
+            self.entries[previous].rank = Some(rank);
+        }
+    }
+
+    /// Applies the mildest kind of remedy that any entry needs, since it may make the others unnecessary. Returns
+    /// `false` if there is none.
+    fn apply_best_remedies(&mut self) -> bool {
+        let findings = self.findings();
+        let Some(best) = findings.iter().map(|(remedy, ..)| *remedy).min() else { return false };
+        self.is_complete = false;
+        for (_, next, previous) in findings.into_iter().filter(|(remedy, ..)| *remedy == best) {
+            match best {
+                Remedy::KeepBehind => self.keep_behind(next, previous),
+                Remedy::Hold => {
+                    let risks = self.entries[next].rank.map(|rank| self.takeover_risks(next, rank, previous));
+                    self.hold(next, risks.into_iter().flatten().collect());
+                }
+                Remedy::Enforce => self.entries[next].is_enforced = true,
+                Remedy::Suspend => self.entries[next].rank = None,
+            }
+        }
+        true
+    }
+
+    /// Returns each remedy with the entry that needs it and the entry whose requests it would take over. One of the two
+    /// always changes in this step, so unchanged rules are never compared with each other.
+    fn findings(&self) -> Vec<(Remedy, usize, usize)> {
+        if matches!(self.inputs.accepted, Accepted::All) {
+            return Vec::new();
+        }
+        let mut findings = Vec::new();
+        for (index, entry) in self.entries.iter().enumerate() {
+            if entry.rank.is_some() && (entry.is_moved || index >= self.known) {
+                findings.extend(self.known_overlapping(index).into_iter().filter_map(|old| self.finding(index, old)));
+            }
+            if self.was_in_force(index) && (entry.is_moved || entry.rank.is_none()) {
+                findings.extend(self.overlapping(index).into_iter().filter_map(|next| self.finding(next, index)));
+            }
+        }
+        findings
+    }
+
+    fn finding(&self, next: usize, previous: usize) -> Option<(Remedy, usize, usize)> {
+        let rank = self.entries[next].rank?;
+        let remedy = if !self.takeover_risks(next, rank, previous).is_empty() {
+            let was_later = self.previous_form(next).is_some_and(|own| own > previous);
+            match self.current_rank(previous) {
+                Some(other) if was_later && other >= rank => Remedy::KeepBehind,
+                _ if next >= self.known => Remedy::Hold,
+                _ => Remedy::Suspend,
+            }
+        } else if self.opens_pair(next, previous) {
+            Remedy::Enforce
+        } else {
+            return None;
+        };
+        (!self.inputs.accepted.contains(&self.grant(next).id)).then_some((remedy, next, previous))
+    }
+
+    fn takeover_risks(&self, next: usize, rank: Rank, previous: usize) -> Vec<Risk> {
+        let mut risks = precedence::differences(self.grant(next), self.grant(previous));
+        let earlier = || {
+            let is_earlier = |other: &usize| {
+                self.entries[*other].rank.is_some_and(|other| other < rank)
+                    || (self.was_in_force(*other) && *other < previous)
+            };
+            self.overlapping(next).into_iter().filter(is_earlier).map(|other| self.grant(other)).collect()
+        };
+        if !risks.is_empty() && !precedence::takes_over(self.grant(next), self.grant(previous), earlier()) {
+            risks.clear();
+        }
+        risks
+    }
+
+    /// Returns whether `next` would start to allow would-be denials on a pair that `previous` enforced.
+    fn opens_pair(&self, next: usize, previous: usize) -> bool {
+        let (audit, enforcing) = (self.grant(next), self.grant(previous));
+        let still_enforces = |other: usize| {
+            let Entry { grant, rank, is_enforced, .. } = &self.entries[other];
+            rank.is_some()
+                && (grant.enforces() || *is_enforced)
+                && scope::covers_shared(&grant.rule, &audit.rule, &enforcing.rule)
+        };
+        audit.audits()
+            && enforcing.enforces()
+            && self.was_in_force(previous)
+            && !self.overlapping(previous).into_iter().any(still_enforces)
+    }
+
+    fn keep_behind(&mut self, next: usize, previous: usize) {
+        let (Some(rank), Some(other)) = (self.entries[next].rank, self.current_rank(previous)) else { return };
+        let detail = format!("moves ahead of rule {}, which has other settings", self.grant(previous).rule.entry.id);
+        // If a proposed form is held, the order is one more of its risks.
+        let object = self.entries[next].other_form.filter(|_| next < self.known).unwrap_or(next);
+        self.held.entry(object).or_insert((rank, Risks::new())).1.insert(Risk::new(RiskKind::RuleOrder, detail));
+        self.entries[next].rank = Some(rank.max((other.0, other.1 + 1)));
+        // The rules that it falls behind must be checked in turn.
+        self.previous_form(next).into_iter().for_each(|index| self.entries[index].is_moved = true);
+    }
+
+    fn finish(self) -> Outcome {
+        let mut ranked: Vec<_> = self.entries.iter().filter_map(|entry| Some((entry.rank?, entry))).collect();
+        ranked.sort_by_key(|(rank, _)| *rank);
+        let form =
+            |entry: &Entry<'_>| if entry.is_enforced { entry.grant.enforced() } else { Some(entry.grant.clone()) };
+        Outcome {
+            in_force: ranked.into_iter().filter_map(|(_, entry)| form(entry)).collect(),
+            retired: self.retired(),
+            held: self.held.iter().map(|(index, (rank, risks))| self.describe(*index, *rank, risks.clone())).collect(),
+            is_complete: self.is_complete,
+        }
+    }
+
+    fn describe(&self, index: usize, rank: Rank, mut risks: Risks) -> Held {
+        let (grant, Inputs { proposal, definitions, .. }) = (self.grant(index), self.inputs);
+        if self.entries[index].rank.is_none() {
+            risks.extend(
+                self.known_overlapping(index).into_iter().flat_map(|old| self.takeover_risks(index, rank, old)),
+            );
+        }
+        let before = self.previous_form(index).map(|previous| self.grant(previous).declaration.source.clone());
+        let mut held = Held::new(&grant.id, before, grant.declaration.source.clone(), risks);
+        let name = &grant.rule.entry.credential;
+        held.credential = proposal.rules.credentials.get(name).or(definitions.credentials.get(name)).cloned();
+        if !definitions.permits(&grant.rule) {
+            held.waits_for = Some(join(grant.rule.references()));
+        }
+        held
+    }
+
+    /// Returns the forms that are out of force and that no rule in force covers, oldest first.
+    fn retired(&self) -> Vec<Arc<Grant>> {
+        if matches!(self.inputs.accepted, Accepted::All) {
+            return Vec::new();
+        }
+        let is_replaced = |index: usize| {
+            let grant = self.grant(index);
+            let others = self.overlapping(index).into_iter().filter(|other| self.entries[*other].rank.is_some());
+            let others = others.map(|other| self.grant(other)).filter(|other| scope::covers(&other.rule, &grant.rule));
+            grant.is_granted_by(&others.collect::<Vec<_>>())
+        };
+        let published = (self.known..self.entries.len()).filter(|index| self.entries[*index].rank.is_some());
+        let revisited: HashSet<_> = match self.inputs.retired {
+            [] => HashSet::new(),
+            _ => published.flat_map(|index| self.known_overlapping(index)).collect(),
+        };
+        let count = self.inputs.in_force.len();
+        let older = (count..self.known).filter(|index| !revisited.contains(index) || !is_replaced(*index));
+        let newer = (0..count).filter(|index| self.entries[*index].rank.is_none() && !is_replaced(*index));
+        let mut counts: HashMap<&str, usize> = HashMap::new();
+        let newest = older.chain(newer).rev().map(|index| self.entries[index].grant).filter(|grant| {
+            let count = counts.entry(grant.rule.tenant.as_str()).or_default();
+            *count += 1;
+            *count <= MAX_RETIRED_PER_TENANT
+        });
+        let mut retired: Vec<_> = newest.take(MAX_RETIRED).cloned().collect();
+        retired.reverse();
+        retired
+    }
+
+    fn grant(&self, index: usize) -> &'a Grant {
+        self.entries[index].grant
+    }
+
+    fn was_in_force(&self, index: usize) -> bool {
+        index < self.inputs.in_force.len()
+    }
+
+    /// Returns the entry of the same rule that was in force.
+    fn previous_form(&self, index: usize) -> Option<usize> {
+        if self.was_in_force(index) { Some(index) } else { self.entries[index].other_form }
+    }
+
+    /// Returns the rank of whichever form of the same rule will be in force.
+    fn current_rank(&self, index: usize) -> Option<Rank> {
+        self.entries[index].rank.or_else(|| self.entries[self.entries[index].other_form?].rank)
+    }
+
+    fn known_overlapping(&self, index: usize) -> Vec<usize> {
+        self.known_index.overlapping(&self.grant(index).rule)
+    }
+
+    fn overlapping(&self, index: usize) -> Vec<usize> {
+        self.full_index.overlapping(&self.grant(index).rule)
+    }
+}

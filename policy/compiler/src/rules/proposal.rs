@@ -1,0 +1,168 @@
+//! The contents of several rules files, in which each object is valid or invalid by itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
+
+use nova_daemon::report::Report;
+use nova_model::yaml::Reader;
+use serde::{Deserialize, Serialize};
+
+use super::{Destination, Rule, RuleSet, Source, check};
+
+/// An input file held in memory.
+#[derive(Debug, Clone, Copy)]
+pub struct SourceText<'a> {
+    /// File name shown in diagnostics.
+    pub file: &'a str,
+    /// YAML source.
+    pub text: &'a str,
+}
+
+/// The objects that a set of rules files declares.
+#[derive(Debug, Clone, Default)]
+pub struct Proposal {
+    /// The valid objects. Rules are ordered by file name, then by position.
+    pub rules: RuleSet,
+    /// The declaration of each valid object.
+    pub objects: BTreeMap<ObjectId, Declaration>,
+    /// The errors of each invalid object. One without a readable ID counts as absent, and is only in `report`.
+    pub invalid: BTreeMap<ObjectId, Report>,
+    /// Files whose objects are unknown, because the file cannot be read or its structure is invalid.
+    pub unparsable: BTreeSet<String>,
+    /// All diagnostics. Their number is limited per file, so that one file cannot hide those of another.
+    pub report: Report,
+}
+
+/// The identity of an object, which does not depend on the file that declares it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub enum ObjectId {
+    /// A rule, written `rule/TENANT/ID`.
+    Rule {
+        /// The tenant that owns the rule.
+        tenant: String,
+        /// The rule's ID within the tenant.
+        id: String,
+    },
+    /// A credential declaration, written `credential/NAME`.
+    Credential(String),
+    /// An external CA, written `external_ca/NAME`.
+    ExternalCa(String),
+}
+
+/// A string that is not an [`ObjectId`].
+#[derive(Debug, thiserror::Error)]
+#[error("invalid object {0:?}: expected rule/TENANT/ID, credential/NAME or external_ca/NAME")]
+pub struct ParseObjectIdError(String);
+
+/// The text of one valid object, from which [`restore`](super::restore) rebuilds it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Declaration {
+    /// The file that declares the object.
+    pub file: String,
+    /// A rules file with only this object, as JSON with sorted keys. It does not depend on any other file.
+    pub source: String,
+}
+
+impl Proposal {
+    /// Returns whether an object that was declared as `last` is invalid now, or may be in a file that cannot be parsed.
+    pub(crate) fn is_unknown(&self, id: &ObjectId, last: &Declaration) -> bool {
+        self.invalid.contains_key(id) || self.unparsable.contains(&last.file)
+    }
+
+    /// Invalidates the rules whose references are wrong. A rule is not blamed for the errors of the object that it
+    /// refers to, which may still be in force in an earlier form.
+    pub(super) fn check_references(&mut self) {
+        let is_unknown = |id: ObjectId| {
+            self.invalid.contains_key(&id) || (!self.unparsable.is_empty() && !self.objects.contains_key(&id))
+        };
+        let dangling = self.rules.drop_dangling_unless(|rule| rule.references().any(is_unknown));
+        for (id, report) in dangling {
+            self.objects.remove(&id);
+            self.report.problems.extend(report.problems.iter().cloned());
+            self.invalid.insert(id, report);
+        }
+    }
+}
+
+impl RuleSet {
+    /// Returns whether the set has the credential and the external CAs of `rule`, and they permit it.
+    pub(crate) fn permits(&self, rule: &Rule) -> bool {
+        let mut report = Report::default();
+        check::references(&mut Reader { file: &rule.file, subject: String::new(), report: &mut report }, rule, self);
+        report.is_empty()
+    }
+
+    /// Removes the rules whose credential or external CA is missing from the set or does not permit them, and returns
+    /// their errors.
+    pub fn drop_dangling(&mut self) -> BTreeMap<ObjectId, Report> {
+        self.drop_dangling_unless(|_| false)
+    }
+
+    fn drop_dangling_unless(&mut self, is_exempt: impl Fn(&Rule) -> bool) -> BTreeMap<ObjectId, Report> {
+        let (mut rules, mut dangling) = (std::mem::take(&mut self.rules), BTreeMap::new());
+        rules.retain(|rule| {
+            let (subject, mut report) = (format!("rule {}", rule.entry.id), Report::default());
+            check::references(&mut Reader { file: &rule.file, subject, report: &mut report }, rule, self);
+            let is_kept = report.is_empty() || is_exempt(rule);
+            dangling.extend((!is_kept).then(|| (rule.object_id(), report)));
+            is_kept
+        });
+        self.rules = rules;
+        dangling
+    }
+}
+
+impl Rule {
+    /// Returns the identity of this rule.
+    pub fn object_id(&self) -> ObjectId {
+        ObjectId::Rule { tenant: self.tenant.to_string(), id: self.entry.id.clone() }
+    }
+
+    /// Returns the credential and the external CAs that this rule names.
+    pub fn references(&self) -> impl Iterator<Item = ObjectId> {
+        let client_ca = if let Source::External { ca, .. } = &self.from { Some(ca) } else { None };
+        let server_ca = if let Destination::External { ca, .. } = &self.to { ca.as_ref() } else { None };
+        let credential = Some(&self.entry.credential).filter(|name| !name.is_empty());
+        let cas = client_ca.into_iter().chain(server_ca).cloned().map(ObjectId::ExternalCa);
+        cas.chain(credential.cloned().map(ObjectId::Credential))
+    }
+}
+
+impl fmt::Display for ObjectId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Rule { tenant, id } => write!(f, "rule/{tenant}/{id}"),
+            Self::Credential(name) => write!(f, "credential/{name}"),
+            Self::ExternalCa(name) => write!(f, "external_ca/{name}"),
+        }
+    }
+}
+
+impl FromStr for ObjectId {
+    type Err = ParseObjectIdError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.split('/').collect::<Vec<_>>()[..] {
+            ["rule", tenant, id] => Ok(Self::Rule { tenant: tenant.to_owned(), id: id.to_owned() }),
+            ["credential", name] => Ok(Self::Credential(name.to_owned())),
+            ["external_ca", name] => Ok(Self::ExternalCa(name.to_owned())),
+            _ => Err(ParseObjectIdError(text.to_owned())),
+        }
+    }
+}
+
+impl From<ObjectId> for String {
+    fn from(id: ObjectId) -> Self {
+        id.to_string()
+    }
+}
+
+impl TryFrom<String> for ObjectId {
+    type Error = ParseObjectIdError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        text.parse()
+    }
+}

@@ -1,0 +1,168 @@
+//! Compares the policy decision in one audit record with the decision of the proposed rules.
+
+use std::collections::HashMap;
+
+use nova_engine::data::NodeData;
+use nova_engine::decision::{Decision, DecisionReason};
+use nova_engine::input::{Direction, Input, LOCAL_CA, Phase};
+use nova_engine::reference;
+use nova_model::DEV_TRUST_DOMAIN;
+use serde::Serialize;
+use serde_json::Value;
+
+/// The reason why a record cannot be compared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Unjudged {
+    /// The line is truncated, too long or not an audit record.
+    Unreadable,
+    /// The supervisor only counted these denials.
+    Summarized,
+    /// The call ended before the policy had decided.
+    NoDecision,
+    /// The input was edited or removed, or has an unknown format.
+    InvalidInput,
+    /// One end of the call is not in the workload table.
+    UnknownWorkload,
+    /// The outcome depends on requests inside a connection that was denied or opaque.
+    UnseenRequests,
+    /// The outcome depends on a bearer token or a claim that no rule read at the time.
+    UnseenToken,
+    /// The request may have named no port, in which case a rule for port 80 decides it.
+    UnseenPort,
+}
+
+impl Unjudged {
+    /// Returns a description for a report.
+    pub fn description(self) -> &'static str {
+        match self {
+            Self::Unreadable => "lines that are truncated or are not audit records",
+            Self::Summarized => "denials that were only counted in a summary",
+            Self::NoDecision => "calls that ended before the policy had decided",
+            Self::InvalidInput => "records whose input is redacted or has an unknown format",
+            Self::UnknownWorkload => "calls from or to a workload that is not in the table",
+            Self::UnseenRequests => "denied or opaque connections whose requests were not seen",
+            Self::UnseenToken => "requests whose token or claims were not recorded",
+            Self::UnseenPort => "requests that may have named no port, and could now use 80",
+        }
+    }
+}
+
+/// A recorded call and both decisions about it.
+pub(super) struct Comparison {
+    pub(super) input: Input,
+    pub(super) was_allowed: bool,
+    pub(super) proposed: Decision,
+}
+
+/// The proposed rules, compiled for all workloads.
+pub(super) struct ProposedPolicy {
+    data: NodeData,
+    /// The key for each workload name, or `None` if it is ambiguous. Records of earlier releases have no tenant, and
+    /// [`NodeData::find`] would search all workloads for each of them.
+    keys_by_name: HashMap<String, Option<String>>,
+}
+
+impl ProposedPolicy {
+    pub(super) fn new(data: NodeData) -> Self {
+        let mut keys_by_name = HashMap::new();
+        for key in data.workloads.keys() {
+            let name = key.rsplit('/').next().unwrap_or_default().to_owned();
+            keys_by_name.entry(name).and_modify(|key| *key = None).or_insert_with(|| Some(key.clone()));
+        }
+        Self { data, keys_by_name }
+    }
+
+    /// Rewrites the names in a recorded input to those that the compiled rules use.
+    fn translate(&self, mut input: Input) -> Result<Input, Unjudged> {
+        if !self.data.workloads.contains_key(input.workload()) {
+            let key = self.keys_by_name.get(input.workload()).and_then(Option::as_ref);
+            input = input.with_workload(key.ok_or(Unjudged::UnknownWorkload)?);
+        }
+        Ok(if self.data.trust_domain == DEV_TRUST_DOMAIN { input.with_trust_domain(DEV_TRUST_DOMAIN) } else { input })
+    }
+}
+
+pub(super) fn compare(policy: &ProposedPolicy, record: &Value) -> Result<Comparison, Unjudged> {
+    let (input, was_allowed) = recorded_decision(record)?;
+    let (data, mut input) = (&policy.data, policy.translate(input)?);
+    let mut proposed = decide(data, &input);
+    if input.direction() == Direction::Egress && proposed.reason == DecisionReason::NeedsOpaqueGrant {
+        // The supervisor would accept the tunnel and inspect it.
+        if record["reason"] != "no_grant" {
+            return Err(Unjudged::UnseenRequests);
+        }
+        input = input.connect();
+        proposed = decide(data, &input);
+    }
+    if proposed.reason == DecisionReason::NoGrant && has_unknown_peer(data, &input) {
+        return Err(Unjudged::UnknownWorkload);
+    }
+    if !proposed.allow && needs_unseen_token(data, &input, record) {
+        return Err(Unjudged::UnseenToken);
+    }
+    if may_use_port_80(data, &input, record) {
+        return Err(Unjudged::UnseenPort);
+    }
+    Ok(Comparison { input, was_allowed, proposed })
+}
+
+/// Returns the input and whether the policy allowed it. `verdict` does not say, because later stages overwrite it.
+fn recorded_decision(record: &Value) -> Result<(Input, bool), Unjudged> {
+    let reason = record["reason"].as_str().unwrap_or_default();
+    let input = match Input::from_audit_record(record) {
+        Ok(Some(input)) if reason != "engine_error" => input,
+        Ok(None) if record["phase"].is_string() => return Err(Unjudged::InvalidInput),
+        Ok(_) => return Err(Unjudged::NoDecision),
+        Err(_) => return Err(Unjudged::InvalidInput),
+    };
+    Ok(match (input.phase(), reason) {
+        // The app sent TLS into a tunnel that had been denied as an opaque stream.
+        (Phase::Connect, "needs_opaque_grant" | "app_tls_to_workload") => (input.opaque(), false),
+        (Phase::Connect, _) => (input, reason != "no_grant"),
+        _ => (input, record["rule"].is_string()),
+    })
+}
+
+fn decide(data: &NodeData, input: &Input) -> Decision {
+    reference::decide(&reference::candidates(data, input), input)
+}
+
+/// Returns whether the other end of the call is named like a workload, but is not in the table.
+fn has_unknown_peer(data: &NodeData, input: &Input) -> bool {
+    let caller = || input.peer().filter(|_| input.peer_ca() == Some(LOCAL_CA))?.split_once("/t/")?.1.split_once("/w/");
+    let callee = || {
+        let host = input.dest_host()?;
+        match host.strip_suffix(".nova") {
+            Some(name) => name.rsplit_once('.').map(|(name, tenant)| (tenant, name)),
+            None if host.contains(['.', ':']) => None,
+            None => Some((input.workload().split_once('/')?.0, host)),
+        }
+    };
+    caller().or_else(callee).is_some_and(|(tenant, name)| !data.workloads.contains_key(&format!("{tenant}/{name}")))
+}
+
+/// Returns whether a rule reads more of a token than the record has. The supervisor verifies tokens only on ports with
+/// a token rule, and records only the claims that those rules read.
+fn needs_unseen_token(data: &NodeData, input: &Input, record: &Value) -> bool {
+    if input.direction() != Direction::Ingress || input.phase() != Phase::Request {
+        return false;
+    }
+    let rules = reference::candidates(data, &input.connect());
+    rules.iter().filter_map(|rule| rule.jwt.as_ref()).any(|required| match input.token() {
+        None => record["reason"] != "token_missing",
+        Some(token) => {
+            *token.issuer == *required.issuer && required.claims.keys().any(|name| token.claim(name).is_empty())
+        }
+    })
+}
+
+/// Returns whether port 80 may now decide the request. One without a port is recorded with 443 if 80 has no rule.
+fn may_use_port_80(data: &NodeData, input: &Input, record: &Value) -> bool {
+    let may_lack_port = record["upgraded"] == true || record["reason"] == "no_grant";
+    let has_rule = |host| decide(data, &Input::egress_connect(input.workload(), host, 80)).allow;
+    input.phase() == Phase::Request
+        && input.dest_port() == Some(443)
+        && may_lack_port
+        && input.host().is_some_and(has_rule)
+}

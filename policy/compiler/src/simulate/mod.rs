@@ -1,0 +1,211 @@
+//! Replays audit records against proposed rules, and groups the calls whose decision would change.
+//!
+//! Records are untrusted and are read one at a time. Memory does not grow with their number or variety.
+
+mod judge;
+
+use std::collections::hash_map::RandomState;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::hash::BuildHasher;
+
+use nova_daemon::report::Report;
+use nova_daemon::terminal::escape;
+use nova_engine::input::{Input, Phase};
+use nova_model::Table;
+use serde::{Serialize, Serializer};
+use serde_json::Value;
+
+pub use self::judge::Unjudged;
+use self::judge::{Comparison, ProposedPolicy};
+use crate::compile::Compiled;
+use crate::rules::RuleSet;
+
+/// Maximum number of groups per kind of change. Further calls are only counted.
+const MAX_GROUPS: usize = 10_000;
+const MAX_EXAMPLE_PATHS: usize = 3;
+/// Maximum characters kept from a field of a record.
+const MAX_FIELD_LEN: usize = 256;
+/// Maximum number of streams awaiting their `close` record. Further streams are counted twice.
+const MAX_OPEN_STREAMS: usize = 1 << 20;
+
+/// A replay in progress.
+pub struct Simulation {
+    policy: ProposedPolicy,
+    /// Hashed IDs of the streams whose `open` record has been counted.
+    open_streams: HashSet<u64>,
+    hasher: RandomState,
+    outcome: Outcome,
+}
+
+/// The result of a replay. All of its text is printable ASCII.
+#[derive(Debug, Default, Serialize)]
+pub struct Outcome {
+    /// Number of lines read.
+    pub records: u64,
+    /// Number of calls with the same decision as before.
+    pub unchanged: u64,
+    /// Calls that the policy allowed, and the proposed rules deny.
+    pub newly_denied: Changes,
+    /// Calls that the policy denied, and the proposed rules allow.
+    pub newly_allowed: Changes,
+    /// Calls that could not be compared, by cause.
+    pub unjudged: BTreeMap<Unjudged, Tally>,
+}
+
+/// The calls whose decision changes in one way.
+#[derive(Debug, Default, Serialize)]
+pub struct Changes {
+    /// Number of calls, including those that did not fit in `groups`.
+    pub count: u64,
+    /// The calls, grouped by everything but their path.
+    #[serde(serialize_with = "serialize_groups")]
+    pub groups: BTreeMap<Call, Tally>,
+}
+
+/// The common properties of a group of calls.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Call {
+    /// The calling workload, peer identity or address.
+    pub from: String,
+    /// The host and port for egress, or the workload and port name for ingress.
+    pub to: String,
+    /// The end that decided: `egress` or `ingress`.
+    pub direction: &'static str,
+    /// The HTTP method, or `connection`, `stream`, `udp`, `ping` or `lookup`.
+    pub operation: String,
+    /// The reason for the denial, or for a newly allowed call, the reason that it had.
+    pub reason: String,
+    /// The rule that allowed or would allow the call. Empty for a connection.
+    pub rule: String,
+}
+
+/// A number of calls, with examples.
+#[derive(Debug, Default, Serialize)]
+pub struct Tally {
+    /// Number of calls.
+    pub count: u64,
+    /// The decision ID of the first call. Empty if the record has none.
+    pub example_id: String,
+    /// The first few distinct request paths.
+    pub example_paths: BTreeSet<String>,
+}
+
+impl Simulation {
+    /// Compiles `rules` for all workloads, wherever they run. Also returns the mismatches between rules and workloads.
+    pub fn new(rules: &RuleSet, mut table: Table) -> (Self, Report) {
+        table.endpoints.iter_mut().for_each(|row| row.node = None);
+        let compiled = Compiled::new(rules, &table);
+        let (open_streams, hasher, outcome) = Default::default();
+        let policy = ProposedPolicy::new(compiled.node_data(""));
+        (Self { policy, open_streams, hasher, outcome }, compiled.report())
+    }
+
+    /// Replays one line of an audit log.
+    pub fn replay(&mut self, line: &[u8]) {
+        self.outcome.records += 1;
+        let record: Value = serde_json::from_slice(line).unwrap_or_default();
+        let id = self.hasher.hash_one(record["decision_id"].as_str());
+        match record["kind"].as_str().unwrap_or_default() {
+            "summary" => self.skip(Unjudged::Summarized, &record, record["count"].as_u64().unwrap_or(1)),
+            "close" | "lost" if self.open_streams.remove(&id) => {}
+            // A guest's connection to the proxy is not a call. Each request on it has its own record.
+            "connection" if record["direction"] == "egress" && record["phase"].is_null() => {}
+            "open" if self.open_streams.len() < MAX_OPEN_STREAMS => {
+                self.open_streams.insert(id);
+                self.judge(&record);
+            }
+            "open" | "close" | "lost" | "connection" | "request" => self.judge(&record),
+            _ => self.skip(Unjudged::Unreadable, &record, 1),
+        }
+    }
+
+    /// Ends the replay.
+    pub fn finish(self) -> Outcome {
+        self.outcome
+    }
+
+    fn judge(&mut self, record: &Value) {
+        let Comparison { input, was_allowed, proposed } = match judge::compare(&self.policy, record) {
+            Ok(comparison) => comparison,
+            Err(cause) => return self.skip(cause, record, 1),
+        };
+        if was_allowed == proposed.allow {
+            self.outcome.unchanged += 1;
+            return;
+        }
+        if proposed.allow && input.phase() == Phase::Connect && !input.is_lookup() {
+            self.skip(Unjudged::UnseenRequests, record, 1);
+        }
+        let recorded = |field: &str| record[field].as_str().unwrap_or_default();
+        let (changes, call) = if was_allowed {
+            (&mut self.outcome.newly_denied, Call::new(&input, proposed.reason.as_str(), recorded("rule")))
+        } else {
+            (&mut self.outcome.newly_allowed, Call::new(&input, recorded("reason"), &proposed.rule_id))
+        };
+        changes.count += 1;
+        if changes.groups.len() < MAX_GROUPS || changes.groups.contains_key(&call) {
+            changes.groups.entry(call).or_default().add(record, 1, input.path());
+        }
+    }
+
+    fn skip(&mut self, cause: Unjudged, record: &Value, count: u64) {
+        self.outcome.unjudged.entry(cause).or_default().add(record, count, None);
+    }
+}
+
+impl Call {
+    fn new(input: &Input, reason: &str, rule: &str) -> Self {
+        let (from, to) = match (input.dest_host(), input.dest_port()) {
+            (Some(host), Some(port)) if host.contains(':') => (input.workload(), format!("[{host}]:{port}")),
+            (Some(host), Some(port)) => (input.workload(), format!("{host}:{port}")),
+            (Some(host), None) => (input.workload(), host.to_owned()),
+            (None, _) => (caller(input), format!("{}:{}", input.workload(), input.port().unwrap_or_default())),
+        };
+        let operation = input.method().unwrap_or(match input.phase() {
+            _ if input.icmp().is_some() => "ping",
+            _ if input.is_udp() => "udp",
+            _ if input.is_lookup() => "lookup",
+            Phase::Opaque => "stream",
+            Phase::Connect | Phase::Request => "connection",
+        });
+        let [from, to, operation, reason, rule] = [from, &to, operation, reason, rule].map(sanitize);
+        Self { from, to, direction: input.direction().as_str(), operation, reason, rule }
+    }
+}
+
+impl Tally {
+    fn add(&mut self, record: &Value, count: u64, path: Option<&str>) {
+        self.count = self.count.saturating_add(count);
+        if self.example_id.is_empty() {
+            self.example_id = sanitize(record["decision_id"].as_str().unwrap_or_default());
+        }
+        if self.example_paths.len() < MAX_EXAMPLE_PATHS {
+            self.example_paths.extend(path.map(sanitize));
+        }
+    }
+}
+
+/// Returns the most specific name of an ingress client.
+fn caller(input: &Input) -> &str {
+    let subject = input.token().and_then(|token| token.subject.as_deref());
+    let dns_name = input.peer_dns().first().map(|name| &**name);
+    subject.or(input.peer()).or(dns_name).or(input.peer_cn()).or(input.src_ip()).unwrap_or_default()
+}
+
+/// Escapes and truncates text from a record.
+fn sanitize(text: &str) -> String {
+    let mut text = escape(&text[..text.floor_char_boundary(MAX_FIELD_LEN)]);
+    text.truncate(MAX_FIELD_LEN);
+    text
+}
+
+fn serialize_groups<S: Serializer>(groups: &BTreeMap<Call, Tally>, serializer: S) -> Result<S::Ok, S::Error> {
+    #[derive(Serialize)]
+    struct Group<'a> {
+        #[serde(flatten)]
+        call: &'a Call,
+        #[serde(flatten)]
+        tally: &'a Tally,
+    }
+    serializer.collect_seq(groups.iter().map(|(call, tally)| Group { call, tally }))
+}

@@ -1,0 +1,190 @@
+//! Black-box tests of `nova-policy simulate`, on logs in the supervisor's format.
+
+use std::fs::{self, File};
+use std::io::{BufWriter, Write};
+use std::path::Path;
+use std::process::{Command, Output};
+use std::time::Instant;
+
+use flate2::Compression;
+use flate2::write::GzEncoder;
+use nova_engine::input::Input;
+use serde_json::{Value, json};
+
+use crate::cli_support::{assert_error, assert_field, exit_code, json, run_line};
+
+const WORKLOADS: &str = "
+endpoints:
+  - {workload_id: x, tenant: t, pod_uid: x, workload_ip: 10.0.0.1, node: node-1}
+  - workload_id: a
+    tenant: t
+    pod_uid: a
+    workload_ip: 10.0.0.2
+    node: node-2
+    ports:
+      - {name: https, port: 443, mode: mtls, protocol: http}
+      - {name: web, port: 8443, mode: tls, protocol: http}
+";
+const RULES: &str = "
+rules:
+  - {id: x-to-a, tenant: t, from: {workload: x}, to: {workload: a, port: https}, http: {methods: [GET], paths: ['/new/**']}}
+  - {id: x-to-web, tenant: t, from: {workload: x}, to: {external: web.test, port: 80}, http: {methods: [GET], paths: ['/**']}, tls: none}
+  - id: admins
+    tenant: t
+    from: {jwt: {issuer: 'https://id.test', claims: {group: [admin]}}}
+    to: {workload: a, port: web}
+    http: {methods: [GET], paths: ['/**']}
+";
+const SIMULATE: &str = "simulate --rules rules.yaml --workloads endpoints.yaml";
+
+fn fixture() -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("rules.yaml"), RULES).unwrap();
+    fs::write(dir.path().join("endpoints.yaml"), WORKLOADS).unwrap();
+    dir
+}
+
+/// Returns a record of `input`. A `reason` of `rule` means that the rule `old` allowed it.
+fn record(input: &Value, reason: &str) -> Value {
+    let hash = serde_json::from_value::<Input>(input.clone()).unwrap().audit_hash();
+    let mut record = json!({
+        "time": "2026-01-01T00:00:00.000000Z", "kind": "request", "decision_id": "id-1", "revision": "node-1@1",
+        "direction": input["direction"], "phase": input["phase"], "reason": reason, "input": input, "input_hash": hash,
+    });
+    if reason == "rule" {
+        record["rule"] = "old".into();
+    }
+    record
+}
+
+fn request(host: &str, path: &str) -> Value {
+    json!({
+        "direction": "egress", "phase": "request", "source": "t/x", "dest_host": host, "dest_port": 443,
+        "method": "GET", "path": path,
+    })
+}
+
+fn with(mut value: Value, field: &str, content: impl Into<Value>) -> Value {
+    value[field] = content.into();
+    value
+}
+
+fn lines(records: &[Value]) -> String {
+    records.iter().map(Value::to_string).collect::<Vec<_>>().join("\n") + "\n"
+}
+
+fn simulate(dir: &Path, log: &str, options: &str) -> Output {
+    fs::write(dir.join("audit.jsonl"), log).unwrap();
+    run_line(dir, &format!("{SIMULATE} audit.jsonl {options}"))
+}
+
+#[test]
+fn exit_code_reflects_changes() {
+    let dir = fixture();
+    let unchanged = record(&request("a", "/new/1"), "rule");
+    let allowed = record(&request("a", "/new/1"), "l7_mismatch");
+    let denied = record(&request("a", "/old"), "rule");
+    let run =
+        |records: &[&Value]| simulate(dir.path(), &lines(&Vec::from_iter(records.iter().copied().cloned())), "--json");
+    assert_field(&run(&[&unchanged]), 0, "/unchanged", 1);
+    assert_field(&run(&[&unchanged, &allowed]), 4, "/newly_allowed/groups/0/rule", "x-to-a");
+    assert_field(&run(&[&allowed, &denied]), 2, "/newly_denied/groups/0/reason", "l7_mismatch");
+    assert_error(&run(&[]), "no call could be judged");
+    assert_error(&run_line(dir.path(), &format!("{SIMULATE} missing.jsonl")), "cannot read missing.jsonl");
+    fs::write(dir.path().join("rules.yaml"), "rules: [{id: broken}]").unwrap();
+    assert_eq!(exit_code(&run(&[&unchanged])), Some(3));
+}
+
+#[test]
+fn reads_records_without_tenant_or_hash() {
+    let input = with(request("a", "/old"), "source", "x");
+    let old = json!({"kind": "request", "direction": "egress", "phase": "request", "rule": "old", "input": input});
+    let (dir, log) = (fixture(), lines(&[old]));
+    assert_field(&simulate(dir.path(), &log, "--json"), 2, "/newly_denied/groups/0/from", "t/x");
+    let namesake = "  - {workload_id: x, tenant: u, pod_uid: ux, workload_ip: 10.0.0.3}";
+    fs::write(dir.path().join("endpoints.yaml"), format!("{WORKLOADS}{namesake}")).unwrap();
+    assert_field(&simulate(dir.path(), &log, "--json"), 1, "/unjudged/unknown_workload/count", 1);
+}
+
+#[test]
+fn reads_gzip_and_standard_input() {
+    let dir = fixture();
+    let log = lines(&[record(&request("a", "/old"), "rule")]);
+    let mut gzip = GzEncoder::new(File::create(dir.path().join("audit.1.gz")).unwrap(), Compression::fast());
+    gzip.write_all(log.as_bytes()).and_then(|()| gzip.try_finish()).unwrap();
+    fs::write(dir.path().join("audit"), log).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_nova-policy"));
+    command.current_dir(&dir).args(SIMULATE.split(' ')).args(["--json", "audit.1.gz", "audit", "-"]);
+    let output = command.stdin(File::open(dir.path().join("audit.1.gz")).unwrap()).output().unwrap();
+    assert_field(&output, 2, "/newly_denied/groups/0/count", 3);
+}
+
+#[test]
+fn reports_records_that_cannot_be_judged() {
+    let ingress = json!({
+        "direction": "ingress", "phase": "request", "target": "t/a", "port": "web", "src_ip": "10.0.0.9",
+        "method": "GET", "path": "/",
+    });
+    let tunnel = json!({"direction": "egress", "phase": "opaque", "source": "t/x", "dest_host": "a", "dest_port": 443});
+    let valid = record(&request("a", "/new/1"), "rule");
+    let cases = [
+        ("summarized", json!({"kind": "summary", "count": 1})),
+        ("no_decision", json!({"kind": "request", "reason": "malformed"})),
+        ("no_decision", record(&request("a", "/old"), "engine_error")),
+        ("invalid_input", with(valid.clone(), "input", request("a", "/new/redacted"))),
+        ("unknown_workload", record(&with(request("a", "/"), "source", "t/gone"), "no_grant")),
+        ("unknown_workload", record(&request("gone.t.nova", "/"), "rule")),
+        ("unseen_requests", record(&tunnel, "rule")),
+        ("unseen_token", record(&ingress, "no_grant")),
+        ("unseen_token", record(&with(ingress, "jwt", json!({"issuer": "https://id.test"})), "rule")),
+        ("unseen_port", record(&request("web.test", "/"), "no_grant")),
+    ];
+    let mut cases: Vec<_> = cases.iter().map(|(cause, record)| (*cause, record.to_string())).collect();
+    cases.extend([("unreadable", valid.to_string()[..50].to_owned()), ("unreadable", "x".repeat(3 << 20))]);
+    let dir = fixture();
+    for (cause, line) in cases {
+        let output = simulate(dir.path(), &format!("{line}\n{valid}\n"), "--json");
+        assert_field(&output, 0, &format!("/unjudged/{cause}/count"), 1);
+        assert_field(&output, 0, "/unchanged", 1);
+    }
+}
+
+#[test]
+fn escapes_and_wraps_log_content() {
+    let hostile = format!("\x1b[2J\n\u{202e}{}", "é".repeat(1000));
+    let denied = record(&request("a", &format!("/{}", "p".repeat(200))), "rule");
+    let output =
+        simulate(fixture().path(), &lines(&[with(with(denied, "rule", &*hostile), "decision_id", hostile)]), "");
+    let text = String::from_utf8(output.stdout).unwrap();
+    assert!(text.contains("t/x -> a:443") && text.contains(r"was rule \u{1b}[2J\n\u{202e}"), "{text}");
+    let is_plain = |line: &str| line.len() <= 80 && line.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    assert!(text.lines().all(is_plain) && text.lines().count() < 30, "{text}");
+}
+
+#[test]
+fn bounds_groups_and_examples() {
+    let paths = (0..10).map(|n| request("a", &format!("/old/{n}")));
+    let hosts = (0..10_010).map(|n| request(&format!("h{n}.test"), "/"));
+    let records: Vec<_> = paths.chain(hosts).map(|input| record(&input, "rule")).collect();
+    let denied = json(&simulate(fixture().path(), &lines(&records), "--json"))["newly_denied"].take();
+    assert_eq!((denied["count"].as_u64(), denied["groups"].as_array().map(Vec::len)), (Some(10_020), Some(10_000)));
+    assert_eq!(denied["groups"][0]["count"], 10);
+    assert_eq!(denied["groups"][0]["example_paths"], json!(["/old/0", "/old/1", "/old/2"]));
+}
+
+/// Prints the time for `NOVA_SIMULATE_RECORDS` records with distinct paths. Use a release build for a million.
+#[test]
+fn replays_many_distinct_paths() {
+    let count: u64 = std::env::var("NOVA_SIMULATE_RECORDS").map_or(1000, |text| text.parse().unwrap());
+    let dir = fixture();
+    let mut log = BufWriter::new(File::create(dir.path().join("audit.jsonl")).unwrap());
+    for n in 0..count {
+        let path = format!("/{}/orders/{n}", if n % 2 == 0 { "old" } else { "new" });
+        writeln!(log, "{}", record(&request("a.t.nova", &path), "rule")).unwrap();
+    }
+    log.flush().unwrap();
+    let started = Instant::now();
+    let output = run_line(dir.path(), &format!("{SIMULATE} --json audit.jsonl"));
+    println!("replayed {count} records in {:.1?}", started.elapsed());
+    assert_field(&output, 2, "/newly_denied/groups/0/count", count.div_ceil(2));
+}

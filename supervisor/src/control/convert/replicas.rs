@@ -1,0 +1,50 @@
+//! Converts replica addresses. An invalid name or address is logged and skipped, and affects no other.
+
+use std::fmt::Display;
+
+use nova_model::{Replicas, parse_pod_ip};
+use nova_proto::control as proto;
+use nova_proto::control::endpoint_update::Op;
+
+use crate::endpoint::replicas::ReplicaTable;
+
+/// Applies the replica addresses in `op`, if it has any.
+pub(crate) fn apply_replicas(op: &Op, table: &ReplicaTable) {
+    let mut errors = Errors::default();
+    match op {
+        Op::Snapshot(snapshot) => table.replace(convert(&snapshot.replicas, &mut errors)),
+        Op::Replicas(proto::ReplicaUpdate { upsert, remove }) => {
+            let removed: Vec<_> = remove.iter().filter_map(|name| errors.check(name, name.parse())).collect();
+            table.update(&removed, convert(upsert, &mut errors));
+        }
+        Op::Upsert(_) | Op::Remove(_) => {}
+    }
+    if let Errors { count, first: Some(first) } = errors {
+        tracing::warn!(count, first, "skipped invalid replica entries; check the node agent with `nova-agent conform`");
+    }
+}
+
+fn convert(entries: &[proto::Replicas], errors: &mut Errors) -> Replicas {
+    let convert_entry = |proto::Replicas { workload, addresses }: &proto::Replicas| {
+        let key = errors.check(workload, workload.parse())?;
+        Some((key, addresses.iter().filter_map(|text| errors.check(workload, parse_pod_ip(text))).collect()))
+    };
+    entries.iter().filter_map(convert_entry).collect()
+}
+
+/// The errors of one message, which share one log line.
+#[derive(Default)]
+struct Errors {
+    count: usize,
+    first: Option<String>,
+}
+
+impl Errors {
+    fn check<T>(&mut self, workload: &str, result: Result<T, impl Display>) -> Option<T> {
+        if let Err(error) = &result {
+            self.count += 1;
+            self.first.get_or_insert_with(|| format!("workload {workload:?}: {error}"));
+        }
+        result.ok()
+    }
+}

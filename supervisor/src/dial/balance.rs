@@ -1,0 +1,114 @@
+//! Chooses the address for each HTTP request, and keeps the addresses of busy workloads current.
+//!
+//! Requests to a workload take turns among its ready addresses. Requests to an external host use any open connection,
+//! since its addresses usually belong to one load balancer.
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::FutureExt;
+
+use super::Dialer;
+use crate::audit::{Entry, SkipAction};
+use crate::authz::Permit;
+use crate::endpoint::Endpoint;
+use crate::limits::addresses::{Address, AddressSet};
+use crate::limits::circuit_breaker::Destination;
+use crate::limits::memory;
+use crate::net::stream::Stream;
+
+/// Maximum addresses that a record lists only because they were already out of use.
+const MAX_UNUSABLE_LISTED: usize = 4;
+
+/// The addresses that one request prefers and avoids.
+#[derive(Default)]
+pub struct Selection {
+    preferred: Option<Arc<Address>>,
+    /// Whether `preferred` was chosen although it is ejected.
+    is_probe: bool,
+    /// The addresses of earlier attempts.
+    pub(super) tried: Vec<SocketAddr>,
+}
+
+impl Selection {
+    /// Chooses the next address of `addresses`.
+    pub(super) fn pick(&mut self, addresses: &AddressSet) {
+        self.preferred = addresses.pick(&self.tried, Instant::now());
+        self.is_probe = self.preferred.as_ref().is_some_and(|address| address.is_ejected());
+    }
+
+    /// Returns the chosen address, unless it was ejected while the request waited.
+    pub(super) fn preferred(&self) -> Option<&Arc<Address>> {
+        self.preferred.as_ref().filter(|address| self.is_probe || !address.is_ejected())
+    }
+
+    /// Returns a selection that avoids the same addresses and prefers none, unless that is what `self` is.
+    pub(super) fn without_preference(&self) -> Option<Self> {
+        self.preferred.is_some().then(|| Self { tried: self.tried.clone(), ..Self::default() })
+    }
+
+    /// Makes later attempts avoid `addr`.
+    pub(crate) fn avoid(&mut self, addr: Option<SocketAddr>) {
+        self.preferred = None;
+        self.tried.extend(addr);
+    }
+
+    /// Returns whether the request may use an open connection to `peer`, one of the addresses of `destination`.
+    pub(super) fn accepts(&self, peer: &Peer, destination: &Destination) -> bool {
+        if peer.is_retired() {
+            return false;
+        }
+        if let Some(preferred) = self.preferred() {
+            return Arc::ptr_eq(preferred, &peer.address);
+        }
+        let is_ready = !peer.address.is_ejected() && !self.tried.contains(&peer.address.addr());
+        is_ready || !destination.addresses.has_ready(&self.tried)
+    }
+}
+
+/// The address at the far end of a pooled connection.
+#[derive(Clone)]
+pub(super) struct Peer {
+    pub(super) address: Arc<Address>,
+    epoch: u64,
+}
+
+impl Peer {
+    /// Returns the peer of a new connection, or `None` if it leads to a guest.
+    pub(super) fn of(stream: &Stream) -> Option<Self> {
+        stream.address().map(|address| Self { address: Arc::clone(address), epoch: address.epoch() })
+    }
+
+    /// Returns whether the address has left its workload, or another connection to it has died.
+    pub(super) fn is_retired(&self) -> bool {
+        self.epoch != self.address.epoch()
+    }
+}
+
+impl Dialer {
+    /// Resolves the workload of `permit` again if that is due. A DNS query does not delay the current request.
+    pub(super) fn refresh(self: &Rc<Self>, permit: &Permit, caller: &Arc<Endpoint>, destination: &Arc<Destination>) {
+        if !destination.addresses.begin_refresh(self.endpoints.replicas().version()) {
+            return;
+        }
+        let (dialer, permit) = (Rc::clone(self), permit.clone());
+        let (caller, destination) = (Arc::clone(caller), Arc::clone(destination));
+        let mut task = Box::pin(async move {
+            // If the lookup fails, the current addresses stay in use.
+            let _ = dialer.resolve_destination(&permit, &caller, &destination.addresses, &mut None).await;
+            destination.addresses.end_refresh();
+        });
+        if task.as_mut().now_or_never().is_none() {
+            tokio::task::spawn_local(memory::with_new_account(task));
+        }
+    }
+}
+
+/// Lists in `record` the addresses that are forbidden or ejected.
+pub(super) fn record_unusable(addresses: &AddressSet, record: &mut Entry) {
+    for failure in addresses.unusable(MAX_UNUSABLE_LISTED) {
+        record.add_skipped(failure.addr, SkipAction::Skipped, failure.reason, failure.detail);
+    }
+}

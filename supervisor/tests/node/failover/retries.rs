@@ -1,0 +1,114 @@
+//! Which requests are sent to a second replica.
+
+use std::io::Write;
+use std::sync::mpsc;
+
+use nova_testkit::h2::{Event, H2Conn, REFUSED_STREAM};
+use nova_testkit::tls_upstream::{TlsUpstream, server_tls_config};
+use nova_testkit::{HTTPS_PORT, Node, POD_A, POD_X, read_request, wait_until};
+
+use super::{GRPC_PORT, GrpcClient, expect_skipped, message, options, post, start_replica};
+
+/// Starts a gRPC replica that reads each call to its end and then resets it with `code`.
+fn start_resetting(node: &Node, n: u8, code: u32) -> TlsUpstream {
+    let config = server_tls_config(&node.svid("service-a"), &["h2"]);
+    TlsUpstream::start(&node.addr(n, GRPC_PORT), config, move |connection, tls| {
+        let Ok(mut h2) = H2Conn::server(tls) else { return };
+        while let Ok(event) = h2.next_event() {
+            if let Event::Data { stream, end: true, .. } = event {
+                connection.record(String::new());
+                h2.reset(stream, code);
+            }
+        }
+    })
+}
+
+#[test]
+fn dead_app_fails_no_request() {
+    let node = Node::start_with(options("NET.21, NET.81, NET.82"));
+    let others = [81, 82].map(|n| start_replica(&node, n, HTTPS_PORT));
+    node.guest(POD_A).serve(|mut link, app| {
+        let Ok(request) = read_request(&mut link) else { return };
+        app.record(&request);
+        link.send("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
+    });
+    let (mut link, mut sent) = (node.connect_proxy(POD_X), 0);
+    let body = "x".repeat(40_000);
+    let mut call = || {
+        assert_eq!(post(&mut link, "/v1/orders/1", &body), 200);
+        sent += 1;
+    };
+    wait_until("the real replica has served", || {
+        call();
+        !node.guest(POD_A).app.requests().is_empty()
+    });
+    node.guest(POD_A).block_pids(&[node.pid]);
+    (0..30).for_each(|_| call());
+    let requests: Vec<_> = others.iter().flat_map(|other| other.log.requests()).collect();
+    assert!(requests.iter().all(|request| request.head.ends_with(&format!("\n\n{body}"))), "a body was altered");
+    assert_eq!(requests.len() + node.guest(POD_A).app.requests().len(), sent, "a request was duplicated");
+    expect_skipped(&node, &node.addr(21, HTTPS_PORT), "skipped", "callee_unavailable");
+}
+
+#[test]
+fn replays_refused_grpc_call() {
+    let node = Node::start_with(options("NET.81, NET.82, NET.83"));
+    let _refusing = [81, 82].map(|n| start_resetting(&node, n, REFUSED_STREAM));
+    let (config, (body_tx, body_rx)) = (server_tls_config(&node.svid("service-a"), &["h2"]), mpsc::channel());
+    let _good = TlsUpstream::start(&node.addr(83, GRPC_PORT), config, move |_, tls| {
+        let (mut h2, mut body) = (H2Conn::server(tls).unwrap(), Vec::new());
+        while let Ok(event) = h2.next_event() {
+            let Event::Data { stream, bytes, end } = event else { continue };
+            body.extend(bytes);
+            if end {
+                body_tx.send(std::mem::take(&mut body)).unwrap();
+                h2.headers(stream, &[(":status", "200")], true);
+            }
+        }
+    });
+    GrpcClient::new(&node, POD_X).call_ok();
+    assert_eq!(body_rx.try_iter().collect::<Vec<_>>(), [message("request")]);
+    let record = expect_skipped(&node, &node.addr(81, GRPC_PORT), "retried", "upstream_closed");
+    assert!(
+        record["dest_addr"] == node.addr(83, GRPC_PORT) && record["bytes_in"] == message("request").len(),
+        "{record}"
+    );
+}
+
+#[test]
+fn bounds_attempts() {
+    let node = Node::start_with(options("NET.81, NET.82, NET.83, NET.84, NET.85"));
+    let replicas = [81, 82, 83, 84, 85].map(|n| start_resetting(&node, n, REFUSED_STREAM));
+    assert_eq!(GrpcClient::new(&node, POD_X).call().get("grpc-status"), Some("14"));
+    let mut attempts = replicas.map(|replica| replica.log.requests().len());
+    attempts.sort_unstable();
+    assert_eq!(attempts, [0, 1, 1, 1, 1]);
+}
+
+#[test]
+fn never_retries_call_that_may_have_run() {
+    const INTERNAL_ERROR: u32 = 2;
+    let node = Node::start_with(options("NET.81, NET.82"));
+    let replicas = [81, 82].map(|n| start_resetting(&node, n, INTERNAL_ERROR));
+    assert_eq!(GrpcClient::new(&node, POD_X).call().get("grpc-status"), Some("14"));
+    assert_eq!(replicas.iter().map(|replica| replica.log.requests().len()).sum::<usize>(), 1);
+}
+
+#[test]
+fn app_errors_neither_retry_nor_eject() {
+    let node = Node::start_with(options("NET.21, NET.81"));
+    let other = start_replica(&node, 81, HTTPS_PORT);
+    node.guest(POD_A).serve(|mut link, _| {
+        while read_request(&mut link).is_ok() {
+            let _ = link.write_all(b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n");
+        }
+    });
+    let (mut link, mut succeeded) = (node.connect_proxy(POD_X), 0);
+    wait_until("every other call reaches the failing app", || {
+        let statuses = [(); 6].map(|()| post(&mut link, "/v1/orders/1", "body"));
+        let count = |status| statuses.iter().filter(|actual| **actual == status).count();
+        succeeded += count(200);
+        count(503) == 3
+    });
+    assert_eq!(other.log.requests().len(), succeeded);
+}

@@ -1,0 +1,8 @@
+//! Long-lived connections: dead and hung peers, unhealthy endpoints, mass cancellation and replaced bundles.
+
+mod bundles;
+mod deadlines;
+mod partitions;
+mod pings;
+mod support;
+mod unhealthy;

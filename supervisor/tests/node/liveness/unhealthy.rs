@@ -1,0 +1,67 @@
+//! An unhealthy endpoint asks its HTTP clients to reconnect.
+
+use std::io::Write;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use nova_testkit::h2::{NO_ERROR, request_headers};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, TlsClient, read_request, wait_until};
+use serde_json::json;
+
+/// Starts a node whose app serves all requests, but passes its health check only while the flag is set.
+fn start() -> (Node, Arc<AtomicBool>) {
+    let checks = json!({"ports": {"https": {"health": {"http_path": "/live", "interval_ms": 50}}}});
+    let node = Node::start_with(NodeOptions::default().edit_endpoint("service-a", checks));
+    let is_healthy = Arc::new(AtomicBool::new(true));
+    let flag = Arc::clone(&is_healthy);
+    node.guest(POD_A).serve(move |mut link, _| {
+        while let Ok(request) = read_request(&mut link) {
+            let status = if request.contains("/live") && !flag.load(Ordering::SeqCst) { 500 } else { 200 };
+            let _ = link.write_all(format!("HTTP/1.1 {status} X\r\nContent-Length: 0\r\n\r\n").as_bytes());
+        }
+    });
+    (node, is_healthy)
+}
+
+fn connect(node: &Node) -> TlsClient {
+    node.connect_mtls(Some(&node.svid("x")), HTTPS_PORT).unwrap()
+}
+
+/// Sends a request, and returns whether its response is the connection's last.
+fn is_told_to_close(client: &mut TlsClient) -> bool {
+    let response = client.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
+    assert_eq!(response.status, 200);
+    response.header("connection").is_some_and(|value| value == "close")
+}
+
+#[test]
+fn unhealthy_endpoint_closes_http1_connections() {
+    let (node, is_healthy) = start();
+    let mut existing = connect(&node);
+    assert!(!is_told_to_close(&mut existing));
+    is_healthy.store(false, Ordering::SeqCst);
+    wait_until("an existing connection closes", || is_told_to_close(&mut existing));
+    let (opened, mut new) = (Instant::now(), connect(&node));
+    wait_until("a new connection closes", || is_told_to_close(&mut new));
+    assert!(opened.elapsed() >= Duration::from_secs(1), "clients must not reconnect for every request");
+
+    is_healthy.store(true, Ordering::SeqCst);
+    node.wait_for_endpoint("service-a", |endpoint| endpoint["phase"] == "SERVING");
+    let mut recovered = connect(&node);
+    std::thread::sleep(Duration::from_millis(1200));
+    assert!(!is_told_to_close(&mut recovered));
+}
+
+#[test]
+fn unhealthy_endpoint_sends_goaway_and_finishes_streams() {
+    let (node, is_healthy) = start();
+    for _connection in ["existing", "new"] {
+        let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
+        h2.headers(1, &request_headers("POST", "/v1/orders/1"), false);
+        is_healthy.store(false, Ordering::SeqCst);
+        assert_eq!(h2.read_goaway(), Some(NO_ERROR));
+        h2.data(1, b"body", true);
+        assert_eq!(h2.read_response(1).status(), 200);
+    }
+}

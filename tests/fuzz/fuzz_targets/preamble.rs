@@ -1,0 +1,12 @@
+//! Fuzzes the hello of a caller's supervisor, which must round-trip and yield a call ID that is safe to log.
+#![no_main]
+
+use libfuzzer_sys::fuzz_target;
+use nova_supervisor::protocol::preamble::Hello;
+
+fuzz_target!(|data: &[u8]| {
+    if let Some(hello) = data.first_chunk().map(Hello::decode) {
+        assert!(hello.call_id.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-'));
+        assert_eq!(Hello::decode(&hello.encode()), hello);
+    }
+});
