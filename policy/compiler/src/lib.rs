@@ -1,7 +1,8 @@
-//! The rule language, its compiler, and the publishing and review of signed bundles. `nova_engine` evaluates them.
+//! The rule language, its compiler, the change gate and the publishing of signed bundles.
+//! `nova_engine` evaluates them.
 //!
 //! ```text
-//!   rules.yaml + endpoints.yaml --compile--> NodeData --publish--> signed bundle --review--> risks
+//!   rules.yaml + endpoints.yaml --review--> rules in force --compile--> NodeData --publish--> signed bundle
 //! ```
 
 #![warn(missing_docs)]

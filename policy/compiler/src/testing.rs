@@ -42,7 +42,9 @@ pub(crate) fn path(text: &str) -> CanonicalPath {
 
 /// Compiles the data for one node. Every PEM file name resolves to the test CA.
 pub(crate) fn data(rules: &str, workloads: &str, node: &str) -> Result<NodeData, Report> {
-    let load = |_: &str| Ok(include_bytes!("../tests/data/partner-ca.pem").to_vec());
+    // The same CA cannot have two names, so `q` is a different one.
+    let (first, second) = (include_str!("../tests/data/partner-ca.pem"), include_str!("review/tests/second-ca.pem"));
+    let load = |name: &str| Ok(if matches!(name, "q" | "q.pem") { second } else { first }.into());
     let options = CompileOptions { node: node.to_owned(), lab: false };
     let (rules, workloads) =
         (SourceText { file: "rules.yaml", text: rules }, SourceText { file: "endpoints.yaml", text: workloads });

@@ -94,7 +94,8 @@ fn rejects_non_regular_input_files() {
     create_fifo(root, "in");
     for bad in ["in", "/dev/zero", "."] {
         for command in [
-            format!("lint --rules {bad} --workloads endpoints.yaml"),
+            // A directory is valid as --rules.
+            format!("lint --rules {} --workloads endpoints.yaml", bad.replace('.', "in")),
             format!("lint --rules rules.yaml --workloads {bad}"),
             format!("bundle verify {bad} --keys keys.json"),
             format!("bundle verify b.tar.gz --keys {bad}"),

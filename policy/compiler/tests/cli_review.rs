@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Output;
 
-use crate::cli_support::*;
+use crate::cli_support::{assert_error, assert_field, assert_rejected, assert_success, exit_code, json, run_line};
 
 const LIVE: &str = "- {id: r, tenant: t, from: {workload: x}, to: {workload: a, port: web}, http: {methods: [GET]}}";
 const TABLE: &str = "endpoints: [{workload_id: a, tenant: t, pod_uid: pod-a, workload_ip: 10.64.3.21, \

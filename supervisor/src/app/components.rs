@@ -113,8 +113,8 @@ impl ConfigWarnings {
         let resolver = &config.resolver;
         let has_resolver = !resolver.servers.is_empty() || !resolver.hosts.is_empty() || resolver.hosts_file.is_some();
         let no_resolver = (!has_resolver).then(|| {
-            "[resolver] has neither servers nor hosts: only workloads on this node resolve, and other names \
-             fail with 502"
+            "[resolver] has neither servers nor hosts: only local workloads and those in the replica table \
+             resolve, and other names fail with 502"
                 .to_owned()
         });
         Self(dev.into_iter().chain(lab).chain(no_resolver).chain(web_roots_warning().map(str::to_owned)).collect())

@@ -17,7 +17,7 @@ use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
 
 /// Maximum addresses in a record besides the chosen one.
-const MAX_SKIPPED: usize = 8;
+const MAX_LISTED_ADDRESSES: usize = 8;
 
 /// The state and setters that all stages of a record share.
 pub struct Entry {
@@ -125,7 +125,7 @@ impl Entry {
         let (list, new) = (&mut self.event.dest.skipped, SkippedAddr { addr, action, reason: reason.as_str(), detail });
         match list.iter().position(|listed| listed.addr == addr) {
             Some(index) if action != SkipAction::Skipped => list[index] = new,
-            None if list.len() < MAX_SKIPPED => list.push(new),
+            None if list.len() < MAX_LISTED_ADDRESSES => list.push(new),
             _ => {}
         }
     }

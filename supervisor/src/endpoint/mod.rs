@@ -198,7 +198,7 @@ impl Endpoint {
         self.is_new.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the endpoint's phase is `UNHEALTHY`.
+    /// Returns whether the endpoint's phase is `UNHEALTHY`, for a reason other than an expired SVID.
     pub(crate) fn is_unhealthy(&self) -> bool {
         self.is_unhealthy.load(Ordering::Relaxed)
     }

@@ -20,7 +20,7 @@ pub(super) enum JwksSource {
         key_use: KeyUse,
     },
     Url {
-        service: RemoteService,
+        service: Box<RemoteService>,
         refresh: Duration,
     },
     /// Keys pushed by the identity source, which carry no `use` parameter.
@@ -37,7 +37,7 @@ impl JwksSource {
             KeySource::Url { url, ca } => {
                 let (url, ca, guard) = (url.clone(), ca.clone(), Some(guard.clone()));
                 let service = RemoteService { url, ca, client: None, guard, uid: None };
-                Self::Url { service, refresh }
+                Self::Url { service: Box::new(service), refresh }
             }
         }
     }

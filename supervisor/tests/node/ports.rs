@@ -91,7 +91,9 @@ fn closes_plaintext_when_port_becomes_mtls() {
     let mut plaintext = node.connect_tcp(PLAIN).unwrap();
     plaintext.write_all(GET.as_bytes()).unwrap();
     assert!(read_response(&mut plaintext).map_or(true, |response| response.status != 200));
-    assert_eq!(node.connect_mtls(Some(&node.svid("x")), PLAIN).unwrap().round_trip(GET).status, 200);
+    // The port's `cidr` rule does not carry over to clients with a certificate.
+    assert!(node.connect_mtls(Some(&node.svid("x")), PLAIN).and_then(|mut tls| tls.try_round_trip(GET)).is_err());
+    node.expect_record(&[("reason", "no_grant"), ("dest_host", "plain"), ("peer", "spiffe://dev.invalid/t/t/w/x")]);
 }
 
 #[test]

@@ -186,9 +186,10 @@ fn replaces_pool_when_target_changes() {
     let _host = node.api_upstream(H2_FIRST);
     let mut link = node.connect_proxy(POD_X);
     let edit = |patch| yaml_patch::edit_rule(RULES, "x-to-api", patch);
+    let swapped = json!({"web-ca": {"pem_file": "partner-ca.pem"}, "partner-ca": {"pem_file": "web-ca.pem"}});
     for (rules, status) in [
         (edit(json!({"to": {"ca": "partner-ca"}})), 502),
-        (RULES.replace("pem_file: web-ca.pem", "pem_file: partner-ca.pem"), 502),
+        (yaml_patch::edit(RULES, json!({"external_cas": swapped})), 502),
         (edit(json!({"to": {"ca": null}, "tls": "none"})), 502),
     ] {
         node.publish(RULES);

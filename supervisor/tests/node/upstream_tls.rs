@@ -51,7 +51,7 @@ fn verifies_host_with_ca_of_active_rule() {
     for change in [
         json!({"rules": {"x-to-api": {"to": {"ca": "partner-ca"}}}}),
         // A different CA under the same name.
-        json!({"external_cas": {"web-ca": {"pem_file": "partner-ca.pem"}}}),
+        json!({"external_cas": {"web-ca": {"pem_file": "partner-ca.pem"}, "partner-ca": {"pem_file": "web-ca.pem"}}}),
     ] {
         node.publish(&yaml_patch::edit(RULES, change.clone()));
         let response = link.round_trip(API_REQUEST);

@@ -261,7 +261,7 @@ fn documents_syscall_keys_and_reasons() {
 #[test]
 fn readme_has_non_goals_and_valid_paths() {
     let readme = read("README.md");
-    for goal in ["inbound UDP", "multi-tenant nodes", "GPUs", "storage traffic"] {
+    for goal in ["inbound UDP", "GPUs", "storage traffic"] {
         assert!(readme.contains(goal), "{goal}");
     }
     for document in ["README.md", "ARCHITECTURE.md"] {
@@ -318,7 +318,7 @@ fn check_command(line: &str) -> Option<String> {
         character == ' ' && !is_quoted
     };
     let words = line.split(is_separator).filter(|word| !word.is_empty());
-    let words: Vec<&str> = words.take_while(|word| !["&", "&&", "|", "<", ">"].contains(word)).collect();
+    let words: Vec<&str> = words.take_while(|word| !["&", "&&", "|", "<", ">", "2>"].contains(word)).collect();
     let program = *words.first()?;
     if program == "nova" {
         // After the image, `--help` would go to the container. Without a state directory, nova stops after parsing.

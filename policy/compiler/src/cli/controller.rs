@@ -254,6 +254,7 @@ impl Component for Reporter {
         let Some(Outcome { status, bundles, .. }) = &stats.last else { return };
         gauge("held_objects", "Changes that wait for approval.", status.held.len() as u64);
         gauge("invalid_objects", "Objects whose declaration is invalid.", status.invalid_count() as u64);
+        gauge("rules_with_warnings", "Valid rules that do not fit the workload table.", status.warning_count() as u64);
         gauge("input_errors", "Errors in input files that belong to no object.", status.problems.len() as u64);
         gauge("bundles", "Bundles in the output directory.", bundles.len() as u64);
         if let Some(expires) = bundles.values().map(|bundle| bundle.expires).min() {

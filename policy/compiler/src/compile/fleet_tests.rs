@@ -276,3 +276,30 @@ fn expensive_overlap_passes_self_test() {
     let (_, problems) = load(&hosts.into_iter().enumerate().map(rule).collect::<String>(), &[("t/x", "n1", WEB)]);
     assert!(problems.is_empty());
 }
+
+/// Returns a node on which each of `count` rules has its own pair of selectors, and all match the same workload.
+fn overlapping_selectors(count: usize) -> NodeData {
+    let labels = |mask: usize| {
+        let labels: Vec<_> = (0..8).filter(|bit| mask >> bit & 1 == 1).map(|bit| format!("l{bit}: v")).collect();
+        format!("labels: {{{}}}", labels.join(", "))
+    };
+    let mut rules = "- {id: out, tenant: v, from: {workload: a}, to: {external: a.test, port: 443}}\n".to_owned();
+    for mask in 1..=count {
+        let sides = format!("from: {{{0}}}, to: {{{0}, port: web}}", labels(mask));
+        let _ = writeln!(rules, "- {{id: r{mask}, tenant: e, {sides}, http: {{methods: [GET], paths: [/a]}}}}");
+    }
+    compile(&parse(&rules), &table(&[("e/x", "n1", &format!("{}, {WEB}", labels(255))), ("v/a", "n1", WEB)])).0
+}
+
+#[test]
+fn limits_total_cost_of_vectors() {
+    let vectors = super::test_vectors(&overlapping_selectors(60));
+    let expensive = vectors.iter().filter(|vector| vector.want.allow && vector.input.workload() == "e/x").count();
+    assert!((1..60).contains(&expensive), "{expensive}");
+    assert!(vectors.iter().any(|vector| vector.want.allow && vector.input.workload() == "v/a"));
+}
+
+#[test]
+fn many_groups_pass_self_test() {
+    load_policy(&overlapping_selectors(200)).self_test().unwrap();
+}

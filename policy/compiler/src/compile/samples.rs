@@ -15,6 +15,12 @@ use nova_proto::ids::SpiffeId;
 
 use super::budget::{MAX_COST, RULE_COST, RequestCosts};
 
+/// Maximum cost of one vector. Overlapping rules can exceed the engine's limit, which denies their pair but must not
+/// fail the whole bundle.
+const MAX_VECTOR_COST: usize = MAX_COST / 2;
+/// Maximum cost of all vectors, which bounds the duration of a self-test. [`MAX_VECTORS`] ordinary vectors fit.
+const MAX_TOTAL_COST: usize = 30 * MAX_VECTOR_COST;
+
 #[derive(Default)]
 struct SampleInputs {
     all: Vec<Input>,
@@ -47,36 +53,66 @@ pub fn test_vectors(data: &NodeData) -> Vec<TestVector> {
     let step = inputs.all.len().div_ceil(MAX_VECTORS - 1).max(1);
     let chosen = inputs.all.into_iter().step_by(step);
     let costliest = inputs.costliest.map(|(_, input)| input);
-    let to_vector = |input| {
-        let candidates = reference::candidates(data, &input);
-        // Overlapping rules can exceed the engine's limit. That denies their pair, but must not fail the whole bundle.
-        let is_affordable = estimate_cost(data, &input, &candidates) <= MAX_COST / 2;
-        is_affordable.then(|| TestVector { want: reference::decide(&candidates, &input), input })
-    };
-    costliest.into_iter().chain(chosen).filter_map(to_vector).collect()
+    affordable_vectors(data, costliest, chosen)
 }
 
-/// Estimates the cost of deciding `input`: its candidates, and the tables and lists that are scanned to find them.
-fn estimate_cost(data: &NodeData, input: &Input, candidates: &[&RuleEntry]) -> usize {
+/// Returns the vectors that fit [`MAX_TOTAL_COST`], in their original order.
+///
+/// After `first`, the inputs with the cheapest scans have priority, so expensive workloads cannot displace others.
+fn affordable_vectors(data: &NodeData, first: Option<Input>, rest: impl Iterator<Item = Input>) -> Vec<TestVector> {
+    let rest_start = usize::from(first.is_some());
+    let inputs = first.into_iter().chain(rest).enumerate();
+    let mut inputs: Vec<_> = inputs.map(|(index, input)| (index, scan_cost(data, &input), input)).collect();
+    // The reference evaluator scans the same tables, so inputs are dropped before it runs.
+    inputs.retain(|(_, scan, _)| *scan <= MAX_VECTOR_COST);
+    inputs.sort_by_key(|(index, scan, _)| (*index >= rest_start, *scan));
+    let (mut vectors, mut remaining) = (BTreeMap::new(), MAX_TOTAL_COST);
+    for (index, scan, input) in inputs {
+        let Some(after_scan) = remaining.checked_sub(scan) else { break };
+        remaining = after_scan;
+        let candidates = reference::candidates(data, &input);
+        let matching = match_cost(&input, &candidates);
+        if scan + matching <= MAX_VECTOR_COST && matching <= remaining {
+            remaining -= matching;
+            vectors.insert(index, TestVector { want: reference::decide(&candidates, &input), input });
+        }
+    }
+    vectors.into_values().collect()
+}
+
+/// Estimates the cost of comparing `input` with its candidates.
+fn match_cost(input: &Input, candidates: &[&RuleEntry]) -> usize {
     let segments = input.path().map_or(0, |path| path.matches('/').count());
     let patterns = candidates.iter().flat_map(|rule| rule.compared_lengths());
     let patterns: usize = patterns.map(|length| if length <= segments { length + 2 } else { 2 }).sum();
     let prefixes: usize = candidates.iter().map(|rule| rule.prefix.len()).sum();
+    RULE_COST * candidates.len() + (patterns + prefixes) * (1 + input.alternate_paths().count())
+}
+
+/// Estimates the cost of finding the candidates. The Rego looks up every group of the peer in every table.
+fn scan_cost(data: &NodeData, input: &Input) -> usize {
+    let groups = count_peer_groups(data, input).unwrap_or_default();
     let egress = data.egress_tables(input.workload()).flat_map(Egress::tables).map(|(table, _)| {
         let scanned_names = if input.is_lookup() { table.exact.len() } else { 0 };
-        RULE_COST
-            + table.suffix.len()
-            + table.cidr.len()
-            + table.icmp.len()
-            + table.groups.len().min(100)
-            + scanned_names
+        table.suffix.len() + table.cidr.len() + table.icmp.len() + scanned_names
     });
     let ingress = reference::port_tables(data, input).map(|port| {
         let external: usize = port.external.values().map(|peers| peers.prefix.len() + peers.dns_suffix.len()).sum();
-        RULE_COST + port.cidr.len() + port.groups.len().min(100) + port.jwt.values().flatten().count() + external
+        port.cidr.len() + port.jwt.values().flatten().count() + external
     });
-    let scanned: usize = if input.port().is_some() { ingress.sum() } else { egress.sum() };
-    RULE_COST * candidates.len() + (patterns + prefixes) * (1 + input.alternate_paths().count()) + 2 * scanned
+    let table_cost = |entries| 2 * (RULE_COST + entries) + groups;
+    if input.port().is_some() { ingress.map(table_cost).sum() } else { egress.map(table_cost).sum() }
+}
+
+/// Counts the groups that contain the caller of an ingress input, or the callee of an egress input.
+fn count_peer_groups(data: &NodeData, input: &Input) -> Option<usize> {
+    let own_tenant = data.workloads.get(input.workload())?.tenant.as_str();
+    let peers = data.peers.get(own_tenant)?;
+    let Some(host) = input.dest_host() else { return peers.callers.get(input.peer()?).map(Vec::len) };
+    let (name, tenant) = host.strip_suffix(".nova").and_then(|rest| rest.split_once('.')).unwrap_or((host, own_tenant));
+    let ports = peers.callees.get(tenant)?.get(name)?.iter();
+    let ports = ports.filter(|port| input.is_lookup() || Some(port.port) == input.dest_port());
+    Some(ports.map(|port| port.groups.len()).sum())
 }
 
 /// One member of each group, which stands for all of them.

@@ -17,6 +17,7 @@ use super::inputs::{InputFiles, InputPaths, problem};
 use super::ledger::{BundleId, NodeId, Signer, StoredBundles};
 use super::output::{OutputDir, replace};
 use super::status::Status;
+use super::table::restore_rows;
 use super::{Inputs, Plan, RETRY_INTERVAL, State};
 use crate::publish::EngineKind;
 use crate::review::{Approvals, BundleSigner};
@@ -24,7 +25,7 @@ use crate::review::{Approvals, BundleSigner};
 /// Name of the file in the state directory that holds the latest [`Outcome`] as JSON.
 pub const STATUS_FILE: &str = "status.json";
 const STATE_FILE: &str = "state.json";
-/// The last usable workload table.
+/// The last usable workload table, including the rows that were restored into it.
 const TABLE_FILE: &str = "workloads.yaml";
 /// Seconds between checks for missing or damaged bundles.
 const SCAN_INTERVAL: u64 = 2;
@@ -159,6 +160,8 @@ impl DirectoryController {
             0o600,
         )?;
 
+        // The plan's deadline already accounts for its own failures.
+        let planned_failures = status.failed.len();
         let mut written = Vec::new();
         for (id, bundle) in write {
             match self.output.write(&id, &bundle) {
@@ -174,7 +177,8 @@ impl DirectoryController {
         self.output.scan();
         let outcome = Outcome { time: now, status, written, bundles: self.output.stored.clone() };
         self.save(STATUS_FILE, &to_json(&outcome), 0o644)?;
-        self.idle.end = if outcome.status.failed.is_empty() { deadline } else { deadline.min(self.idle.end) };
+        let has_io_error = outcome.status.failed.len() > planned_failures;
+        self.idle.end = if has_io_error { deadline.min(self.idle.end) } else { deadline };
         Ok(outcome)
     }
 
@@ -194,27 +198,38 @@ impl DirectoryController {
         });
         self.output.scan();
         let signer = &Signer { key: &self.key, key_id, lifetime: *lifetime, engine: *engine };
-        let (proposal, stored) = (&self.inputs.proposal(*lab).map_err(DirectoryError::NoInput)?, &self.output.stored);
+        let (proposal, stored) = (
+            &self.inputs.proposal(&self.state.approved(), *lab).map_err(DirectoryError::NoInput)?,
+            &self.output.stored,
+        );
         let inputs = Inputs { proposal, table: &table, nodes, approvals, stored, signer };
         let mut plan = self.state.reconcile(inputs, now_ms);
         plan.status.problems.extend(problems);
         Ok(plan)
     }
 
-    /// Returns the valid rows of the workload table, or of the last usable one if it has none because of errors.
+    /// Returns the workload table with its invalid rows in their last valid form, or the last usable table if errors
+    /// leave no row.
     fn table(&self, problems: &mut Vec<Diagnostic>) -> Result<Table, DirectoryError> {
         let path = &self.inputs.paths.workloads;
         let parse = |text: &str| nova_model::parse_all(&path.display().to_string(), text, DEV_TRUST_DOMAIN);
-        match self.inputs.text(path).map(|text| (text, parse(text))) {
-            Ok((text, (table, report))) if report.is_empty() || !table.endpoints.is_empty() => {
+        let read_last = || fs::read_to_string(self.config.state.join(TABLE_FILE)).ok();
+        match self.inputs.text(path) {
+            Ok(text) => {
+                let (table, report) = parse(text);
+                let is_valid = report.is_empty();
                 problems.extend(report.problems);
-                self.save(TABLE_FILE, text.as_bytes(), 0o600)?;
-                return Ok(table);
+                let merged =
+                    if is_valid { None } else { read_last().and_then(|last| restore_rows(text, &table, &last)) };
+                let (table, text) = merged.unwrap_or_else(|| (table, text.to_owned()));
+                if is_valid || !table.endpoints.is_empty() {
+                    self.save(TABLE_FILE, text.as_bytes(), 0o600)?;
+                    return Ok(table);
+                }
             }
-            Ok((_, (_, report))) => problems.extend(report.problems),
             Err(problem) => problems.push(*problem),
         }
-        let last = fs::read_to_string(self.config.state.join(TABLE_FILE)).ok().map(|text| parse(&text));
+        let last = read_last().map(|text| parse(&text));
         let last = last.filter(|(table, report)| report.is_empty() || !table.endpoints.is_empty());
         last.map(|(table, _)| table).ok_or_else(|| DirectoryError::NoInput(Report { problems: problems.clone() }))
     }

@@ -45,12 +45,14 @@ pub(super) struct InputFiles {
     listing_error: Option<String>,
 }
 
+type Contents = Result<Vec<u8>, String>;
+
 #[derive(Default)]
 struct WatchedFile {
     /// The version at the previous poll.
     seen: Option<Fingerprint>,
     /// The version that was last read, with its contents or an error message.
-    read: Option<(Option<Fingerprint>, Result<Vec<u8>, String>)>,
+    read: Option<(Option<Fingerprint>, Contents)>,
 }
 
 /// Lists the `*.yaml` and `*.yml` files of a directory, except for hidden ones. Any other path is returned as it is.
@@ -107,7 +109,7 @@ impl InputFiles {
     ///
     /// # Errors
     /// Fails if there has never been a rules file.
-    pub(super) fn proposal(&self, lab: bool) -> Result<Proposal, Report> {
+    pub(super) fn proposal(&self, approved: &rules::Approved<'_>, lab: bool) -> Result<Proposal, Report> {
         let listing_problem = self.listing_error.as_ref().map(|error| problem(&self.paths.rules, error));
         if self.known.is_empty() {
             return Err(Report { problems: Vec::from_iter(listing_problem) });
@@ -125,7 +127,7 @@ impl InputFiles {
             self.pem_files.borrow_mut().insert(first.with_file_name(name));
             Ok(files::read(&first.with_file_name(name), MAX_PEM_BYTES as u64)?)
         };
-        let mut proposal = rules::parse_available(&sources, unreadable, lab, &load);
+        let mut proposal = rules::parse_update(&sources, unreadable, approved, lab, &load);
         proposal.report.problems.extend(listing_problem);
         Ok(proposal)
     }

@@ -13,6 +13,7 @@ use nova_engine::{REGO, WASM};
 use nova_proto::ids::WorkloadKey;
 use serde::{Deserialize, Serialize};
 
+use super::isolate::Excluded;
 use crate::publish::{EngineKind, MAX_SERIAL, PublishError, PublishOptions, build_tested_bundle};
 
 /// Seconds for which a bundle without workloads is still renewed, beyond one lifetime. A node that is offline for
@@ -84,6 +85,10 @@ struct Record {
     /// From signing to renewal, in Unix seconds. An earlier time means that the clock was set back, so that nodes may
     /// reject the bundle as not yet valid.
     fresh: Range<u64>,
+    /// The tenants that were left out. `inputs` covers their rules too, so they are tried again only after a change or
+    /// at renewal.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    excluded: Excluded,
 }
 
 impl Ledger {
@@ -97,10 +102,26 @@ impl Ledger {
         signer: &Signer<'_>,
         now_ms: u64,
     ) -> Vec<(BundleId, Result<Vec<u8>, PublishError>)> {
+        let build = |data: &NodeData, options: &PublishOptions<'_>| {
+            Ok((build_tested_bundle(data, signer.engine, options)?, Excluded::new()))
+        };
+        self.sign_due_with(ids, data, build, stored, signer, now_ms)
+    }
+
+    /// Signs like [`Self::sign_due`], with a `build` function that may leave out tenants.
+    pub(super) fn sign_due_with(
+        &mut self,
+        ids: &[BundleId],
+        data: impl Fn(&BundleId) -> NodeData + Sync,
+        build: impl Fn(&NodeData, &PublishOptions<'_>) -> Result<(Vec<u8>, Excluded), PublishError> + Sync,
+        stored: &StoredBundles,
+        signer: &Signer<'_>,
+        now_ms: u64,
+    ) -> Vec<(BundleId, Result<Vec<u8>, PublishError>)> {
         // The store covers for a lost ledger, and both cover for a clock that was set back.
         let highest = stored.values().map(|bundle| bundle.serial).fold(self.serial, u64::max);
         let (serial, now) = (now_ms.max(highest.saturating_add(1)), now_ms / 1000);
-        let Signer { key, key_id, lifetime, engine } = *signer;
+        let Signer { key, key_id, lifetime, .. } = *signer;
         let options = PublishOptions { key, key_id, serial, now, expires_in: lifetime };
         let signer_digest = signer.digest();
         let signed = filter_map_parallel(ids, |id| {
@@ -110,14 +131,15 @@ impl Ledger {
             let is_current = self.bundles.get(id).zip(stored.get(id)).is_some_and(|(record, stored)| {
                 record.inputs == inputs && record.sha256 == stored.sha256 && record.fresh.contains(&now)
             });
-            (!is_current).then(|| (id.clone(), inputs, build_tested_bundle(&data, engine, &options)))
+            (!is_current).then(|| (id.clone(), inputs, build(&data, &options)))
         });
-        let record = |(id, inputs, result): (BundleId, String, Result<Vec<u8>, _>)| {
-            if let Ok(bundle) = &result {
+        let record = |(id, inputs, result): (BundleId, String, Result<(Vec<u8>, Excluded), _>)| {
+            let result = result.map(|(bundle, excluded)| {
                 let fresh = now..now.saturating_add(renewal_delay(&id, lifetime));
-                self.bundles.insert(id.clone(), Record { inputs, sha256: sha256(&[bundle]), fresh });
+                self.bundles.insert(id.clone(), Record { inputs, sha256: sha256(&[&bundle]), fresh, excluded });
                 self.serial = serial;
-            }
+                bundle
+            });
             (id, result)
         };
         signed.into_iter().map(record).collect()
@@ -144,6 +166,12 @@ impl Ledger {
             }
         }
         (wanted.into_iter().collect(), expired)
+    }
+
+    /// Returns each tenant that the latest version of a bundle leaves out, with the reason.
+    pub(super) fn exclusions(&self) -> impl Iterator<Item = (&BundleId, &String, &String)> {
+        let records = self.bundles.iter();
+        records.flat_map(|(id, record)| record.excluded.iter().map(move |(tenant, reason)| (id, tenant, reason)))
     }
 
     /// Returns the first renewal time after `now`.

@@ -16,15 +16,18 @@
 
 mod directory;
 mod inputs;
+mod isolate;
 mod ledger;
 mod output;
 mod status;
+mod table;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use nova_daemon::report::Diagnostic;
+use nova_engine::data::NodeData;
 use nova_model::Table;
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +36,7 @@ pub use self::inputs::{InputPaths, list_rule_files};
 pub use self::ledger::{BundleId, InvalidNodeIdError, Ledger, NodeId, Signer, StoredBundle, StoredBundles};
 pub use self::status::{ObjectState, ObjectStatus, Status};
 use crate::compile::Compiled;
+use crate::publish::{PublishOptions, build_tested_bundle};
 use crate::review::{Approvals, Gate};
 use crate::rules::Proposal;
 
@@ -83,6 +87,11 @@ impl State {
         Self { gate: Gate::new(id), ledger: Ledger::default() }
     }
 
+    /// Returns the objects in force. Pass them to [`parse_update`](crate::rules::parse_update) for the next proposal.
+    pub fn approved(&self) -> crate::rules::Approved<'_> {
+        self.gate.approved()
+    }
+
     /// Gates, compiles and signs, and advances to the next state. `now_ms` is the Unix time in milliseconds.
     pub fn reconcile(&mut self, inputs: Inputs<'_>, now_ms: u64) -> Plan {
         let Inputs { proposal, table, nodes, approvals, stored, signer } = inputs;
@@ -97,14 +106,19 @@ impl State {
             (data, Some(workload)) => data.restrict_to(&workload.to_string()),
             (data, None) => data,
         };
+        let build = |data: &NodeData, options: &PublishOptions<'_>| {
+            isolate::build_isolated(data, |part| build_tested_bundle(part, signer.engine, options))
+        };
         let mut write = BTreeMap::new();
-        for (id, result) in self.ledger.sign_due(&ids, data, stored, signer, now_ms) {
+        for (id, result) in self.ledger.sign_due_with(&ids, data, build, stored, signer, now_ms) {
             match result {
                 Ok(bundle) => _ = write.insert(id, bundle),
                 Err(error) => status.fail(&id, &error),
             }
         }
         let latest = now + if status.failed.is_empty() { RESYNC_INTERVAL } else { RETRY_INTERVAL };
+        // An exclusion is a failure, but a retry with the same inputs would not fix it.
+        self.ledger.exclusions().for_each(|(id, tenant, reason)| status.exclude(id, tenant, reason));
         let deadline = self.ledger.next_renewal(now).map_or(latest, |renewal| renewal.min(latest));
         Plan { write, delete, status, deadline }
     }

@@ -24,6 +24,8 @@ pub struct Status {
     /// Errors that belong to no object, such as a file that does not parse.
     pub problems: Vec<Diagnostic>,
     /// The reason why a bundle could not be published, by bundle. Its previous version stays in place.
+    ///
+    /// A bundle that was published without a tenant's rules is listed as `BUNDLE for tenant TENANT`.
     pub failed: BTreeMap<String, String>,
 }
 
@@ -79,6 +81,18 @@ impl Status {
     /// Returns the number of invalid objects.
     pub fn invalid_count(&self) -> usize {
         self.objects.values().filter(|object| object.state == ObjectState::Invalid).count()
+    }
+
+    /// Records that a bundle omits the rules of `tenant`.
+    pub(super) fn exclude(&mut self, id: &BundleId, tenant: &str, reason: &str) {
+        let message = format!("the tenant's rules are left out, so its calls on this node are denied: {reason}");
+        self.failed.insert(format!("{id} for tenant {tenant}"), message);
+    }
+
+    /// Returns the number of valid rules that do not fit the workload table, for example because of an unknown port.
+    pub fn warning_count(&self) -> usize {
+        let valid = self.objects.values().filter(|object| object.state != ObjectState::Invalid);
+        valid.filter(|object| !object.problems.is_empty()).count()
     }
 
     /// Records that a bundle could not be published.

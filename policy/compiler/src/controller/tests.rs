@@ -229,3 +229,94 @@ fn declarations_restore_their_objects() {
         assert_eq!(crate::rules::Rule { position: original.position, ..rule }, *original);
     }
 }
+
+#[test]
+fn remembers_exclusions_until_data_changes() {
+    let (key, mut ledger) = (new_key(), Ledger::default());
+    let signer = Signer { key: &key, key_id: "k1", lifetime: LIFETIME, engine: EngineKind::Rego };
+    let ids = [BundleId::from("n1".parse::<NodeId>().unwrap())];
+    let stored = StoredBundles::from([(ids[0].clone(), StoredBundle::new(b"bundle"))]);
+    // Returns the numbers of signed bundles and of exclusions.
+    let mut sign = |schema: u32, excluded: &[&str]| {
+        let data = |_: &BundleId| NodeData { schema, ..NodeData::default() };
+        let build = |_: &NodeData, _: &PublishOptions<'_>| {
+            Ok((b"bundle".to_vec(), excluded.iter().map(|tenant| (tenant.to_string(), String::new())).collect()))
+        };
+        let signed = ledger.sign_due_with(&ids, data, build, &stored, &signer, START * 1000).len();
+        ledger = serde_json::from_value(serde_json::to_value(&ledger).unwrap()).unwrap();
+        (signed, ledger.exclusions().count())
+    };
+    assert_eq!([sign(1, &["e"]), sign(1, &[]), sign(2, &[])], [(1, 1), (0, 1), (1, 0)]);
+}
+
+#[test]
+fn rule_without_identity_stays_in_force() {
+    let narrow = C_OUT.replace("}}", "}, http: {methods: [GET], paths: ['/**']}}");
+    for (from, to) in [("tenant:", "tennant:"), ("tenant: t", "tenant: 'T!'"), ("id:", "idd:")] {
+        let mut fixture = Fixture::new();
+        fixture.rules[1].1 = narrow.clone() + &C_OUT.replace("c-out", "c-wide");
+        fixture.written();
+        assert!(fixture.mentions("n3", "c-wide"));
+        fixture.rules[1].1 = narrow.replace(from, to);
+        fixture.written();
+        let status = fixture.reconcile().status;
+        assert_eq!(status.objects[&id("rule/t/c-out")].state, ObjectState::Invalid, "{to}");
+        assert!(fixture.mentions("n3", "c-out") && !fixture.mentions("n3", "c-wide"), "{to}");
+        fixture.rules[0].1 = std::mem::replace(&mut fixture.rules[1].1, "[]".to_owned());
+        fixture.written();
+        assert!(!fixture.mentions("n3", "c-out"), "only a rule of the same file is kept");
+    }
+}
+
+#[test]
+fn counts_rules_with_warnings() {
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.reconcile().status.warning_count(), 0);
+    fixture.rules[0].1 = A_TO_B.replace("web", "htpp") + "- {id: bad, tenant: t}";
+    assert_eq!(fixture.reconcile().status.warning_count(), 1);
+}
+
+#[test]
+fn invalid_row_keeps_last_valid_form() {
+    use std::os::unix::fs::PermissionsExt;
+
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name);
+    std::fs::write(path("key"), KeyPair::es256().unwrap().private_pem.as_bytes()).unwrap();
+    std::fs::set_permissions(path("key"), std::fs::Permissions::from_mode(0o600)).unwrap();
+    std::fs::write(path("rules.yaml"), [A_TO_B, C_OUT].concat()).unwrap();
+    // Each call is a restart. It returns the bundles that changed.
+    let run = |rows: &[&str]| {
+        std::fs::write(path("table"), format!("trust_domain: x.example\nendpoints:\n{}", rows.concat())).unwrap();
+        let paths = InputPaths { rules: path("rules.yaml"), workloads: path("table"), key: path("key"), gate: None };
+        let config = DirectoryConfig {
+            state: path("state"),
+            output: path("output"),
+            nodes: Vec::new(),
+            key_id: "k1".to_owned(),
+            lifetime: LIFETIME,
+            engine: EngineKind::Rego,
+            lab: false,
+        };
+        let mut controller = DirectoryController::open(paths, config).unwrap();
+        controller.poll(true, START * 1000);
+        let outcome = controller.reconcile(START * 1000).unwrap();
+        (outcome.written.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "), outcome.status.problems.len())
+    };
+    let [a, b, c] = [("a", 1), ("b", 2), ("c", 3)].map(|(name, n)| {
+        format!(
+            "- workload_id: {name}\n  tenant: t\n  pod_uid: p{n}\n  workload_ip: 10.0.0.1{n}\n  node: n{n}\n  \
+             labels: {{v: '1'}}\n  ports: [{{name: web, port: 443, mode: mtls, protocol: http}}]\n"
+        )
+    });
+    let typo = b.replace("ports", "portz");
+    assert_eq!(run(&[&a, &b, &c]), ("n1 n2 n3".to_owned(), 0));
+    assert_eq!(run(&[&a, &typo, &c]), (String::new(), 1));
+    assert_eq!(run(&[&a, &b.replace("pod_uid", "pod_uidd"), &c]).0, "");
+    assert_eq!(run(&["- {"]).0, "");
+    assert_eq!(run(&[&a, &typo]).0, "n3", "the removal of another row applies");
+    assert_eq!(run(&[&typo]).0, "n1 n2", "even if no valid row is left");
+    assert_eq!(run(&[&a, &typo]).0, "n1 n2");
+    assert_eq!(run(&[&a]).0, "n1 n2");
+    assert_eq!(run(&[&a, &typo]).0, "", "a removed row does not come back");
+}

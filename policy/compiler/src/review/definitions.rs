@@ -8,10 +8,12 @@ use nova_engine::data::CredentialEntry;
 use super::grant::Grant;
 use super::held::{Accepted, Held};
 use super::risk::{Risk, RiskKind, join, sha256};
-use crate::rules::{self, Declaration, ExternalCa, ObjectId, Proposal, RuleSet};
+use crate::rules::{self, CaKeys, Declaration, ExternalCa, MAX_REVOKED_PROFILES, ObjectId, Proposal, RuleSet};
 
 /// The object name of the set of revoked profiles.
 const REVOKED_PROFILES: &str = "revoked_profiles";
+/// The object name of the revocations that do not fit into that set.
+const EXCESS_REVOCATIONS: &str = "revoked_profiles/excess";
 
 /// Updates the credentials and CAs in `approved`, and returns the held changes.
 pub(super) fn step(
@@ -20,7 +22,11 @@ pub(super) fn step(
     proposal: &Proposal,
     accepted: &Accepted,
 ) -> Vec<Held> {
-    approved.retain(|id, declaration| proposal.objects.contains_key(id) || proposal.is_unknown(id, declaration));
+    approved.retain(|id, last| match proposal.objects.get(id) {
+        Some(next) => next.file == last.file || !changes_tenant(last, proposal),
+        None => proposal.is_unknown(id, last),
+    });
+    let previous = approved.clone();
     let used: BTreeSet<&String> = in_force.iter().map(|grant| &grant.rule.entry.credential).collect();
     let mut held = Vec::new();
     let mut review = |id: ObjectId, find_risk: &dyn Fn(RuleSet) -> Option<Risk>| {
@@ -41,7 +47,42 @@ pub(super) fn step(
     for after in &proposal.rules.external_cas {
         review(ObjectId::ExternalCa(after.name.clone()), &|old| ca_risk(old.external_cas.first(), after));
     }
+    held.extend(revert_shared_cas(approved, &previous));
     held
+}
+
+/// Returns whether another tenant declares the credential `last` now. In another file, that is a new object that must
+/// not delay the removal of the old one.
+fn changes_tenant(last: &Declaration, proposal: &Proposal) -> bool {
+    let mut old = rules::restore([last]).rules.credentials.into_iter();
+    old.any(|(name, old)| proposal.rules.credentials.get(&name).is_some_and(|new| new.tenant != old.tenant))
+}
+
+/// Reverts each change that gives a CA a certificate of another, since nodes reject such a set. The parser cannot rule
+/// this out, because a held CA keeps certificates that it no longer declares.
+fn revert_shared_cas(
+    approved: &mut BTreeMap<ObjectId, Declaration>,
+    previous: &BTreeMap<ObjectId, Declaration>,
+) -> Vec<Held> {
+    let source = |declaration: &Declaration| declaration.source.clone();
+    let mut held = Vec::new();
+    loop {
+        let mut cas: Vec<_> = approved.iter().filter(|(id, _)| matches!(id, ObjectId::ExternalCa(_))).collect();
+        cas.sort_by_key(|(id, form)| previous.get(*id).is_none_or(|old| old.source != form.source));
+        let (mut keys, count) = (CaKeys::default(), held.len());
+        for ca in rules::restore(cas.into_iter().map(|(_, form)| form)).rules.external_cas {
+            let Some(owner) = keys.insert(&ca) else { continue };
+            let id = ObjectId::ExternalCa(ca.name);
+            let Some(after) = approved.remove(&id) else { continue };
+            let before = previous.get(&id).filter(|old| old.source != after.source);
+            let waits_for = Some(ObjectId::ExternalCa(owner).to_string());
+            held.push(Held { waits_for, ..Held::new(&id, before.map(source), after.source, []) });
+            approved.extend(before.map(|old| (id, old.clone())));
+        }
+        if held.len() == count {
+            return held;
+        }
+    }
 }
 
 fn credential_risk(before: &CredentialEntry, after: &CredentialEntry) -> Option<Risk> {
@@ -67,16 +108,29 @@ fn ca_risk(before: Option<&ExternalCa>, after: &ExternalCa) -> Option<Risk> {
     (!added.is_empty()).then(|| Risk::new(RiskKind::CaChanged, format!("trusts {added}")))
 }
 
-/// Adds new revocations to `revoked` even if the same change lifts others, which is held.
-pub(super) fn step_revoked(revoked: &mut BTreeSet<String>, proposal: &Proposal, accepted: &Accepted) -> Option<Held> {
+/// Adds new revocations to `revoked` even if the same change lifts others, which is held. Revocations beyond
+/// [`MAX_REVOKED_PROFILES`] are reported as waiting.
+pub(super) fn step_revoked(revoked: &mut BTreeSet<String>, proposal: &Proposal, accepted: &Accepted) -> Vec<Held> {
     let proposed = &proposal.rules.revoked_profiles;
-    revoked.extend(proposed.iter().cloned());
+    let lifted = lift_revoked(revoked, proposal, accepted);
+    let mut added: Vec<_> = proposed.difference(revoked).cloned().collect();
+    let excess = added.split_off(added.len().min(MAX_REVOKED_PROFILES.saturating_sub(revoked.len())));
+    revoked.extend(added);
+    let excess = excess.first().map(|first| {
+        let after = format!("{} profiles from {first} exceed the limit of {MAX_REVOKED_PROFILES}", excess.len());
+        Held { waits_for: Some(REVOKED_PROFILES.to_owned()), ..Held::new(&EXCESS_REVOCATIONS, None, after, []) }
+    });
+    lifted.into_iter().chain(excess).collect()
+}
+
+fn lift_revoked(revoked: &mut BTreeSet<String>, proposal: &Proposal, accepted: &Accepted) -> Option<Held> {
+    let proposed = &proposal.rules.revoked_profiles;
     // A missing entry may be in a file that cannot be parsed.
-    if revoked.len() == proposed.len() || !proposal.unparsable.is_empty() {
+    if revoked.is_subset(proposed) || !proposal.unparsable.is_empty() {
         return None;
     }
     if accepted.contains(&REVOKED_PROFILES) {
-        revoked.clone_from(proposed);
+        revoked.retain(|profile| proposed.contains(profile));
         return None;
     }
     // Only the lifted entries are described, so that a further revocation leaves an approval valid.

@@ -11,6 +11,7 @@
 //!
 //! The gate does no I/O and reads no clock. The caller persists it.
 
+mod budget;
 mod definitions;
 mod grant;
 mod held;
@@ -32,7 +33,7 @@ use self::grant::Grant;
 use self::held::Accepted;
 pub use self::held::{Approval, Approvals, BundleSigner, Held};
 pub use self::risk::{Risk, RiskKind};
-use crate::rules::{self, Declaration, ObjectId, Proposal, RuleSet};
+use crate::rules::{self, Approved, Declaration, ObjectId, Proposal, RuleSet};
 
 /// Maximum number of steps towards a proposal. Every step is safe by itself, and three normally reach a fixed point.
 const MAX_STEPS: usize = 16;
@@ -76,6 +77,11 @@ impl Gate {
     pub fn new(id: &str) -> Self {
         let (rules, retired, definitions, revoked_profiles, ports, pending) = Default::default();
         Self { id: id.to_owned(), rules, retired, definitions, revoked_profiles, ports, pending, counter: 0 }
+    }
+
+    /// Returns the form in force of each rule, credential and CA.
+    pub fn approved(&self) -> Approved<'_> {
+        self.rules.iter().map(|grant| (&grant.id, &grant.declaration)).chain(&self.definitions).collect()
     }
 
     /// Puts the harmless and the approved changes of `proposal` in force. Repeating a review changes nothing.

@@ -22,7 +22,7 @@ pub enum RiskKind {
     WildcardHost,
     /// A new path has a wildcard.
     WildcardPath,
-    /// A pair gains a write method that it did not have.
+    /// A new or existing pair gains a write method.
     NewWriteMethod,
     /// A new pair has no `http` block, so its traffic is not inspected.
     NewTcpPeer,
@@ -68,6 +68,10 @@ pub enum RiskKind {
     RuleOrder,
     /// A syscall profile is no longer revoked.
     ProfileUnrevoked,
+    /// The tenant changed too many overlapping rules at once for the gate to compare them.
+    ReviewLimit,
+    /// A rule allows requests that the approved rules do not, and no more specific kind applies.
+    NewAccess,
 }
 
 /// One reason why a change is held.

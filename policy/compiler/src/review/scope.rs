@@ -156,11 +156,12 @@ impl<'r> OverlapIndex<'r> {
         Self { rules: rules.collect(), scans: Cell::new(0), groups: OnceCell::new() }
     }
 
-    /// Returns the positions of the rules that may share a pair with `rule`, in ascending order.
-    pub(super) fn overlapping(&self, rule: &'r Rule) -> Vec<usize> {
+    /// Returns the positions of the rules that may share a pair with `rule`, in ascending order, and the number of
+    /// index entries that were visited.
+    pub(super) fn search(&self, rule: &'r Rule) -> (Vec<usize>, usize) {
         let is_overlapping = |index: &usize| overlaps(rule, self.rules[*index]);
         if self.scans.replace(self.scans.get() + 1) < MAX_SCANS {
-            return (0..self.rules.len()).filter(is_overlapping).collect();
+            return ((0..self.rules.len()).filter(is_overlapping).collect(), 0);
         }
         let groups = self.groups.get_or_init(|| self.build());
         let candidates = requirements(rule).into_iter().enumerate().map(|(side, required)| {
@@ -171,9 +172,11 @@ impl<'r> OverlapIndex<'r> {
             lists.collect::<Vec<_>>()
         });
         let fewest = candidates.min_by_key(|lists| lists.iter().map(|list| list.len()).sum::<usize>());
+        let names = (0..2).filter_map(|side| groups.get(&(rule.tenant.as_str(), side))).map(HashMap::len);
+        let visited = names.chain(fewest.iter().flatten().map(|list| list.len())).sum();
         let mut found: Vec<_> = fewest.into_iter().flatten().flatten().copied().filter(is_overlapping).collect();
         found.sort_unstable();
-        found
+        (found, visited)
     }
 
     /// Files each side of each rule under its rarest requirement.

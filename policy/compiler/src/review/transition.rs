@@ -11,10 +11,13 @@
 //! | An audit-mode rule loses the rule that enforced its pair | It is enforced, and the removal publishes |
 //!
 //! The next step sees a suspended or enforced rule as a proposed change, and holds it.
+//!
+//! A tenant that exceeds its [`Budget`] gets a coarser review, in which only removals and approved forms publish.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
+use super::budget::Budget;
 use super::grant::Grant;
 use super::held::{Accepted, Held};
 use super::risk::{Risk, RiskKind, Risks, join};
@@ -76,6 +79,9 @@ struct Transition<'a> {
     known: usize,
     known_index: OverlapIndex<'a>,
     full_index: OverlapIndex<'a>,
+    budget: Budget<'a>,
+    /// The entries of the tenants that may still need a remedy.
+    unsettled: Vec<usize>,
     /// The held entries, with their proposed rank and their risks.
     held: BTreeMap<usize, (Rank, Risks)>,
     is_complete: bool,
@@ -83,14 +89,23 @@ struct Transition<'a> {
 
 /// Puts every proposed change in force that is harmless or accepted.
 pub(super) fn step(inputs: &Inputs<'_>) -> Outcome {
-    let mut transition = Transition::new(inputs);
-    transition.hold_widenings();
-    while transition.apply_best_remedies() {}
-    transition.finish()
+    let mut limited = HashSet::new();
+    loop {
+        let mut transition = Transition::new(inputs, &limited);
+        transition.review_coarsely(&limited);
+        transition.hold_widenings();
+        while transition.apply_best_remedies() {}
+        // The findings for an exhausted tenant are incomplete, so the step starts again without comparing its rules.
+        let exhausted = transition.budget.exhausted();
+        if exhausted.is_empty() {
+            return transition.finish();
+        }
+        limited.extend(exhausted);
+    }
 }
 
 impl<'a> Transition<'a> {
-    fn new(inputs: &'a Inputs<'a>) -> Self {
+    fn new(inputs: &'a Inputs<'a>, limited: &HashSet<&str>) -> Self {
         let entry = |grant| Entry { grant, rank: None, other_form: None, is_moved: false, is_enforced: false };
         let mut entries: Vec<_> = inputs.in_force.iter().chain(inputs.retired).map(entry).collect();
         let known = entries.len();
@@ -122,7 +137,55 @@ impl<'a> Transition<'a> {
         }
         let index = |entries: &[Entry<'a>]| OverlapIndex::new(entries.iter().map(|entry| &entry.grant.rule));
         let (known_index, full_index) = (index(&entries[..known]), index(&entries));
-        Self { inputs, entries, known, known_index, full_index, held: BTreeMap::new(), is_complete: true }
+        let grants = entries.iter().map(|entry| &**entry.grant);
+        let budget = Budget::new(grants.filter(|grant| !limited.contains(grant.rule.tenant.as_str())));
+        let (unsettled, held) = ((0..entries.len()).collect(), BTreeMap::new());
+        Self { inputs, entries, known, known_index, full_index, budget, unsettled, held, is_complete: true }
+    }
+
+    /// Holds the new forms of the `limited` tenants, and assumes that any rule takes over from an overlapping one that
+    /// is removed or moved. If even that is too expensive, the rules that could not be checked are suspended.
+    fn review_coarsely(&mut self, limited: &HashSet<&str>) {
+        let mut own: Vec<_> = (0..self.entries.len()).filter(|index| limited.contains(self.tenant(*index))).collect();
+        let budget = Budget::new(own.iter().map(|index| self.grant(*index)));
+        let known: Vec<_> = own.iter().copied().filter(|index| *index < self.known).collect();
+        own.retain(|index| !self.inputs.accepted.contains(&self.grant(*index).id));
+        for index in own.split_off(own.partition_point(|index| *index < self.known)) {
+            let detail = "was not compared, because too many overlapping rules changed at once";
+            self.hold(index, [Risk::new(RiskKind::ReviewLimit, detail)].into());
+        }
+        let all = self.distinct_settings(known.iter().copied());
+        // A suspended rule counts as removed in the next round.
+        let is_displaced = |index: &usize| {
+            self.was_in_force(*index) && self.entries.get(*index).is_some_and(|old| old.is_moved || old.rank.is_none())
+        };
+        let mut displaced: Vec<_> = known.into_iter().filter(is_displaced).collect();
+        while !displaced.is_empty() {
+            let tenants: HashSet<_> = displaced.iter().map(|index| self.tenant(*index)).collect();
+            own.retain(|index| tenants.contains(self.tenant(*index)));
+            let latest = self.distinct_settings(displaced.drain(..));
+            for index in &own {
+                let Some(entry) = self.entries.get_mut(*index).filter(|entry| entry.rank.is_some()) else { continue };
+                let (next, (grants, overlaps)) = (entry.grant, if entry.is_moved { &all } else { &latest });
+                let found = budget.overlapping(overlaps, next, |_| 0);
+                let mut others = found.iter().flatten().filter_map(|other| grants.get(*other));
+                if found.is_none() || others.clone().any(|other| !precedence::differences(next, other).is_empty()) {
+                    (entry.rank, self.is_complete) = (None, false);
+                    displaced.push(*index);
+                } else if next.audits() && others.any(|other| other.enforces()) {
+                    (entry.is_enforced, self.is_complete) = (true, false);
+                }
+            }
+        }
+    }
+
+    /// Indexes one of each group of entries that differ only in their IDs and in the requests that they match.
+    fn distinct_settings(&self, entries: impl Iterator<Item = usize>) -> (Vec<&'a Grant>, OverlapIndex<'a>) {
+        let mut seen = HashSet::new();
+        let grants = entries.map(|index| self.grant(index)).filter(|grant| seen.insert(grant.settings_key()));
+        let grants: Vec<_> = grants.collect();
+        let index = OverlapIndex::new(grants.iter().map(|grant| &grant.rule));
+        (grants, index)
     }
 
     fn hold_widenings(&mut self) {
@@ -153,14 +216,25 @@ impl<'a> Transition<'a> {
         }
     }
 
-    /// Applies the mildest kind of remedy that any entry needs, since it may make the others unnecessary. Returns
+    /// Applies the mildest kind of remedy that each tenant needs, since it may make the others unnecessary. Returns
     /// `false` if there is none.
     fn apply_best_remedies(&mut self) -> bool {
         let findings = self.findings();
-        let Some(best) = findings.iter().map(|(remedy, ..)| *remedy).min() else { return false };
+        if findings.is_empty() {
+            return false;
+        }
+        let mut best = HashMap::new();
+        for (remedy, next, _) in &findings {
+            let mildest = best.entry(self.tenant(*next)).or_insert(*remedy);
+            *mildest = (*mildest).min(*remedy);
+        }
+        // Otherwise the rounds of one tenant would spend the budget of the others.
+        self.unsettled =
+            self.unsettled.iter().copied().filter(|index| best.contains_key(self.tenant(*index))).collect();
         self.is_complete = false;
-        for (_, next, previous) in findings.into_iter().filter(|(remedy, ..)| *remedy == best) {
-            match best {
+        for (remedy, next, previous) in findings {
+            match remedy {
+                _ if best.get(self.tenant(next)) != Some(&remedy) => {}
                 Remedy::KeepBehind => self.keep_behind(next, previous),
                 Remedy::Hold => {
                     let risks = self.entries[next].rank.map(|rank| self.takeover_risks(next, rank, previous));
@@ -180,7 +254,7 @@ impl<'a> Transition<'a> {
             return Vec::new();
         }
         let mut findings = Vec::new();
-        for (index, entry) in self.entries.iter().enumerate() {
+        for (index, entry) in self.unsettled.iter().filter_map(|index| Some((*index, self.entries.get(*index)?))) {
             if entry.rank.is_some() && (entry.is_moved || index >= self.known) {
                 findings.extend(self.known_overlapping(index).into_iter().filter_map(|old| self.finding(index, old)));
             }
@@ -313,6 +387,10 @@ impl<'a> Transition<'a> {
         self.entries[index].grant
     }
 
+    fn tenant(&self, index: usize) -> &'a str {
+        self.grant(index).rule.tenant.as_str()
+    }
+
     fn was_in_force(&self, index: usize) -> bool {
         index < self.inputs.in_force.len()
     }
@@ -328,10 +406,15 @@ impl<'a> Transition<'a> {
     }
 
     fn known_overlapping(&self, index: usize) -> Vec<usize> {
-        self.known_index.overlapping(&self.grant(index).rule)
+        self.search(&self.known_index, index)
     }
 
     fn overlapping(&self, index: usize) -> Vec<usize> {
-        self.full_index.overlapping(&self.grant(index).rule)
+        self.search(&self.full_index, index)
+    }
+
+    /// Finds nothing once the tenant's budget is spent. In [`Self::finish`], that only retires more rules.
+    fn search(&self, overlaps: &OverlapIndex<'a>, index: usize) -> Vec<usize> {
+        self.budget.overlapping(overlaps, self.grant(index), |other| self.grant(other).paths.len()).unwrap_or_default()
     }
 }

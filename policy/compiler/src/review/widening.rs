@@ -1,7 +1,7 @@
 //! Finds the risks of a new or changed rule by comparing it with the approved rules for the same pairs.
 //!
-//! A risky grant is excused only by rules in force that certainly cover the same pairs. A pair counts as existing as
-//! soon as any rule, even a retired one, may apply to it.
+//! Every request of the rule must already be allowed by a rule in force that certainly covers the same pairs. Rules
+//! that merely overlap it, even retired ones, excuse nothing and only make the risks more specific.
 
 use ipnet::IpNet;
 
@@ -15,8 +15,9 @@ const READ_METHODS: [&str; 3] = ["GET", "HEAD", "OPTIONS"];
 
 /// Returns the risks of `grant`. `related` are the rules that overlap it, of which `covering` are in force and cover it.
 pub(super) fn risks(grant: &Grant, covering: &[&Grant], related: &[&Grant]) -> Risks {
-    let mut risks: Risks = request_risks(grant, covering, !related.is_empty()).into_iter().collect();
-    let extras = extra_risks(grant, covering, !related.is_empty(), risks.is_empty());
+    let mut risks: Risks = request_risks(grant, covering).into_iter().collect();
+    let is_granted = grant.is_granted_by(covering);
+    let extras = extra_risks(grant, covering, is_granted && risks.is_empty());
     risks.extend(extras.into_iter().map(|risk| match risk.kind {
         RiskKind::CredentialChanged if covering.is_empty() => Risk { kind: RiskKind::NewExternalCredential, ..risk },
         RiskKind::AuditOn if covering.is_empty() => Risk { kind: RiskKind::NewAuditPair, ..risk },
@@ -29,11 +30,21 @@ pub(super) fn risks(grant: &Grant, covering: &[&Grant], related: &[&Grant]) -> R
         risks.extend(related.iter().flat_map(|other| grant.connection_changes(other)));
     }
     if let Some(PeerTenant::Caller(peer) | PeerTenant::Callee(peer)) = &grant.rule.peer_tenant
-        && !grant.is_granted_by(covering)
+        && !is_granted
     {
         risks.insert(Risk::new(RiskKind::CrossTenant, format!("allows new calls to or from tenant {peer}")));
     }
+    if risks.is_empty() && !is_granted {
+        risks.insert(new_access(grant, covering));
+    }
     risks
+}
+
+/// Returns the generic risk, which lists the paths on which `covering` do not allow every method of `grant`.
+fn new_access(grant: &Grant, covering: &[&Grant]) -> Risk {
+    let is_allowed = |method, path| covering.iter().any(|other| other.has_method(method) && other.covers_path(path));
+    let paths = grant.paths.iter().filter(|path| !grant.methods().all(|method| is_allowed(method, path)));
+    Risk::new(RiskKind::NewAccess, format!("allows {} on {}", join(grant.methods()), join(paths)))
 }
 
 /// Returns the risks of a rule for callers or destinations that no rule in force covers.
@@ -64,8 +75,8 @@ fn pair_risks(rule: &Rule, related: &[&Grant]) -> Vec<Risk> {
     [from, to, address, token].into_iter().flatten().collect()
 }
 
-/// Returns the risks of the methods and paths that `granting` do not allow.
-fn request_risks(grant: &Grant, granting: &[&Grant], is_existing_pair: bool) -> Vec<Risk> {
+/// Returns the risks of the opaque traffic, write methods and wildcard paths that `granting` do not allow.
+fn request_risks(grant: &Grant, granting: &[&Grant]) -> Vec<Risk> {
     if granting.iter().any(|other| other.rule.entry.l4) {
         return Vec::new();
     }
@@ -79,8 +90,7 @@ fn request_risks(grant: &Grant, granting: &[&Grant], is_existing_pair: bool) -> 
         let with_path: Vec<_> = granting.iter().filter(|other| other.covers_path(path)).collect();
         with_path.is_empty() || known.iter().any(|name| !with_path.iter().any(|other| other.has_method(name)))
     });
-    let added = if is_existing_pair { join(added) } else { String::new() };
-    let found = [(RiskKind::NewWriteMethod, added), (RiskKind::WildcardPath, join(wildcards))].into_iter();
+    let found = [(RiskKind::NewWriteMethod, join(added)), (RiskKind::WildcardPath, join(wildcards))].into_iter();
     found.filter(|(_, list)| !list.is_empty()).map(|(kind, list)| Risk::new(kind, format!("allows {list}"))).collect()
 }
 
@@ -100,7 +110,7 @@ fn opaque_risk(to: &Destination, was_inspected: bool) -> Option<Risk> {
 
 /// Returns the risks of the options, privileges and audit mode of `grant`. They are excused by the covering rules that
 /// have all of them, so that the credential of one rule cannot be combined with the wildcard of another.
-fn extra_risks(grant: &Grant, covering: &[&Grant], is_existing_pair: bool, has_known_requests: bool) -> Vec<Risk> {
+fn extra_risks(grant: &Grant, covering: &[&Grant], has_known_requests: bool) -> Vec<Risk> {
     let all = extras_beyond(grant, None);
     if all.is_empty() {
         return all;
@@ -113,7 +123,7 @@ fn extra_risks(grant: &Grant, covering: &[&Grant], is_existing_pair: bool, has_k
         return if new.is_empty() { all } else { new };
     }
     // A rule with new requests is held for those, and its unchanged extras would only be noise.
-    let is_combination = has_known_requests && !request_risks(grant, &as_open, is_existing_pair).is_empty();
+    let is_combination = has_known_requests && !grant.is_granted_by(&as_open);
     if is_combination { all } else { Vec::new() }
 }
 

@@ -1,16 +1,19 @@
 //! Parses the top level of rules files, and sorts their objects into valid and invalid ones.
 
-use std::collections::btree_map::{BTreeMap, Entry};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_daemon::report::Report;
 use nova_model::yaml::{self, Node, Reader, Value};
+use nova_proto::ids::{RuleId, TenantId};
 use serde_json::json;
 
+use super::claims::{self, Claim, Object};
 use super::{
-    Declaration, ExternalCa, MAX_RULES, ObjectId, PemLoader, Proposal, SourceText, check, credentials, parse, tenants,
+    Approved, ExternalCa, MAX_RULES, ObjectId, PartialRuleId, PemLoader, Proposal, SourceText, check, credentials,
+    parse, tenants,
 };
 
 const MAX_CAS: usize = 64;
@@ -21,8 +24,9 @@ pub(super) struct Collector<'a> {
     lab: bool,
     load: PemLoader<'a>,
     proposal: Proposal,
-    /// The file and line of the first declaration of each object.
-    origins: BTreeMap<ObjectId, (Arc<str>, usize)>,
+    claims: Vec<Claim>,
+    /// The diagnostics of each file.
+    reports: BTreeMap<String, Report>,
 }
 
 /// The lists of a file.
@@ -44,7 +48,7 @@ struct OpenFile {
 
 impl<'a> Collector<'a> {
     pub(super) fn new(lab: bool, load: PemLoader<'a>) -> Self {
-        Self { lab, load, proposal: Proposal::default(), origins: BTreeMap::new() }
+        Self { lab, load, proposal: Proposal::default(), claims: Vec::new(), reports: BTreeMap::new() }
     }
 
     /// Adds the objects of one file, without checking their references.
@@ -63,10 +67,23 @@ impl<'a> Collector<'a> {
         self.add_credentials(&mut file, &sections);
         self.add_rules(&mut file, rules);
         self.proposal.unparsable.extend((!is_well_formed).then(|| name.to_owned()));
-        self.proposal.report.problems.append(&mut file.report.problems);
+        self.reports.entry(name.to_owned()).or_default().problems.append(&mut file.report.problems);
     }
 
-    pub(super) fn finish(self) -> Proposal {
+    /// Resolves duplicates and checks references. `unreadable` has a diagnostic for each file that was not added.
+    pub(super) fn resolve(mut self, unreadable: Report, approved: &Approved<'_>) -> Proposal {
+        self.proposal.unparsable.extend(unreadable.problems.iter().map(|problem| problem.file.clone()));
+        self.proposal.report.problems.extend(unreadable.problems);
+        for problem in claims::resolve(std::mem::take(&mut self.claims), approved, &mut self.proposal) {
+            self.reports.entry(problem.file.clone()).or_default().append(Report { problems: vec![problem] });
+        }
+        self.finish()
+    }
+
+    /// Returns the proposal. Claims that were not resolved are taken as they are.
+    pub(super) fn finish(mut self) -> Proposal {
+        self.claims.into_iter().for_each(|claim| claim.add_to(&mut self.proposal));
+        self.proposal.report.problems.extend(self.reports.into_values().flat_map(|report| report.problems));
         self.proposal
     }
 
@@ -74,24 +91,22 @@ impl<'a> Collector<'a> {
         let load = self.load;
         for node in nodes {
             let id = scalar(node, "name").map(ObjectId::ExternalCa);
-            let ca = self.admit(file, id, node, |reader| {
+            self.admit(file, id, node, |reader| {
                 let ca = parse::read_external_ca(reader, node, load)?;
-                Some((json!({ "external_cas": [inline_ca(&ca)], "rules": [] }), ca))
+                Some((json!({ "external_cas": [inline_ca(&ca)], "rules": [] }), Object::ExternalCa(ca)))
             });
-            self.proposal.rules.external_cas.extend(ca);
         }
     }
 
     fn add_credentials(&mut self, file: &mut OpenFile, sections: &Sections<'_>) {
         let file_tenant = tenants::sole_tenant(sections.rules);
         for node in sections.credentials {
-            let credential = self.admit(file, scalar(node, "name").map(ObjectId::Credential), node, |reader| {
+            self.admit(file, scalar(node, "name").map(ObjectId::Credential), node, |reader| {
                 let (name, entry) = credentials::read_credential(reader, node, file_tenant.as_ref())?;
                 let mut source = to_json(node);
                 source["tenant"] = entry.tenant.as_str().into();
-                Some((json!({ "credentials": [source], "rules": [] }), (name, entry)))
+                Some((json!({ "credentials": [source], "rules": [] }), Object::Credential(name, entry)))
             });
-            self.proposal.rules.credentials.extend(credential);
         }
     }
 
@@ -99,55 +114,36 @@ impl<'a> Collector<'a> {
         let (name, lab) = (Arc::clone(&file.name), self.lab);
         for node in nodes {
             let id = scalar(node, "tenant").zip(scalar(node, "id")).map(|(tenant, id)| ObjectId::Rule { tenant, id });
-            let rule = self.admit(file, id, node, |reader| {
+            self.admit(file, id, node, |reader| {
                 let rule = parse::read_rule(reader, node, &name)?;
                 check::rule(reader, &rule, lab);
-                Some((json!({ "rules": [to_json(node)] }), rule))
+                Some((json!({ "rules": [to_json(node)] }), Object::Rule(Box::new(rule))))
             });
-            self.proposal.rules.rules.extend(rule);
+            if let Some(partial) = partial_id(node) {
+                self.proposal.unidentified.entry(name.to_string()).or_default().insert(partial);
+            }
         }
     }
 
-    /// Reads one object with `read`, which also returns its source. Returns the object if it is valid and the first
-    /// with its ID.
-    fn admit<T>(
+    /// Reads one object with `read`, which also returns its source, and records its claim to `id`.
+    fn admit(
         &mut self,
         file: &mut OpenFile,
         id: Option<ObjectId>,
         node: &Node,
-        read: impl FnOnce(&mut Reader<'_>) -> Option<(serde_json::Value, T)>,
-    ) -> Option<T> {
+        read: impl FnOnce(&mut Reader<'_>) -> Option<(serde_json::Value, Object)>,
+    ) {
         let mut report = Report::default();
         let mut reader = Reader { file: &file.name, subject: String::new(), report: &mut report };
         let object = read(&mut reader);
-        let id = id.filter(|id| file.is_well_formed && self.claim(id, &file.name, node, &mut reader));
+        let subject = reader.subject;
         file.report.append(report.clone());
-        let Some((mut source, object)) = object.filter(|_| report.is_empty()) else {
-            self.proposal.invalid.insert(id?, report);
-            return None;
-        };
-        source.sort_all_objects();
-        self.proposal.objects.insert(id?, Declaration { file: file.name.to_string(), source: source.to_string() });
-        Some(object)
-    }
-
-    /// Records the first declaration of `id`, or reports a later one and returns `false`.
-    fn claim(&mut self, id: &ObjectId, file: &Arc<str>, node: &Node, reader: &mut Reader<'_>) -> bool {
-        let (first_file, line) = match self.origins.entry(id.clone()) {
-            Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => {
-                entry.insert((Arc::clone(file), node.position.line));
-                return true;
-            }
-        };
-        let origin = if first_file == file { format!("line {line}") } else { format!("line {line} of {first_file}") };
-        let (message, remedy) = match id {
-            ObjectId::Rule { .. } => (format!("the id is already used on {origin}"), "give every rule a unique id"),
-            ObjectId::Credential(name) => (format!("duplicate credential {name:?}, first on {origin}"), "rename one"),
-            ObjectId::ExternalCa(name) => (format!("duplicate external CA {name:?}, first on {origin}"), "rename one"),
-        };
-        reader.fail(node.position, message, remedy);
-        false
+        let Some(id) = id.filter(|_| file.is_well_formed) else { return };
+        let object = object.filter(|_| report.is_empty()).ok_or(report).map(|(mut source, object)| {
+            source.sort_all_objects();
+            (source.to_string(), object)
+        });
+        self.claims.push(Claim { id, file: Arc::clone(&file.name), position: node.position, subject, object });
     }
 }
 
@@ -163,6 +159,14 @@ fn read_sections<'n>(reader: &mut Reader<'_>, root: &'n Node) -> Option<Sections
         revoked_profiles: map.get("revoked_profiles"),
         rules: reader.require(&map, "rules", "[]"),
     })
+}
+
+/// Returns the readable part of a rule whose tenant or ID is unreadable.
+fn partial_id(rule: &Node) -> Option<PartialRuleId> {
+    let id = scalar(rule, "id").filter(|id| RuleId::new(id.as_str()).is_ok());
+    let Some(id) = id else { return Some(PartialRuleId::fields_of(&to_json(rule))) };
+    let has_tenant = scalar(rule, "tenant").is_some_and(|tenant| TenantId::new(tenant.as_str()).is_ok());
+    (!has_tenant).then_some(PartialRuleId::Id(id))
 }
 
 /// Returns the value of `key` if it can be part of an [`ObjectId`].

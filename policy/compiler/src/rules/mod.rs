@@ -2,6 +2,7 @@
 //! entry.
 
 mod check;
+mod claims;
 mod compatibility;
 mod credentials;
 mod destination;
@@ -14,9 +15,11 @@ mod source;
 mod tenants;
 
 pub(crate) use check::is_foreign_uri;
+pub(crate) use claims::CaKeys;
 pub use compatibility::{CallerKind, PORT_SUPPORT, PortSupport};
 pub(crate) use compatibility::{caller_kind, incompatibility};
-pub use proposal::{Declaration, ObjectId, ParseObjectIdError, Proposal, SourceText};
+pub(crate) use parse::MAX_REVOKED_PROFILES;
+pub use proposal::{Approved, Declaration, ObjectId, ParseObjectIdError, PartialRuleId, Proposal, SourceText};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -234,21 +237,30 @@ pub(crate) fn parse_all(file: &str, text: &str, lab: bool, load: PemLoader<'_>) 
 }
 
 /// Parses several rules files, in the order of their names. A rule may refer to the objects of any file. If an ID is
-/// declared twice, the first declaration counts and the second is reported.
+/// declared twice, the first valid declaration counts and the other is reported.
 pub fn parse_sources(sources: &[SourceText<'_>], lab: bool, load: PemLoader<'_>) -> Proposal {
     parse_available(sources, Report::default(), lab, load)
 }
 
 /// Like [`parse_sources`], with one diagnostic in `unreadable` for each further file that could not be read.
 pub fn parse_available(sources: &[SourceText<'_>], unreadable: Report, lab: bool, load: PemLoader<'_>) -> Proposal {
+    parse_update(sources, unreadable, &Approved::new(), lab, load)
+}
+
+/// Like [`parse_available`], but an object belongs to the file of its form in `approved` for as long as that file
+/// declares it or cannot be parsed. See [`Gate::approved`](crate::review::Gate::approved).
+pub fn parse_update(
+    sources: &[SourceText<'_>],
+    unreadable: Report,
+    approved: &Approved<'_>,
+    lab: bool,
+    load: PemLoader<'_>,
+) -> Proposal {
     let mut sources = sources.to_vec();
     sources.sort_by_key(|source| source.file);
     let mut collector = file::Collector::new(lab, load);
     sources.into_iter().for_each(|source| collector.add(source));
-    let mut proposal = collector.finish();
-    proposal.unparsable.extend(unreadable.problems.iter().map(|problem| problem.file.clone()));
-    proposal.report.problems.extend(unreadable.problems);
-    proposal.check_references();
+    let mut proposal = collector.resolve(unreadable, approved);
     proposal.report.sort();
     proposal
 }

@@ -9,13 +9,19 @@ use nova_proto::ids::{RuleId, is_sha256};
 
 use super::{Destination, ExternalCa, MAX_PEM_BYTES, PemLoader, Rule, destination, names, requests, source, tenants};
 
-const MAX_REVOKED_PROFILES: usize = 10_000;
+/// Maximum number of revoked profiles in a file, and in a bundle.
+pub(crate) const MAX_REVOKED_PROFILES: usize = 10_000;
 /// Valid top-level keys.
 pub(super) const FILE_KEYS: [&str; 4] = ["rules", "external_cas", "credentials", "revoked_profiles"];
 /// Valid keys of an external CA.
 pub(super) const CA_KEYS: [&str; 4] = ["name", "pem_file", "pem", "federated"];
 /// Valid keys of a rule, in addition to those that conditions define.
 const KEYS: [&str; 10] = ["id", "tenant", "from", "to", "http", "grpc", "credential", "audit", "tls", "sni"];
+
+/// Returns whether a rule may have `key`.
+pub(super) fn is_rule_key(key: &str) -> bool {
+    KEYS.contains(&key) || Block::Rule.keys().any(|known| known.name == key)
+}
 
 pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -> Option<Rule> {
     let map = reader.any_map(node, "the rule")?;

@@ -8,7 +8,7 @@ use nova_daemon::report::Report;
 use nova_model::yaml::Reader;
 use serde::{Deserialize, Serialize};
 
-use super::{Destination, Rule, RuleSet, Source, check};
+use super::{Destination, Rule, RuleSet, Source, check, parse};
 
 /// An input file held in memory.
 #[derive(Debug, Clone, Copy)]
@@ -26,8 +26,10 @@ pub struct Proposal {
     pub rules: RuleSet,
     /// The declaration of each valid object.
     pub objects: BTreeMap<ObjectId, Declaration>,
-    /// The errors of each invalid object. One without a readable ID counts as absent, and is only in `report`.
+    /// The errors of each invalid object. Those of one without a readable ID are only in `report`.
     pub invalid: BTreeMap<ObjectId, Report>,
+    /// The invalid rules without a readable identity, by file.
+    pub unidentified: BTreeMap<String, BTreeSet<PartialRuleId>>,
     /// Files whose objects are unknown, because the file cannot be read or its structure is invalid.
     pub unparsable: BTreeSet<String>,
     /// All diagnostics. Their number is limited per file, so that one file cannot hide those of another.
@@ -51,6 +53,16 @@ pub enum ObjectId {
     ExternalCa(String),
 }
 
+/// The readable part of an invalid rule, by which it is matched to its last valid form.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PartialRuleId {
+    /// The ID of a rule whose tenant is unreadable.
+    Id(String),
+    /// All other known fields of a rule whose ID is unreadable. Comparing only `from` and `to` could keep a wider rule
+    /// for the same pair in force after its removal.
+    Fields(String),
+}
+
 /// A string that is not an [`ObjectId`].
 #[derive(Debug, thiserror::Error)]
 #[error("invalid object {0:?}: expected rule/TENANT/ID, credential/NAME or external_ca/NAME")]
@@ -65,52 +77,70 @@ pub struct Declaration {
     pub source: String,
 }
 
+/// The last approved form of each object.
+pub type Approved<'a> = BTreeMap<&'a ObjectId, &'a Declaration>;
+
 impl Proposal {
-    /// Returns whether an object that was declared as `last` is invalid now, or may be in a file that cannot be parsed.
+    /// Returns whether the file of `last` declares the object with errors now, or cannot be parsed.
     pub(crate) fn is_unknown(&self, id: &ObjectId, last: &Declaration) -> bool {
-        self.invalid.contains_key(id) || self.unparsable.contains(&last.file)
+        let is_in_file = |report: &Report| report.problems.iter().any(|problem| problem.file == last.file);
+        self.invalid.get(id).is_some_and(is_in_file)
+            || self.unparsable.contains(&last.file)
+            || self.is_unidentified(id, last)
     }
 
-    /// Invalidates the rules whose references are wrong. A rule is not blamed for the errors of the object that it
-    /// refers to, which may still be in force in an earlier form.
-    pub(super) fn check_references(&mut self) {
+    /// Returns whether the file of a rule has an invalid rule without a readable identity that matches it.
+    fn is_unidentified(&self, id: &ObjectId, last: &Declaration) -> bool {
+        let (ObjectId::Rule { id, .. }, Some(broken)) = (id, self.unidentified.get(&last.file)) else { return false };
+        let source: serde_json::Value = serde_json::from_str(&last.source).unwrap_or_default();
+        broken.contains(&PartialRuleId::Id(id.clone()))
+            || source.pointer("/rules/0").is_some_and(|rule| broken.contains(&PartialRuleId::fields_of(rule)))
+    }
+
+    /// Returns the errors in the references of `rule`, if any. A rule is not blamed for the errors of the object that
+    /// it refers to, which may still be in force in an earlier form.
+    pub(super) fn reference_errors(&self, rule: &Rule) -> Option<Report> {
         let is_unknown = |id: ObjectId| {
             self.invalid.contains_key(&id) || (!self.unparsable.is_empty() && !self.objects.contains_key(&id))
         };
-        let dangling = self.rules.drop_dangling_unless(|rule| rule.references().any(is_unknown));
-        for (id, report) in dangling {
-            self.objects.remove(&id);
-            self.report.problems.extend(report.problems.iter().cloned());
-            self.invalid.insert(id, report);
-        }
+        self.rules.reference_errors(rule).filter(|_| !rule.references().any(is_unknown))
+    }
+}
+
+impl PartialRuleId {
+    /// Returns the [`Self::Fields`] of a rule in JSON form.
+    pub(super) fn fields_of(rule: &serde_json::Value) -> Self {
+        let members = rule.as_object().into_iter().flatten();
+        let known = members.filter(|(key, _)| *key != "id" && parse::is_rule_key(key));
+        let mut fields: serde_json::Value = known.map(|(key, value)| (key.clone(), value.clone())).collect();
+        fields.sort_all_objects();
+        Self::Fields(fields.to_string())
     }
 }
 
 impl RuleSet {
     /// Returns whether the set has the credential and the external CAs of `rule`, and they permit it.
     pub(crate) fn permits(&self, rule: &Rule) -> bool {
-        let mut report = Report::default();
-        check::references(&mut Reader { file: &rule.file, subject: String::new(), report: &mut report }, rule, self);
-        report.is_empty()
+        self.reference_errors(rule).is_none()
     }
 
     /// Removes the rules whose credential or external CA is missing from the set or does not permit them, and returns
     /// their errors.
     pub fn drop_dangling(&mut self) -> BTreeMap<ObjectId, Report> {
-        self.drop_dangling_unless(|_| false)
-    }
-
-    fn drop_dangling_unless(&mut self, is_exempt: impl Fn(&Rule) -> bool) -> BTreeMap<ObjectId, Report> {
         let (mut rules, mut dangling) = (std::mem::take(&mut self.rules), BTreeMap::new());
         rules.retain(|rule| {
-            let (subject, mut report) = (format!("rule {}", rule.entry.id), Report::default());
-            check::references(&mut Reader { file: &rule.file, subject, report: &mut report }, rule, self);
-            let is_kept = report.is_empty() || is_exempt(rule);
-            dangling.extend((!is_kept).then(|| (rule.object_id(), report)));
-            is_kept
+            let Some(report) = self.reference_errors(rule) else { return true };
+            dangling.insert(rule.object_id(), report);
+            false
         });
         self.rules = rules;
         dangling
+    }
+
+    fn reference_errors(&self, rule: &Rule) -> Option<Report> {
+        let (subject, mut report) = (format!("rule {}", rule.entry.id), Report::default());
+        check::references(&mut Reader { file: &rule.file, subject, report: &mut report }, rule, self);
+        report.into_result().err()
     }
 }
 

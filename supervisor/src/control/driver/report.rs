@@ -77,7 +77,8 @@ impl StatusReporter {
             needs_attention: reason.needs_attention(),
             is_healthy: matches!(phase, Phase::Healthy | Phase::Serving),
         };
-        self.endpoint.set_unhealthy(phase == Phase::Unhealthy);
+        // Without a valid SVID, open connections still work but could not be replaced, so they are kept.
+        self.endpoint.set_unhealthy(phase == Phase::Unhealthy && reason != PhaseReason::SvidExpired);
         self.endpoint.status.store(Some(Arc::new(admin_status)));
         self.statuses.push(status);
     }

@@ -122,8 +122,8 @@ fn skips_bad_addresses() {
 
 #[test]
 #[ignore = "interop: needs the Go clients"]
-fn expired_deadlines_spare_other_calls() {
-    if !enter_unprivileged_host(&expired_deadlines_spare_other_calls) {
+fn tolerates_expired_deadlines() {
+    if !enter_unprivileged_host(&tolerates_expired_deadlines) {
         return;
     }
     let cluster = Cluster::start(Discovery::ControlStream, &[FAR]);

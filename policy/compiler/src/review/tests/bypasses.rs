@@ -87,14 +87,14 @@ fn compares_credentials_of_overlapping_hosts() {
     let wildcard = |paths: &str| external_rule("*.example.com", &format!("http: {{methods: [GET], paths: [{paths}]}}"));
     let rules = |paths: &str| unchanged().with_first_rule(&charge).with_first_rule(&wildcard(paths));
     // A wildcard rule ranked first wins the request, and so determines the credential.
-    assert!(kinds(&rules("/status"), &rules("/status, /v1/x")).is_empty(), "losing a credential is a revocation");
+    assert_eq!(kinds(&rules("/status"), &rules("/status, /v1/x")), ["new_access"], "losing a credential is no risk");
     assert_eq!(kinds(&rules("/status, /v1/x"), &rules("/status")), ["credential_changed"]);
-    assert!(kinds(&rules("/status"), &rules("/status, /other")).is_empty());
+    assert_eq!(kinds(&rules("/status"), &rules("/status, /other")), ["new_access"]);
     // A host covered by a wildcard gains a credential.
     let live = unchanged().with_first_rule(&wildcard("/status"));
     assert_eq!(kinds(&live, &live.clone().with_first_rule(&charge)), ["credential_changed"]);
     let plain = charge.replace(", credential: stripe-live", "");
-    assert!(kinds(&live, &live.clone().with_first_rule(&plain)).is_empty());
+    assert_eq!(kinds(&live, &live.clone().with_first_rule(&plain)), ["new_access"]);
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn compares_targets_of_overlapping_hosts() {
     ] {
         assert_eq!(kinds(&live, &live.clone().with_first_rule(&exact(to, after))), [expected], "{to}{after}");
     }
-    assert!(kinds(&live, &live.clone().with_first_rule(&exact("", ""))).is_empty());
+    assert_eq!(kinds(&live, &live.clone().with_first_rule(&exact("", ""))), ["new_access"]);
 }
 
 #[test]
@@ -201,6 +201,7 @@ fn flags_credential_combined_with_approved_wildcard() {
     let charge = |paths: &str| plain(paths).replace("id: r-", "id: q-").replace("]}}", "]}, credential: stripe-live}");
     let rules = |paths: &str| with_rule(&plain("'/b/**'")).with_rule(&charge(paths));
     assert_eq!(kinds(&rules("/a"), &rules("/a, '/b/**'")), ["credential_changed"]);
+    assert_eq!(kinds(&rules("/a"), &rules("/a, /b/c")), ["credential_changed"]);
 }
 
 #[test]

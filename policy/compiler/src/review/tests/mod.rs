@@ -8,6 +8,7 @@ use crate::testing::Signer;
 
 mod approval;
 mod bypasses;
+mod isolation;
 mod objects;
 mod ports;
 mod properties;

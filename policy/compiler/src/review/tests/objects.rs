@@ -9,13 +9,13 @@ const CHARGE: &str = "{id: charge, tenant: t, from: {workload: x}, to: {external
 
 #[test]
 fn held_rule_holds_only_itself() {
-    let next = edit("[/v1/orders]", "['/**']").edit("[/status]", "[/status, /b]").without_rule("lb").with_rule(CHARGE);
-    let mut gate = unchanged().approved();
+    let next = edit("[/v1/orders]", "['/**']").without_rule("lb").with_rule(CHARGE);
+    let mut gate = edit("[/status]", "[/status, /b]").approved();
     let result = review(&mut gate, &next);
     assert_eq!(held_objects(&result), ["rule/t/charge", "rule/t/x-to-a"]);
     assert_eq!(ids(&result), ["x-to-a", "x-to-raw", "x-to-far", "x-out", "partner", "by-label"]);
     assert!(in_force(&result, "x-to-a").unwrap().entry.prefix.is_empty());
-    assert!(in_force(&result, "x-out").unwrap().entry.exact.contains_key("/b"));
+    assert!(!in_force(&result, "x-out").unwrap().entry.exact.contains_key("/b"));
     assert_eq!(held_objects(&approve(&mut gate, &next, "charge")), ["rule/t/x-to-a"]);
 }
 
@@ -23,7 +23,7 @@ fn held_rule_holds_only_itself() {
 fn holds_rule_for_absent_workload() {
     for from in ["workload: absent", "labels: {app: absent}"] {
         let next = with_rule(&CHARGE.replace("workload: x", from)).without_workloads();
-        assert_eq!(kinds(&unchanged(), &next), ["new_external_credential"]);
+        assert_eq!(kinds(&unchanged(), &next), ["new_external_credential", "new_write_method"]);
     }
 }
 

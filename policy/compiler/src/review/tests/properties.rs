@@ -19,7 +19,6 @@ const TO: [&str; 5] = [
     "labels: {a: p, b: p}, port: web",
 ];
 const METHODS: [&str; 4] = ["GET", "POST", "GET, POST", "'*'"];
-/// The probed paths that end in `z` can only match a wildcard.
 const PATHS: [&str; 5] = ["/a/b", "/a/b, /c", "'/a/*'", "'/a/**'", "'/**'"];
 const LABELS: [&str; 4] = ["a: p", "a: p, b: p", "a: q", "b: p"];
 
@@ -150,36 +149,18 @@ fn decide(data: &NodeData, input: &Input) -> Option<Allowed> {
     Some(Allowed { would_deny: decision.would_deny, credential, is_plaintext, has_addresses, is_opaque })
 }
 
-/// Returns the risky class of a request that `after` allows and `before` did not allow in the same way.
+/// Returns what is new if `after` allows a request that `before` denied, or allowed with other settings.
 fn new_risk(before: &NodeData, after: &NodeData, input: &Input) -> Option<&'static str> {
     let new = decide(after, input)?;
-    if let Some(old) = decide(before, input) {
-        // A would-be denial belongs to no rule, so its settings are not compared.
-        return [
-            (!new.credential.is_empty() && old.credential.is_empty(), "credential"),
-            (new.is_plaintext != old.is_plaintext && !old.is_opaque, "tls"),
-            (new.has_addresses && !old.has_addresses, "addresses"),
-        ]
-        .into_iter()
-        .find_map(|(is_risky, class)| (is_risky && !old.would_deny && !new.would_deny).then_some(class));
-    }
-    let pair = input.connect();
-    let same_pair = || probes().into_iter().filter(|probe| probe.connect() == pair);
-    let had = |test: &dyn Fn(&Input, Allowed) -> bool| {
-        same_pair().any(|probe| decide(before, &probe).is_some_and(|old| test(&probe, old)))
-    };
-    let is_write = input.method().is_some_and(|method| method != "GET");
-    let had_path = || had(&|probe, _| probe.path() == input.path() && (!is_write || probe.method() == input.method()));
+    let Some(old) = decide(before, input) else { return Some("new request") };
+    // A would-be denial belongs to no rule, so its settings are not compared.
     [
-        (new.would_deny, "audit"),
-        (input.method().is_none(), "opaque"),
-        (input.dest_host() == Some("www.example.com") && !had(&|_, _| true), "wildcard host"),
-        (input.path().is_some_and(|path| path.ends_with('z')) && !had_path(), "wildcard path"),
-        (is_write && had(&|_, _| true) && !had(&|probe, _| probe.method() == input.method()), "write method"),
-        (input.upgrade().is_some() && !had(&|probe, _| probe.upgrade().is_some()), "upgrade"),
+        (!new.credential.is_empty() && old.credential.is_empty(), "credential"),
+        (new.is_plaintext != old.is_plaintext && !old.is_opaque, "tls"),
+        (new.has_addresses && !old.has_addresses, "addresses"),
     ]
     .into_iter()
-    .find_map(|(is_risky, class)| is_risky.then_some(class))
+    .find_map(|(is_risky, class)| (is_risky && !old.would_deny && !new.would_deny).then_some(class))
 }
 
 /// Returns whether the compiler uses every rule. It disables the later of two rules that conflict for one workload.

@@ -1,5 +1,5 @@
 //! Table-driven tests. Each risk kind has a change that differs from the live rules in that respect only and is held for
-//! approval, and a near miss that can be published.
+//! approval, and a near miss that publishes or is held only as `new_access`.
 
 use strum::VariantArray;
 
@@ -13,10 +13,24 @@ struct Case {
     /// The live rules that the near miss is compared with.
     near_miss_live: Spec,
     near_miss: Spec,
+    near_miss_widens: bool,
 }
 
 fn case(kind: RiskKind, description: &'static str, risky: Spec, near_miss: Spec) -> Case {
-    Case { kind, description, live: unchanged(), risky, near_miss_live: unchanged(), near_miss }
+    Case {
+        kind,
+        description,
+        live: unchanged(),
+        risky,
+        near_miss_live: unchanged(),
+        near_miss,
+        near_miss_widens: false,
+    }
+}
+
+/// Returns a case whose near miss also allows new requests, but has no specific risk.
+fn wider_case(kind: RiskKind, description: &'static str, risky: Spec, near_miss: Spec) -> Case {
+    Case { near_miss_widens: true, ..case(kind, description, risky, near_miss) }
 }
 
 impl Case {
@@ -64,7 +78,7 @@ fn with_source_cidr(cidr: &str) -> Spec {
 
 const STATUS: &str = ", http: {methods: [GET], paths: [/status]}";
 const ENCODED_SLASH: &str = ", http: {methods: [GET], paths: [/a%2Fb], encoded_slash: true}";
-const CHARGES: &str = ", http: {methods: [POST], paths: [/v1/charges]}";
+const CHARGES: &str = ", http: {methods: [GET], paths: [/v1/charges]}";
 const WEBSOCKET: &str = ", upgrade: [websocket]";
 const ORDERS: &str = "paths: [/v1/orders]}}";
 /// Returns the base with the options that `literal_paths` implies.
@@ -95,12 +109,33 @@ fn requests() -> Vec<Case> {
     let open = || edit(", http: {methods: [GET], paths: [/v1/orders]}}", "}");
     vec![
         case(
+            RiskKind::NewAccess,
+            "a copy of a rule",
+            with_rule(&y_to("https", STATUS)),
+            with_rule(&x_to("api.example.com", STATUS)),
+        ),
+        case(RiskKind::NewAccess, "a path under a wildcard", with_paths("[/v2/a]"), with_paths("[/v1/a]"))
+            .with_live(with_paths("['/v1/**']")),
+        case(
+            RiskKind::NewAccess,
+            "a method on its approved path",
+            with_rule(&x_to_a("methods: [POST], paths: [/v1/orders]")),
+            with_rule(&x_to_a("methods: [POST], paths: [/a]")),
+        )
+        .with_live(with_rule(&x_to_a("methods: [POST], paths: [/a, /b]"))),
+        wider_case(
+            RiskKind::NewWriteMethod,
+            "a new pair that only reads",
+            with_rule(&x_to("evil.example.com", ", http: {methods: [POST, DELETE], paths: [/upload]}")),
+            with_rule(&x_to("evil.example.com", ", http: {methods: [GET], paths: [/upload]}")),
+        ),
+        wider_case(
             RiskKind::WildcardHost,
             "an exact host under the wildcard",
             with_rule(&x_to(wildcard, STATUS)),
             with_rule(&x_to("www.example.org", STATUS)),
         ),
-        case(
+        wider_case(
             RiskKind::WildcardPath,
             "one more path",
             with_paths("[/v1/orders, '/v1/orders/**']"),
@@ -113,26 +148,26 @@ fn requests() -> Vec<Case> {
             with_paths("['/v1/*/detail', '/v1/**']"),
         )
         .with_live(with_paths("['/v1/**']")),
-        case(
+        wider_case(
             RiskKind::WildcardPath,
             "an existing wildcard extended to a read method",
             with_paths("['/v1/**']").with_rule(&x_to_a("methods: [POST], paths: [/v1/a, '/v1/**']")),
             with_paths("['/v1/**']").with_rule(&x_to_a("methods: [HEAD], paths: ['/v1/**']")),
         )
         .with_live(with_paths("['/v1/**']").with_rule(&x_to_a("methods: [POST], paths: [/v1/a]"))),
-        case(
+        wider_case(
             RiskKind::NewWriteMethod,
             "an additional read method",
             edit("methods: [GET], paths: [/v1/orders]", "methods: [GET, DELETE], paths: [/v1/orders]"),
             edit("methods: [GET], paths: [/v1/orders]", "methods: [GET, HEAD], paths: [/v1/orders]"),
         ),
-        case(
+        wider_case(
             RiskKind::NewTcpPeer,
             "a peer of an http port",
             with_rule(&y_to("raw", "")),
             with_rule(&y_to("https", STATUS)),
         ),
-        case(
+        wider_case(
             RiskKind::UpgradeAdded,
             "another path instead",
             with_rule_options(WEBSOCKET),
@@ -145,7 +180,7 @@ fn requests() -> Vec<Case> {
             unchanged(),
         )
         .with_live(with_rule_options(WEBSOCKET)),
-        case(
+        wider_case(
             RiskKind::EncodedSlashAdded,
             "another path instead",
             with_paths("[/v1/orders], encoded_slash: true"),
@@ -190,27 +225,27 @@ fn audit_and_credentials() -> Vec<Case> {
     let swapped =
         || unchanged().with_first_rule(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")));
     vec![
-        case(
+        wider_case(
             RiskKind::NewExternalCredential,
             "the same without the credential",
             with_rule(&x_to("api.stripe.com", &format!("{CHARGES}, credential: stripe-live"))),
             with_rule(&x_to("api.stripe.com", CHARGES)),
         ),
-        case(RiskKind::AuditOn, "one more rule, enforced", audit(), with_paths("[/v1/orders, /a]")),
+        wider_case(RiskKind::AuditOn, "one more rule, enforced", audit(), with_paths("[/v1/orders, /a]")),
         case(RiskKind::AuditOn, "audit mode turned off", audit(), unchanged()).with_near_miss_live(audit()),
-        case(
+        wider_case(
             RiskKind::NewAuditPair,
             "a new pair that is enforced",
             with_rule(&y_to("https", &format!("{STATUS}, audit: true"))),
             with_rule(&y_to("https", STATUS)),
         ),
-        case(RiskKind::CredentialChanged, "one more path with the same credential", with_credential("stripe-test"), with_credential("stripe-live").edit("[/status]", "[/status, /b]"))
+        wider_case(RiskKind::CredentialChanged, "one more path with the same credential", with_credential("stripe-test"), with_credential("stripe-live").edit("[/status]", "[/status, /b]"))
             .with_live(with_credential("stripe-live")),
         case(
             RiskKind::CredentialDefinition,
             "an unreferenced credential",
             with_credential("stripe-live").edit("owner: security", "owner: payments"),
-            with_credential("stripe-live").edit("stripe-test, form: bearer", "stripe-test, form: basic"),
+            with_credential("stripe-live").edit("test, tenant: t, form: bearer", "test, tenant: t, form: basic"),
         )
         .with_live(with_credential("stripe-live")),
         case(
@@ -232,19 +267,19 @@ fn destinations() -> Vec<Case> {
         ))
     };
     vec![
-        case(
+        wider_case(
             RiskKind::TlsChanged,
             "a new host without TLS",
             with_rule_options(", tls: none"),
             with_rule(&x_to("www.example.org", &format!("{STATUS}, tls: none"))),
         ),
-        case(
+        wider_case(
             RiskKind::TlsChanged,
             "another path",
             with_rule_options(", tls: intercept"),
             edit("[/status]", "[/status, /b]"),
         ),
-        case(
+        wider_case(
             RiskKind::CaChanged,
             "a new host with that CA",
             with_host_options(", ca: partner-ca"),
@@ -258,14 +293,14 @@ fn destinations() -> Vec<Case> {
             edit("pem_file: one.pem", "federated: true"),
             edit("one.pem", "copy.pem"),
         ),
-        case(
+        wider_case(
             RiskKind::RouteChanged,
             "a new host through that proxy",
             with_host_options(", via: other"),
             with_host_options(", via: corp").with_rule(&format!("{OTHER_HOST_RULE}, via: other}}{STATUS}}}")),
         )
         .with_live(with_host_options(", via: corp")),
-        case(
+        wider_case(
             RiskKind::RouteChanged,
             "one more path through the same proxy",
             unchanged(),
@@ -298,7 +333,7 @@ fn workloads_and_callers() -> Vec<Case> {
         |name: &str| with_rule(&y_to("https", STATUS).replace("workload: y", &format!("tenant: {name}, workload: y")));
     let to_tenant = |paths: &str| with_rule(&y_to("https, tenant: u", &STATUS.replace("[/status]", paths)));
     vec![
-        case(RiskKind::CrossTenant, "the rule's own tenant", from_tenant("u"), from_tenant("t")),
+        wider_case(RiskKind::CrossTenant, "the rule's own tenant", from_tenant("u"), from_tenant("t")),
         case(
             RiskKind::CrossTenant,
             "a renamed rule",
@@ -336,7 +371,7 @@ fn workloads_and_callers() -> Vec<Case> {
             edit("partner/a/*", "partner/*"),
             edit("partner/a/*", "partner/a/b/*"),
         ),
-        case(
+        wider_case(
             RiskKind::WiderPeer,
             "one more path for the same token",
             token().edit("subject: s", "subject: z"),
@@ -355,9 +390,12 @@ fn workloads_and_callers() -> Vec<Case> {
 
 #[test]
 fn flags_each_risk_but_not_its_near_miss() {
-    for Case { kind, description, live, risky, near_miss_live, near_miss } in cases() {
+    for Case { kind, description, live, risky, near_miss_live, near_miss, near_miss_widens } in cases() {
         assert_eq!(kinds(&live, &risky), [kind.to_string()], "{description}");
-        assert_eq!(review(&mut near_miss_live.approved(), &near_miss).held, [], "{kind}, near miss: {description}");
+        let result = review(&mut near_miss_live.approved(), &near_miss);
+        let expected = Vec::from_iter(near_miss_widens.then_some("new_access"));
+        assert_eq!(kind_names(&result), expected, "{kind}, near miss: {description}");
+        assert_eq!(result.held.len(), expected.len(), "{kind}, near miss: {description}");
         assert_eq!(approve(&mut live.approved(), &risky, "").held, [], "{kind} after approval");
     }
 }
@@ -365,7 +403,8 @@ fn flags_each_risk_but_not_its_near_miss() {
 #[test]
 fn covers_every_risk_kind() {
     let cases = cases();
-    for kind in RiskKind::VARIANTS {
+    // The review limit needs hundreds of rules, and is tested in `isolation`.
+    for kind in RiskKind::VARIANTS.iter().filter(|kind| **kind != RiskKind::ReviewLimit) {
         assert!(cases.iter().any(|case| case.kind == *kind), "{kind} has no fixture");
     }
 }

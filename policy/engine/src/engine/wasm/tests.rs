@@ -94,7 +94,8 @@ fn denies_over_budget_then_recovers() {
     // Far more rules for one pair than `bundle build` allows. Each one has to be evaluated.
     let entry = |rank: u32| serde_json::json!({"suffix": ".test", "port": 443, "rules": [{"id": "r", "rank": rank}]});
     let entries: Vec<_> = (0..30_000).map(entry).collect();
-    let text = serde_json::json!({"nova": {"egress": {"service-a": {"suffix": entries}}}}).to_string();
+    let data = serde_json::json!({"workloads": {"t/a": {"tenant": "t"}}, "egress": {"t/a": {"suffix": entries}}});
+    let text = serde_json::json!({"nova": data}).to_string();
     let rego = [("authz.rego".to_owned(), crate::REGO.to_owned())];
     let engines: [Box<dyn Engine>; 2] = [
         Box::new(crate::engine::rego::RegoEngine::new(&rego, &text).unwrap()),
@@ -106,7 +107,7 @@ fn denies_over_budget_then_recovers() {
         let policy = crate::engine::Policy { loaded: std::sync::Arc::clone(&small.loaded), pool };
         let (mut evaluator, name) = (Evaluator::new(), policy.engine_name());
         for _ in 0..2 {
-            let over_budget = evaluator.decide(&policy, &input_from("service-a"));
+            let over_budget = evaluator.decide(&policy, &input_from("t/a"));
             assert_eq!((over_budget.allow, over_budget.reason.as_str()), (false, "engine_error"), "{name}");
             assert_eq!(evaluator.decide(&policy, &input_from("x")).reason.as_str(), "no_grant", "{name}");
         }

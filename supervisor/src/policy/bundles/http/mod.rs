@@ -76,7 +76,7 @@ pub enum BundleFetchError {
     TimedOut { server: String },
     #[error("{server} redirects ({status}); redirects are not followed: set policy.url to the final address")]
     Redirect { server: String, status: u16 },
-    #[error("{server} returned status {status}; check that it serves a bundle at policy.url")]
+    #[error("{server} returned status {status}; check policy.url, and policy.client_chain if it requires one")]
     Status { server: String, status: u16 },
     #[error("{server} sent more than {MAX_BUNDLE_BYTES} bytes, the maximum size of a bundle")]
     TooLarge { server: String },

@@ -1,0 +1,50 @@
+//! Limits the comparisons that one step spends on each tenant, since their number is quadratic in the rules of a pair.
+
+use std::cell::Cell;
+use std::collections::HashMap;
+
+use super::grant::Grant;
+use super::scope::OverlapIndex;
+
+/// The budget of every tenant, in units of one overlap test. It suffices to replace about 200 rules of one pair.
+const BASE: usize = 8_000_000;
+/// The additional budget for each form of a rule, so that a large rule set is limited only by how much it overlaps.
+const PER_RULE: usize = 1_024;
+/// The cost of comparing two overlapping rules, apart from their paths.
+const COMPARISON_COST: usize = 32;
+/// The number of path comparisons that cost one unit.
+const PATHS_PER_UNIT: usize = 8;
+
+/// The remaining budget of each tenant.
+pub(super) struct Budget<'a>(HashMap<&'a str, Cell<usize>>);
+
+impl<'a> Budget<'a> {
+    /// Creates a budget for the tenants of `grants`. Other tenants have none.
+    pub(super) fn new(grants: impl Iterator<Item = &'a Grant>) -> Self {
+        let mut tenants = HashMap::new();
+        for grant in grants {
+            *tenants.entry(grant.rule.tenant.as_str()).or_insert(Cell::new(BASE)).get_mut() += PER_RULE;
+        }
+        Self(tenants)
+    }
+
+    /// Returns the rules in `index` that overlap `grant`, or `None` if its tenant cannot afford to compare them.
+    /// `paths` returns the number of paths of a rule in the index.
+    pub(super) fn overlapping(
+        &self,
+        index: &OverlapIndex<'a>,
+        grant: &'a Grant,
+        paths: impl Fn(usize) -> usize,
+    ) -> Option<Vec<usize>> {
+        let left = self.0.get(grant.rule.tenant.as_str()).filter(|left| left.get() > 0)?;
+        let (found, tests) = index.search(&grant.rule);
+        let cost = |other: &usize| COMPARISON_COST + grant.paths.len() * paths(*other) / PATHS_PER_UNIT;
+        left.set(left.get().saturating_sub(tests + found.iter().map(cost).sum::<usize>()));
+        (left.get() > 0).then_some(found)
+    }
+
+    /// Returns the tenants that have spent their budget.
+    pub(super) fn exhausted(&self) -> Vec<&'a str> {
+        self.0.iter().filter(|(_, left)| left.get() == 0).map(|(tenant, _)| *tenant).collect()
+    }
+}
