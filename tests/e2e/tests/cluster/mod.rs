@@ -9,11 +9,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use nova_testkit::namespaces::enter_unprivileged_host;
-use nova_testkit::{has_fields, latency, wait_for, wait_until};
+use nova_testkit::{has_fields, latency, wait_until};
 use serde_json::{Value, json};
 
 use self::fixture::{Cluster, Discovery, NODES, Pod, ROUTER, add_request_block, client_rule, disconnect, on_node};
-use self::load::{Load, now_ms};
+use self::load::{Call, now_ms};
 
 const NEAR: Pod = Pod { workload: "api", name: "near", node: 1, host: 21 };
 const FAR: Pod = Pod { workload: "api", name: "far", node: 2, host: 21 };
@@ -196,13 +196,12 @@ fn reports_denial_by_callee() {
 
     cluster.revoke_all_on(2);
     let revoked_at = now_ms();
-    let first_errors = |load: &Load| {
-        let calls = wait_for("more calls finish", || Some(load.calls(revoked_at)).filter(|calls| calls.len() >= 20));
-        calls.into_iter().map(|call| call.error.unwrap_or_default()).collect::<Vec<_>>()
-    };
+    // A call that races with the closing of its pooled connection fails like any other call in flight.
     for (load, denial) in loads.iter().zip(["403", "PermissionDenied", "403"]) {
-        let errors = first_errors(load);
-        assert!(errors.iter().all(|error| error.contains(denial)), "{}: {errors:#?}", load.url);
+        let is_denied = |call: &Call| call.error.as_ref().is_some_and(|error| error.contains(denial));
+        wait_until(&format!("{} is denied", load.url), || {
+            load.calls(revoked_at).last_chunk::<20>().is_some_and(|latest| latest.iter().all(is_denied))
+        });
     }
     wait_until("both records of a denial share an ID", || {
         has_both_records(&cluster, &[("reason", "callee_denied")], &[("verdict", "deny")])
