@@ -12,7 +12,7 @@ mod expiry;
 mod watch;
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::digest;
@@ -269,7 +269,7 @@ impl BundleFeed {
         let (serial, revision, engine) = (policy.serial(), policy.revision().to_owned(), policy.engine_name());
         tracing::info!(serial, revision, engine, "policy bundle active");
         (self.on_activate)(&policy);
-        self.resident_bundles().push(policy.downgrade());
+        lock(&self.resident).push(policy.downgrade());
         let live = ActiveBundle {
             serial,
             revision,
@@ -286,10 +286,16 @@ impl BundleFeed {
         self.cell.activate(Some(Arc::new(policy)));
     }
 
-    fn resident_bundles(&self) -> MutexGuard<'_, Vec<Weak<dyn Send + Sync>>> {
-        let mut resident = lock(&self.resident);
-        resident.retain(|bundle| bundle.strong_count() > 0);
-        resident
+    fn resident_count(&self) -> usize {
+        lock(&self.resident).iter().filter(|bundle| bundle.strong_count() > 0).count()
+    }
+
+    /// Returns the pages of dropped bundles to the kernel. They lie between live blocks, so glibc would keep them.
+    fn release_dropped_bundles(&self) {
+        let dropped = lock(&self.resident).extract_if(.., |bundle| bundle.strong_count() == 0).count();
+        if dropped > 0 {
+            nova_daemon::sys::trim_memory();
+        }
     }
 
     fn reject(&self, rejection: &BundleLoadError, now: SystemTime) -> FeedOutcome {
@@ -336,7 +342,7 @@ impl Component for BundleFeed {
     fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {
         lock(&self.state).collect_metrics(metrics);
         let help = "Bundles in memory. More than one only briefly after an activation.";
-        metrics.gauge("nova_bundles_resident", help, &[], self.resident_bundles().len() as u64);
+        metrics.gauge("nova_bundles_resident", help, &[], self.resident_count() as u64);
     }
 }
 

@@ -63,7 +63,11 @@ impl BundleFeed {
         let mut timer = PollTimer::default();
         loop {
             let feed = Arc::clone(&self);
-            if tokio::task::spawn_blocking(move || feed.poll(SystemTime::now())).await.is_err() {
+            let poll = move || {
+                feed.release_dropped_bundles();
+                feed.poll(SystemTime::now())
+            };
+            if tokio::task::spawn_blocking(poll).await.is_err() {
                 tracing::error!("panic while loading a bundle: keeping the active policy; report this with the bundle");
             }
             timer.wait().await;
