@@ -10,7 +10,7 @@ fn main() {
     // `Limits` is (de)serialized by field name, matching the keys in configuration files.
     let config = tonic_prost_build::configure().type_attribute("nova.supervisor.v1.Limits", serde_attributes);
     // Sorted maps keep the serialized form of a pod deterministic.
-    let config = config.btree_map(".nova.node.v1");
+    let config = config.btree_map(".nova.node.v1").btree_map(".nova.supervisor.v1");
     // These messages hold secrets, or may do so by user error. They have hand-written, redacting `Debug` impls.
     let config = config.skip_debug([
         "nova.node.v1.ContainerSpec",

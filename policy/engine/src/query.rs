@@ -196,6 +196,17 @@ fn parse_identity(text: &str) -> Result<Caller, QueryError> {
 }
 
 impl Query {
+    /// Replaces the destination of a workload's call with the result of `map`, if any. `map` receives the caller as
+    /// written, the host, the port, and whether the call uses UDP.
+    pub fn map_destination(&mut self, map: impl FnOnce(&str, &Host, u16, bool) -> Option<(Host, u16)>) {
+        let Caller::Workload(caller) = &self.from else { return };
+        let port = self.port.as_deref().map_or(Ok(HTTP_PORT), parse_port);
+        let (Ok(host), Ok(port)) = (Host::parse(&self.to), port) else { return };
+        if let Some((host, port)) = map(caller, &host, port, self.operation == Operation::Udp) {
+            (self.to, self.port) = (host.to_string(), Some(port.to_string()));
+        }
+    }
+
     fn from_url(from: &str, method: &str, url: &str) -> Result<Self, QueryError> {
         let (uses_tls, rest) = match url.split('#').next().and_then(|url| url.split_once("://")) {
             Some((scheme @ ("http" | "https"), rest)) => (scheme == "https", rest),

@@ -5,6 +5,7 @@ use super::{
     ExecFile, ExecTarget, LaunchPlan, MAX_ARGUMENT_BYTES, MAX_ARGUMENTS, MAX_FILES, MAX_FILTER_INSTRUCTIONS, MAX_PATHS,
     MAX_TEXT_LEN, MalformedMessageError, PendingCall, SyscallRequest, SyscallResponse,
 };
+use crate::ids::ImageDigest;
 
 /// Size of a `struct sock_filter`, in bytes.
 const INSTRUCTION_LEN: usize = 8;
@@ -66,6 +67,16 @@ impl<'a> Reader<'a> {
 }
 
 impl SyscallRequest {
+    /// Like [`Self::decode`], but also accepts and returns the image that [`Self::encode_for`] adds.
+    pub fn decode_with_image(message: &[u8]) -> Result<(Option<ImageDigest>, Self)> {
+        let mut reader = Reader(message);
+        if reader.u8()? != kind::FOR_IMAGE {
+            return Ok((None, Self::decode(message)?));
+        }
+        let image = String::from_utf8(reader.text(MAX_TEXT_LEN)?).ok().and_then(|text| ImageDigest::new(text).ok());
+        Ok((Some(image.ok_or(MalformedMessageError)?), Self::decode(reader.0)?))
+    }
+
     /// Decodes a message body (without the length header), which must be exactly one valid request.
     pub fn decode(message: &[u8]) -> Result<Self> {
         let mut reader = Reader(message);

@@ -1,12 +1,14 @@
 //! Message encoding.
 
 use super::{ExecFile, ExecTarget, HEADER_LEN, LaunchPlan, PendingCall, SyscallRequest, SyscallResponse};
+use crate::ids::ImageDigest;
 
 /// Values of a message's leading kind byte.
 pub(super) mod kind {
     pub(in crate::syscalls) const START: u8 = 1;
     pub(in crate::syscalls) const CALL: u8 = 2;
     pub(in crate::syscalls) const DENIED: u8 = 3;
+    pub(in crate::syscalls) const FOR_IMAGE: u8 = 4;
     pub(in crate::syscalls) const PLAN: u8 = 16;
     pub(in crate::syscalls) const NO_PLAN: u8 = 17;
     pub(in crate::syscalls) const VERDICT: u8 = 18;
@@ -50,6 +52,14 @@ impl Writer {
 }
 
 impl SyscallRequest {
+    /// Like [`Self::encode`], for a request from a pod's container if `image` is set.
+    pub fn encode_for(&self, image: Option<&ImageDigest>) -> Vec<u8> {
+        let Some(image) = image else { return self.encode() };
+        let mut writer = Writer::new(kind::FOR_IMAGE).text(image.as_str().as_bytes());
+        writer.0.extend(self.encode().into_iter().skip(HEADER_LEN));
+        writer.finish()
+    }
+
     /// Encodes the request, including its length header.
     pub fn encode(&self) -> Vec<u8> {
         match self {

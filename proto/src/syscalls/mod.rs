@@ -13,10 +13,14 @@
 //!
 //! Any malformed message closes the connection, which fails the guest's pending syscalls. A guest therefore sends
 //! fields that older nodes cannot parse only after it has received [`LOADER_SUPPORTED`].
+//!
+//! A guest with one app sends plain requests. A pod prefixes a request with the image of the container that makes it
+//! ([`SyscallRequest::encode_for`]), which it does only for a [`ticket`] from the node.
 
 mod decode;
 mod encode;
 pub mod never;
+pub mod ticket;
 
 /// Length of the message header, in bytes.
 pub const HEADER_LEN: usize = 4;
@@ -233,6 +237,19 @@ mod tests {
             SyscallResponse::Verdict { id: 3, errno: 1 },
         ] {
             assert_eq!(SyscallResponse::decode(body(&response.encode())), Ok(response));
+        }
+    }
+
+    #[test]
+    fn image_prefix_is_optional_and_single() {
+        let image = crate::ids::ImageDigest::new(format!("sha256:{}", "a".repeat(64))).unwrap();
+        let (plain, prefixed) = (call(None).encode(), call(None).encode_for(Some(&image)));
+        assert_eq!(call(None).encode_for(None), plain);
+        assert_eq!(SyscallRequest::decode_with_image(body(&plain)), Ok((None, call(None))));
+        assert_eq!(SyscallRequest::decode_with_image(body(&prefixed)), Ok((Some(image), call(None))));
+        let prefix = body(&prefixed).strip_suffix(body(&plain)).unwrap();
+        for malformed in [[prefix, body(&prefixed)].concat(), [&[4, 0, 1, b'x'], body(&plain)].concat()] {
+            assert_eq!(SyscallRequest::decode_with_image(&malformed), Err(MalformedMessageError));
         }
     }
 

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::protocol::{DecisionView, EndView, ExplanationView, ReplayView};
 use super::{AdminState, view};
-use crate::authz::{attach_features, dry_run};
+use crate::authz::{Router, attach_features, dry_run};
 use crate::policy::bundles::MAX_STORED_BUNDLES;
 
 const MAX_DECISION_ID_LEN: usize = 64;
@@ -30,7 +30,7 @@ pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str
         let remedy = "write \"x -> service-a:8443 GET /v1/orders\", \"x -> api.example.com:443\" or \"spiffe://... -> a:https GET /p\"";
         AdminError::new(ErrorCode::BadInput, error.to_string(), remedy)
     };
-    let pair: Query = pair.parse().map_err(bad_input)?;
+    let mut pair: Query = pair.parse().map_err(bad_input)?;
     let policy = match revision {
         None => active_policy(state)?,
         Some(revision) => state.feed.by_revision(revision, SystemTime::now()).ok_or_else(|| {
@@ -39,6 +39,11 @@ pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str
             AdminError::new(ErrorCode::NotFound, message, remedy)
         })?,
     };
+    pair.map_destination(|caller, host, port, is_udp| {
+        let (services, rules) = (&state.endpoints.services().load(), policy.data());
+        let route = Router { services, rules, caller: &rules.full_name(caller)?, is_udp }.route(host, port)?;
+        Some((route.host, route.port))
+    });
     let endpoints = state.endpoints.load();
     let addresses = |workload: &str| {
         let specs =
@@ -79,7 +84,8 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
         let remedy = "see the record's reason; there is no decision to replay";
         return Err(AdminError::new(ErrorCode::NoDecision, message, remedy));
     };
-    let mut notes = describe_addresses(&record);
+    let mut notes = Vec::from_iter(describe_service(&record));
+    notes.extend(describe_addresses(&record));
     notes.extend(describe_other_end(state, &record));
     let original = recorded_policy(state, &recorded.revision, &mut notes);
     // An old record has no tenant, and another tenant may have taken the name since.
@@ -102,6 +108,15 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
         now,
         notes,
     })
+}
+
+/// Describes how the destination that the app dialed became the one that the policy evaluated.
+fn describe_service(record: &Value) -> Option<String> {
+    let [dialed, service, host] = ["dest_dialed", "dest_service", "dest_host"].map(|field| record[field].as_str());
+    Some(format!(
+        "the app dialed {}, which is Service {} and leads to {}:{}",
+        dialed?, service?, host?, record["dest_port"]
+    ))
 }
 
 /// Points to the other record of a call between workloads: the caller's, or that of a callee that refused the call.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use nova_engine::input::Direction;
+use nova_model::host::Authority;
 use nova_proto::ids::PodUid;
 use tracing::Span;
 use tracing::field::display;
@@ -14,6 +15,7 @@ use super::event::{AuditEvent, RecordKind, SkipAction, SkippedAddr, Verdict};
 use super::sink::{AuditSink, next_decision_id};
 use super::span::RecordSpan;
 use crate::endpoint::EndpointSpec;
+use crate::endpoint::services::Route;
 use crate::reason::Reason;
 
 /// Maximum addresses in a record besides the chosen one.
@@ -107,6 +109,13 @@ impl Entry {
     pub(crate) fn set_dest(&mut self, host: &str, port: u16) {
         host.clone_into(&mut self.event.dest.host);
         self.event.dest.port = port;
+    }
+
+    /// Sets the destination to that of `route`, and notes the Service that the app dialed.
+    pub(crate) fn set_route(&mut self, route: &Route) {
+        self.set_dest(route.host.as_str(), route.port);
+        let dialed = Authority::new(&route.dialed, route.alias.port);
+        self.event.dest.service = Some((Arc::clone(&route.alias.service), dialed));
     }
 
     pub(crate) fn set_dialed_addr(&mut self, addr: SocketAddr) {

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 
 use nova_engine::decision::Decision;
 use nova_engine::input::{AuditFields, Direction, Input, Phase};
+use nova_model::host::Authority;
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
 
@@ -55,6 +56,8 @@ pub struct Dest {
     pub host: String,
     /// The port that the policy evaluated.
     pub port: u16,
+    /// The Service, as `tenant/name`, and the name or address by which the app dialed it.
+    pub service: Option<(Arc<str>, Authority)>,
     /// The address that was connected to.
     pub addr: Option<SocketAddr>,
     /// The name at the end of the CNAME chain.
@@ -244,6 +247,10 @@ impl Serialize for AuditEvent {
         serialize_optional(&mut map, "src", self.src)?;
         serialize_non_empty(&mut map, "dest_host", &self.dest.host)?;
         serialize_optional(&mut map, "dest_port", Some(self.dest.port).filter(|port| *port > 0))?;
+        if let Some((service, dialed)) = &self.dest.service {
+            map.serialize_entry("dest_service", &format_args!("{service}:{}", dialed.port_or(0)))?;
+            map.serialize_entry("dest_dialed", &format_args!("{dialed}"))?;
+        }
         serialize_optional(&mut map, "dest_addr", self.dest.addr)?;
         serialize_non_empty(&mut map, "dest_canonical", &self.dest.canonical)?;
         // The record's own reason describes the final address.

@@ -3,6 +3,7 @@
 
 mod cache;
 mod credential;
+mod route;
 
 use std::cell::RefCell;
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,10 +17,12 @@ use nova_engine::input::{Direction, Input, Phase};
 
 use self::cache::DecisionCache;
 pub use self::credential::CredentialDenialReason;
+pub(crate) use self::route::Router;
 use crate::audit::{AuditSink, Record, Verdict};
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::credentials::{Credential, Credentials};
 use crate::endpoint::EndpointSpec;
+use crate::endpoint::services::Route;
 use crate::limits::memory::uncharged;
 use crate::net::stream::PlaintextProof;
 use crate::policy::active::PolicyCell;
@@ -41,6 +44,7 @@ pub struct Permit {
     target: Option<Arc<EgressTarget>>,
     external_ca: Option<CaCertificates>,
     credential: Option<Arc<(Arc<Credential>, CredentialForm)>>,
+    route: Option<Arc<Route>>,
     /// The request's target can be sent only over HTTP/1.1.
     only_http1: bool,
     /// The client asked the proxy for an `https://` URL.
@@ -61,7 +65,30 @@ impl Permit {
             Some(Arc::new((credential, form)))
         });
         let (target, policy) = (target.cloned().map(Arc::new), Arc::downgrade(policy));
-        Self { input, decision, policy, target, external_ca, credential, only_http1: false, is_https: false }
+        Self {
+            input,
+            decision,
+            policy,
+            target,
+            external_ca,
+            credential,
+            route: None,
+            only_http1: false,
+            is_https: false,
+        }
+    }
+
+    /// Narrows the permit to the addresses of a Service. A route to any other host or port than the authorized one is
+    /// ignored.
+    pub(crate) fn with_route(self, route: Option<Arc<Route>>) -> Self {
+        let destination = self.input.host().zip(self.input.dest_port());
+        let route = route.filter(|route| destination == Some((&route.host, route.port)));
+        Self { route, ..self }
+    }
+
+    /// Returns the route that supplies the destination's addresses, or the `ExternalName` Service that led to it.
+    pub(crate) fn route(&self) -> Option<&Route> {
+        self.route.as_deref()
     }
 
     /// Restricts the request to HTTP/1.1, because its target has characters that only the HTTP/1.1 gate can write.
@@ -302,7 +329,7 @@ impl Decider {
     }
 
     /// Returns this thread's handle to the active bundle.
-    fn current_policy(&self) -> Option<Arc<Policy>> {
+    pub(crate) fn current_policy(&self) -> Option<Arc<Policy>> {
         let (active, mut cache) = (self.policy.peek(), self.cache.borrow_mut());
         if cache.is_outdated(active.as_ref()) {
             drop(self.engine.take());

@@ -285,7 +285,7 @@ pub struct ResolverConfig {
     /// DNS servers. If empty, only `hosts` and `hosts_file` are used.
     pub servers: Vec<SocketAddr>,
     /// Source address for queries.
-    pub bind: Option<IpAddr>,
+    pub bind: Option<DnsSource>,
     pub hosts: Vec<(String, Vec<IpAddr>)>,
     /// A watched file in hosts(5) format.
     pub hosts_file: Option<PathBuf>,
@@ -293,6 +293,14 @@ pub struct ResolverConfig {
     pub timeout: Duration,
     /// The network's /96 NAT64 prefixes, in addition to the well-known one (RFC 6052).
     pub nat64: Vec<Ipv6Net>,
+}
+
+/// The source address of DNS queries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DnsSource {
+    Address(IpAddr),
+    /// The address of the workload whose call needs the lookup.
+    Workload,
 }
 
 /// The `[audit]` section.

@@ -12,9 +12,9 @@ use nova_proto::link::{GUEST_PORT, HOST_PORT, MIN_GUEST_PORT};
 use nova_proto::uds::ROOT;
 
 use super::{
-    AuditConfig, BundleSource, Config, EndpointSource, GuestConfig, HttpSource, InterceptionConfig, Mode, NodeConfig,
-    PolicyConfig, ResolverConfig, RouteConfig, ServiceTransport, SocketConfig, TrustConfig, credentials, egress,
-    tables, value,
+    AuditConfig, BundleSource, Config, DnsSource, EndpointSource, GuestConfig, HttpSource, InterceptionConfig, Mode,
+    NodeConfig, PolicyConfig, ResolverConfig, RouteConfig, ServiceTransport, SocketConfig, TrustConfig, credentials,
+    egress, tables, value,
 };
 use crate::identity::IdentityConfig;
 
@@ -293,7 +293,10 @@ fn parse_loopback_routes(section: &mut Section<'_>, context: NodeContext) -> Opt
 fn parse_resolver(document: &Document<'_>) -> ResolverConfig {
     let mut section = document.optional_section("resolver");
     let servers = section.list("servers", value::dns_server);
-    let bind = section.optional("bind", value::ip);
+    let bind = section.optional("bind", |source| match source.as_str() {
+        Some("workload") => Ok(DnsSource::Workload),
+        _ => value::ip(source).map(DnsSource::Address),
+    });
     let mut hosts = section.table_of_lists("hosts", value::ip);
     for (name, addresses) in &mut hosts {
         let name_is_host = !name.is_empty()

@@ -150,7 +150,7 @@ fn problem_body(record: &mut Entry, public: PublicReason, call: Option<&str>) ->
         message: (public == PublicReason::TooLarge).then(|| public.message()),
         decision_id: id,
         call,
-        explain: call.map(|_| format!("nova why {id} (for nova run), or nova-supervisor replay {id}")),
+        explain: call.map(|_| format!("nova why {id} (add --namespace on Kubernetes), or nova-supervisor replay {id}")),
     };
     problem.to_json()
 }

@@ -111,6 +111,7 @@ impl AgentClient {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             bundle_revision: self.policy.revision(),
             accepts_replicas: true,
+            accepts_services: true,
         };
         send(&acks, Kind::Hello(hello)).await?;
         let mut client = SupervisorControlClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
@@ -156,6 +157,7 @@ impl AgentClient {
             // Addresses come first, so that the first call of a new endpoint can resolve its callee.
             if let Some(op) = &message.op {
                 convert::apply_replicas(op, self.control.replicas());
+                convert::apply_services(op, self.control.endpoint_table());
             }
             if let Some(update) = convert::update(message, self.instance_info.dedicated.as_ref())? {
                 self.control.apply(update).await;

@@ -74,6 +74,10 @@ impl ControlHandle {
         self.endpoints.replicas()
     }
 
+    pub(crate) fn endpoint_table(&self) -> &EndpointTable {
+        &self.endpoints
+    }
+
     /// Applies an update. Returns once the table has it, without waiting for the endpoints to converge.
     pub async fn apply(&self, update: Update) {
         let (done, applied) = oneshot::channel();

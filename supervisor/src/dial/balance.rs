@@ -90,7 +90,8 @@ impl Peer {
 impl Dialer {
     /// Resolves the workload of `permit` again if that is due. A DNS query does not delay the current request.
     pub(super) fn refresh(self: &Rc<Self>, permit: &Permit, caller: &Arc<Endpoint>, destination: &Arc<Destination>) {
-        if !destination.addresses.begin_refresh(self.endpoints.replicas().version()) {
+        let version = self.endpoints.replicas().version() + self.endpoints.services().load().version();
+        if !destination.addresses.begin_refresh(version) {
             return;
         }
         let (dialer, permit) = (Rc::clone(self), permit.clone());

@@ -13,6 +13,7 @@ use nova_proto::ids::PodUid;
 use super::parent::NextHop;
 use super::{Dialer, UpstreamProtocol};
 use crate::authz::Permit;
+use crate::endpoint::services::Alias;
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::protocol::framing::MessageLimits;
 
@@ -36,6 +37,8 @@ enum Destination {
     Egress {
         host: String,
         port: u16,
+        /// Several Services can have the same workload and port, with different pods.
+        alias: Option<Alias>,
         /// Together with the host and port, the rule selects the [`PoolTarget`].
         rule: String,
         /// Under a passthrough rule, this depends on the request.
@@ -108,6 +111,7 @@ impl PoolKey {
         let destination = Destination::Egress {
             host: host.to_owned(),
             port: input.dest_port().unwrap_or_default(),
+            alias: permit.route().map(|route| route.alias.clone()),
             rule: permit.rule().to_owned(),
             tls: permit.originates_tls(),
             svid: caller.svid.current().map(|svid| svid.serial.clone()).unwrap_or_default(),

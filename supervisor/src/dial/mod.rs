@@ -40,6 +40,7 @@ use self::http1_fallback::Http1FallbackCache;
 use crate::audit::Record;
 use crate::authz::Permit;
 use crate::cause::log_cause;
+use crate::endpoint::services::Alias;
 use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage, HandshakeKind};
 use crate::limits::addresses::Address;
@@ -121,6 +122,10 @@ impl Dialer {
 
     pub(crate) fn addressing(&self) -> Addressing {
         self.addressing
+    }
+
+    pub(crate) fn endpoints(&self) -> &EndpointTable {
+        &self.endpoints
     }
 
     pub(crate) fn pools(&self) -> &Rc<Pools> {
@@ -295,7 +300,12 @@ async fn record_dial<T>(
 /// Returns the key of the caller's circuit breaker for the destination of `permit`.
 fn destination_key(permit: &Permit) -> String {
     let (host, port) = destination(permit).unwrap_or_default();
-    format!("{} {host}:{port}", permit.rule())
+    let key = format!("{} {host}:{port}", permit.rule());
+    match permit.route().map(|route| &route.alias) {
+        None => key,
+        Some(Alias { service, pod: None, port }) => format!("{key}@{service}:{port}"),
+        Some(Alias { service, pod: Some(pod), port }) => format!("{key}@{service}/{pod}:{port}"),
+    }
 }
 
 fn destination(permit: &Permit) -> Result<(&str, u16), UpstreamDialError> {

@@ -33,7 +33,7 @@ impl Dialer {
         checked?;
         drop(policy);
         tokio::time::sleep(caller.charge_lookup().ok_or(UpstreamDialError::new(Reason::LimitNames))?).await;
-        match self.resolver.lookup_records(question.name.as_str(), question.record_type).await {
+        match self.resolver_for(caller).lookup_records(question.name.as_str(), question.record_type).await {
             Ok(records) => Ok(records),
             Err(LookupError::NoName | LookupError::NoAddress) => Ok(Vec::new()),
             Err(error) => Err(UpstreamDialError::from_detail(Reason::ResolveFailed, error.as_str())),

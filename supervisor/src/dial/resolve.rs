@@ -1,5 +1,6 @@
 //! Resolves a permitted host to the addresses that may be dialed, applying the SSRF guard.
 
+use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +19,7 @@ use crate::endpoint::{Endpoint, EndpointStage};
 use crate::limits::addresses::{Address, AddressSet};
 use crate::limits::dns_cache::ResolvedName;
 use crate::net::addressing::{Addressing, host_ipv6_source};
-use crate::net::dns::{AddressFamilies, LookupError};
+use crate::net::dns::{AddressFamilies, LookupError, Resolver};
 use crate::net::outbound;
 use crate::net::ssrf_guard::{DestinationKind, ForbiddenReason};
 use crate::reason::Reason;
@@ -79,7 +80,7 @@ impl Dialer {
         let ((host, port), sources) = (destination(permit)?, self.source_addrs(caller));
         let target = permit.target().ok_or(UpstreamDialError::new(Reason::NoGrant))?;
         let checked = match self.parents.next_hop(target, host).parent()? {
-            None => self.resolve_addresses(host, port, target, caller, sources, canonical).await,
+            None => self.resolve_direct(permit, target, caller, canonical).await,
             Some(parent) => self.resolve_proxy(parent, (host, port), target, caller, sources).await,
         };
         if !matches!(target, EgressTarget::Workload { .. }) {
@@ -91,11 +92,23 @@ impl Dialer {
         checked.map(|checked| known.set_replicas(&checked.allowed, checked.forbidden))
     }
 
+    /// Returns the checked addresses of the permit's Service, or else of its host.
+    pub(super) async fn resolve_direct(
+        &self,
+        permit: &Permit,
+        target: &EgressTarget,
+        caller: &Endpoint,
+        canonical: &mut Option<Arc<str>>,
+    ) -> Result<CheckedAddrs, UpstreamDialError> {
+        let ((host, port), sources) = (destination(permit)?, self.source_addrs(caller));
+        let Some(route) = permit.route().filter(|route| !route.is_external_name()) else {
+            return self.resolve_addresses(host, port, target, caller, sources, canonical).await;
+        };
+        let addresses = shuffled(self.endpoints.services().load().addresses(route))?;
+        self.check_addresses(&addresses.addresses, port, target, sources)
+    }
+
     /// Resolves `host` once and checks every resulting address.
-    ///
-    /// A workload's forbidden addresses are left out: they are usually stale, and mTLS authenticates the others. For
-    /// any other host, one forbidden address rejects the whole name: a DNS answer that mixes public and private
-    /// addresses is an attack or a misconfiguration, and often nothing authenticates the other half.
     ///
     /// `canonical` is set to the canonical name even if the addresses are rejected.
     pub(super) async fn resolve_addresses(
@@ -119,9 +132,24 @@ impl Dialer {
             }
         };
         *canonical = found.canonical;
+        self.check_addresses(&found.addresses, port, target, sources)
+    }
+
+    /// Applies the SSRF guard to the addresses of one destination.
+    ///
+    /// A workload's forbidden addresses are left out: they are usually stale, and mTLS authenticates the others. For
+    /// any other host, one forbidden address rejects the whole name: a DNS answer that mixes public and private
+    /// addresses is an attack or a misconfiguration, and often nothing authenticates the other half.
+    fn check_addresses(
+        &self,
+        found: &[IpAddr],
+        port: u16,
+        target: &EgressTarget,
+        sources: SourceAddrs,
+    ) -> Result<CheckedAddrs, UpstreamDialError> {
         // Treat IPv4-mapped addresses as IPv4, including for source address selection.
         let (mut addresses, mut forbidden) = (Vec::new(), Vec::new());
-        for address in found.addresses.iter().map(IpAddr::to_canonical) {
+        for address in found.iter().map(IpAddr::to_canonical) {
             match self.check_address(address, target) {
                 Ok(()) => addresses.push(address),
                 Err(reason) => forbidden.push(UpstreamDialError::forbidden(reason, address, port)),
@@ -173,7 +201,7 @@ impl Dialer {
         Ok(())
     }
 
-    /// Resolves a workload by static names, then by the replica table, then by DNS, then by this node's endpoints.
+    /// Resolves a workload by static names, the replica table, its Services, DNS, and then this node's endpoints.
     async fn lookup_workload(
         &self,
         name: &str,
@@ -191,6 +219,9 @@ impl Dialer {
         }
         if let Some(listed) = workload_key(name).and_then(|key| self.endpoints.replicas().get(&key)) {
             return self.ready_addresses(workload, &listed);
+        }
+        if let Some(listed) = self.endpoints.services().load().workload_addresses(name) {
+            return shuffled(listed);
         }
         // The space prevents collisions with resolved names.
         let fallback_key = format!(" {name}");
@@ -219,12 +250,7 @@ impl Dialer {
                 standby.extend(spec.ips());
             }
         }
-        let mut addresses = if ready.is_empty() { standby } else { ready };
-        if addresses.is_empty() {
-            return Err(UpstreamDialError::from_detail(Reason::ResolveFailed, NO_READY_REPLICA));
-        }
-        shuffle(&mut addresses);
-        Ok(static_addresses(addresses))
+        shuffled(if ready.is_empty() { standby } else { ready })
     }
 
     /// Returns a workload's addresses on this node.
@@ -281,8 +307,13 @@ impl Dialer {
                 () = tokio::time::sleep(delay) => {}
             }
         }
-        let found = refresh(&self.resolver, &caller.dns_cache, name, sources.families()).await;
+        let found = refresh(&self.resolver_for(caller), &caller.dns_cache, name, sources.families()).await;
         found.map_err(|error| UpstreamDialError::from_detail(Reason::ResolveFailed, error.as_str()))
+    }
+
+    pub(super) fn resolver_for(&self, caller: &Endpoint) -> Cow<'_, Resolver> {
+        let sources = self.source_addrs(caller);
+        self.resolver.for_workload(|server| sources.for_destination(server))
     }
 
     pub(super) fn check_address(&self, address: IpAddr, target: &EgressTarget) -> Result<(), ForbiddenReason> {
@@ -318,7 +349,8 @@ impl Dialer {
             return Ok(());
         }
         // Fail closed if the check itself fails.
-        if outbound::is_local(address).unwrap_or(true) { Err(ForbiddenReason::OwnAddress) } else { Ok(()) }
+        let is_own = self.endpoints.is_node_address(address) || outbound::is_local(address).unwrap_or(true);
+        if is_own { Err(ForbiddenReason::OwnAddress) } else { Ok(()) }
     }
 }
 
@@ -326,6 +358,15 @@ impl Dialer {
 fn workload_key(name: &str) -> Option<WorkloadKey> {
     let (workload, tenant) = name.strip_suffix(".nova")?.rsplit_once('.')?;
     Some(WorkloadKey { tenant: tenant.parse().ok()?, name: workload.parse().ok()? })
+}
+
+/// Shuffles the ready addresses that the node agent has listed. Fails if there are none.
+fn shuffled(mut addresses: Vec<IpAddr>) -> Result<ResolvedName, UpstreamDialError> {
+    if addresses.is_empty() {
+        return Err(UpstreamDialError::from_detail(Reason::ResolveFailed, NO_READY_REPLICA));
+    }
+    shuffle(&mut addresses);
+    Ok(static_addresses(addresses))
 }
 
 /// Wraps addresses that did not come from DNS.

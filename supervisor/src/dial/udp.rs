@@ -43,13 +43,13 @@ impl Dialer {
         caller: &Endpoint,
         canonical: &mut Option<Arc<str>>,
     ) -> Result<(UdpUpstream, SocketAddr), UpstreamDialError> {
-        let (host, port) = destination(permit)?;
+        let (host, _) = destination(permit)?;
         let target = permit.target().filter(|target| target.is_udp()).ok_or(UpstreamDialError::new(Reason::NoGrant))?;
         if self.parents.next_hop(target, host).parent()?.is_some() {
             return Err(UpstreamDialError::from_detail(Reason::UpstreamProxy, PROXY_NO_UDP));
         }
         let sources = self.source_addrs(caller);
-        let mut addresses = self.resolve_addresses(host, port, target, caller, sources, canonical).await?.allowed;
+        let mut addresses = self.resolve_direct(permit, target, caller, canonical).await?.allowed;
         // No handshake shows which family works, so prefer the one that usually does.
         addresses.sort_by_key(SocketAddr::is_ipv6);
         let mut attempt = caller.circuit_breakers.get(&destination_key(permit)).begin_attempt().await?;

@@ -8,6 +8,7 @@ pub(crate) mod quota;
 pub(crate) mod rejections;
 pub mod replicas;
 mod report;
+pub mod services;
 mod shards;
 pub mod table;
 

@@ -1,5 +1,6 @@
 //! A copy-on-write hash map whose clones share their unmodified shards.
 
+use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hash};
@@ -21,7 +22,10 @@ impl<K, V> Default for ShardedMap<K, V> {
 }
 
 impl<K: Hash + Eq + Clone, V: Clone> ShardedMap<K, V> {
-    pub(super) fn get(&self, key: &K) -> Option<&V> {
+    pub(super) fn get<Q: Hash + Eq + ?Sized>(&self, key: &Q) -> Option<&V>
+    where
+        K: Borrow<Q>,
+    {
         self.shards[self.shard_index(key)].get(key)
     }
 
@@ -30,7 +34,10 @@ impl<K: Hash + Eq + Clone, V: Clone> ShardedMap<K, V> {
         Arc::make_mut(&mut self.shards[shard]).insert(key, value);
     }
 
-    pub(super) fn remove(&mut self, key: &K) -> Option<V> {
+    pub(super) fn remove<Q: Hash + Eq + ?Sized>(&mut self, key: &Q) -> Option<V>
+    where
+        K: Borrow<Q>,
+    {
         let shard = self.shard_index(key);
         Arc::make_mut(&mut self.shards[shard]).remove(key)
     }
@@ -43,7 +50,7 @@ impl<K: Hash + Eq + Clone, V: Clone> ShardedMap<K, V> {
         self.shards.iter().flat_map(|shard| shard.values())
     }
 
-    fn shard_index(&self, key: &K) -> usize {
+    fn shard_index(&self, key: &(impl Hash + ?Sized)) -> usize {
         usize::try_from(self.hasher.hash_one(key) % SHARD_COUNT as u64).unwrap_or_default()
     }
 }

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use super::Endpoint;
 use super::rejections::EndpointRejections;
 use super::replicas::ReplicaTable;
+use super::services::ServiceTable;
 use super::shards::ShardedMap;
 use crate::limits::budget::ConnectionBudget;
 
@@ -76,6 +77,8 @@ pub struct EndpointTable {
     budget: Arc<ConnectionBudget>,
     rejections: EndpointRejections,
     replicas: ReplicaTable,
+    services: ServiceTable,
+    node_addresses: ArcSwap<Vec<IpAddr>>,
     is_synced: watch::Sender<bool>,
 }
 
@@ -88,8 +91,8 @@ impl Default for EndpointTable {
 impl EndpointTable {
     /// Creates an empty table whose endpoints share `budget`.
     pub(crate) fn with_budget(budget: Arc<ConnectionBudget>) -> Self {
-        let (current, rejections, replicas, is_synced) = Default::default();
-        Self { current, budget, rejections, replicas, is_synced }
+        let (current, rejections, replicas, services, node_addresses, is_synced) = Default::default();
+        Self { current, budget, rejections, replicas, services, node_addresses, is_synced }
     }
 
     pub fn budget(&self) -> &Arc<ConnectionBudget> {
@@ -102,6 +105,19 @@ impl EndpointTable {
 
     pub fn replicas(&self) -> &ReplicaTable {
         &self.replicas
+    }
+
+    pub(crate) fn services(&self) -> &ServiceTable {
+        &self.services
+    }
+
+    /// Returns whether the node agent lists `address` as the node's own, in another network namespace.
+    pub(crate) fn is_node_address(&self, address: IpAddr) -> bool {
+        self.node_addresses.load().contains(&address)
+    }
+
+    pub(crate) fn set_node_addresses(&self, addresses: Vec<IpAddr>) {
+        self.node_addresses.store(Arc::new(addresses));
     }
 
     /// Marks the table as containing a complete snapshot from the source.

@@ -1,5 +1,6 @@
 //! DNS resolution for host names that the policy has already allowed.
 
+use std::borrow::Cow;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
 
 use super::hosts::StaticHosts;
 use crate::cause::log_cause;
-use crate::config::ResolverConfig;
+use crate::config::{DnsSource, ResolverConfig};
 
 /// How long to wait for the second address family once the first has resolved.
 ///
@@ -38,6 +39,8 @@ pub struct Resolver {
     /// One client per server, in configured order. A shared hickory client would query two servers at once and take the
     /// first response, even a failure.
     servers: Vec<TokioResolver>,
+    /// The servers to query from each workload's own address. If there are any, `servers` is empty.
+    workload_servers: Arc<[SocketAddr]>,
     timeout: Duration,
 }
 
@@ -100,12 +103,29 @@ impl LookupError {
 impl Resolver {
     /// Creates a resolver tied to the current Tokio runtime.
     pub fn new(config: &ResolverConfig, hosts: Arc<StaticHosts>) -> io::Result<Self> {
-        let servers = config.servers.iter().map(|server| build_client(*server, config)).collect::<io::Result<_>>()?;
-        Ok(Self { hosts, servers, timeout: config.timeout })
+        let (shared, workload_servers, bind) = match config.bind {
+            None => (&config.servers[..], Arc::default(), None),
+            Some(DnsSource::Address(source)) => (&config.servers[..], Arc::default(), Some(source)),
+            Some(DnsSource::Workload) => (&[][..], config.servers[..].into(), None),
+        };
+        let servers = shared.iter().map(|server| build_client(*server, bind, config.timeout));
+        Ok(Self { hosts, servers: servers.collect::<io::Result<_>>()?, workload_servers, timeout: config.timeout })
+    }
+
+    /// Returns the resolver for one workload. `source` returns the workload's address in the family of a server.
+    pub(crate) fn for_workload(&self, source: impl Fn(IpAddr) -> Option<IpAddr>) -> Cow<'_, Self> {
+        if self.workload_servers.is_empty() {
+            return Cow::Borrowed(self);
+        }
+        let client = |server: &SocketAddr| {
+            let client = build_client(*server, Some(source(server.ip())?), self.timeout);
+            client.inspect_err(|error| log_cause!(error, %server, "failed to create a DNS client")).ok()
+        };
+        Cow::Owned(Self { servers: self.workload_servers.iter().filter_map(client).collect(), ..self.clone() })
     }
 
     pub(crate) fn has_servers(&self) -> bool {
-        !self.servers.is_empty()
+        !self.servers.is_empty() || !self.workload_servers.is_empty()
     }
 
     /// Returns the statically configured addresses for `name`, which take the place of a DNS lookup.
@@ -238,15 +258,15 @@ async fn await_second_family(has_addresses: bool, other: impl Future<Output = Lo
     tokio::time::timeout(RESOLUTION_DELAY, other).await.unwrap_or(Err(LookupError::TimedOut))
 }
 
-fn build_client(server: SocketAddr, config: &ResolverConfig) -> io::Result<TokioResolver> {
+fn build_client(server: SocketAddr, bind: Option<IpAddr>, timeout: Duration) -> io::Result<TokioResolver> {
     let mut connections = vec![ConnectionConfig::udp(), ConnectionConfig::tcp()];
     for connection in &mut connections {
         connection.port = server.port();
-        connection.bind_addr = config.bind.map(|ip| SocketAddr::new(ip, 0));
+        connection.bind_addr = bind.map(|ip| SocketAddr::new(ip, 0));
     }
     let server = NameServerConfig::new(server.ip(), true, connections);
     let mut options = ResolverOpts::default();
-    options.timeout = config.timeout / 2;
+    options.timeout = timeout / 2;
     options.attempts = 1;
     options.ndots = 0;
     // Each endpoint has its own bounded cache.

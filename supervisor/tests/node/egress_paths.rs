@@ -313,6 +313,10 @@ fn originates_tls_on_default_port_443() {
     let response = node.send_egress(get("http://up.test:80/a", "up.test:80"));
     assert_eq!(response.status, 403, "{response:?}");
     assert_eq!(upstream.accepted(), 1);
+    // The relay captures the same call as a connection to port 80.
+    let mut link = node.connect_proxy(POD_X);
+    assert_eq!(socks_connect(&mut link, &[0], "up.test", 80).unwrap(), 0);
+    assert_eq!(link.round_trip("GET /a HTTP/1.1\r\nHost: up.test\r\n\r\n").status, 200);
 }
 
 #[test]

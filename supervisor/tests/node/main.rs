@@ -69,6 +69,7 @@ mod routes;
 mod sandbox;
 mod scale;
 mod secrecy;
+mod services;
 mod simulate;
 mod sockets;
 mod spire;

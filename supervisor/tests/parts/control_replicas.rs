@@ -21,7 +21,7 @@ async fn apply(session: &mut Session, op: Op) {
 }
 
 fn with_replicas(replicas: Vec<proto::Replicas>) -> Op {
-    Op::Snapshot(proto::Snapshot { endpoints: Vec::new(), replicas })
+    Op::Snapshot(proto::Snapshot { replicas, ..proto::Snapshot::default() })
 }
 
 fn listed(node: &TestNode) -> Vec<String> {

@@ -184,7 +184,7 @@ pub fn port(name: &str, number: u32) -> proto::Port {
 }
 
 pub fn snapshot(endpoints: Vec<proto::Endpoint>) -> Op {
-    Op::Snapshot(proto::Snapshot { endpoints, replicas: Vec::new() })
+    Op::Snapshot(proto::Snapshot { endpoints, ..proto::Snapshot::default() })
 }
 
 /// Returns an update that sets the ready addresses of workloads, which are written `tenant/name`.

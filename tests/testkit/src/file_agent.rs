@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::{EndpointSource, NodeOptions, boot_token, yaml_patch};
+use crate::{EndpointSource, Node, NodeOptions, boot_token, yaml_patch};
 
 impl NodeOptions {
     /// Serves endpoints from a fake node agent shared by both supervisors. The agent runs until the test process exits.
@@ -27,6 +27,13 @@ impl NodeOptions {
     }
 }
 
+impl Node {
+    /// Returns the contents of `endpoints.yaml` as a node agent would send them.
+    pub fn endpoint_messages(&self) -> Vec<Endpoint> {
+        read_endpoints(self.dir.path())
+    }
+}
+
 struct FileAgent {
     endpoints: Vec<Endpoint>,
     /// Number of supervisors with an open stream.
@@ -35,11 +42,7 @@ struct FileAgent {
 
 /// Starts the agent on the control socket in the node's directory.
 fn start(dir: &Path) {
-    let text = std::fs::read_to_string(dir.join("endpoints.yaml")).unwrap();
-    let agent = FileAgent {
-        endpoints: yaml_patch::endpoints(&text).iter().map(endpoint).collect(),
-        live: watch::Sender::new(0),
-    };
+    let agent = FileAgent { endpoints: read_endpoints(dir), live: watch::Sender::new(0) };
     let socket = dir.join("novalet.sock");
     let (ready_tx, ready_rx) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
@@ -70,7 +73,7 @@ impl SupervisorControl for FileAgent {
             let send_updates = async {
                 for revision in 1.. {
                     let live_slots = *live_rx.borrow_and_update();
-                    let op = Some(Op::Snapshot(Snapshot { endpoints: endpoints.clone(), replicas: Vec::new() }));
+                    let op = Some(Op::Snapshot(Snapshot { endpoints: endpoints.clone(), ..Snapshot::default() }));
                     let update = EndpointUpdate { op, revision, epoch: 1, live_slots };
                     if updates.send(Ok(update)).await.is_err() || live_rx.changed().await.is_err() {
                         return;
@@ -86,6 +89,11 @@ impl SupervisorControl for FileAgent {
         });
         Ok(Response::new(ReceiverStream::new(outgoing)))
     }
+}
+
+fn read_endpoints(dir: &Path) -> Vec<Endpoint> {
+    let text = std::fs::read_to_string(dir.join("endpoints.yaml")).unwrap();
+    yaml_patch::endpoints(&text).iter().map(endpoint).collect()
 }
 
 /// Converts an entry of `endpoints.yaml` to its protobuf form.

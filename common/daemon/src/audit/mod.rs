@@ -20,3 +20,6 @@ pub use output::check_file_type;
 pub use rotation::{decompress, rotations};
 pub use search::{LogTail, find};
 pub use writer::LogDescription;
+
+/// Annotation of a Kubernetes Event that holds the audit record which it reports.
+pub const RECORD_ANNOTATION: &str = "nova.io/audit-record";

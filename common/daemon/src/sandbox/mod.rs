@@ -36,8 +36,16 @@ const WRITE: Rights = make_bitflags!(AccessFs::{ReadFile | ReadDir | WriteFile |
 const SOCKETS: Rights = make_bitflags!(AccessFs::{ReadDir | MakeSock | RemoveFile});
 
 /// Read by libc, the standard library and backtraces. Landlock itself hides the private parts of other processes.
-const SYSTEM_PATHS: [&str; 6] =
-    ["/proc", "/proc/self/exe", "/sys/fs/cgroup", "/sys/devices/system/cpu", "/dev/null", "/dev/urandom"];
+/// In a static binary, the `getrandom` crate cannot look up the libc function, and uses both random devices.
+const SYSTEM_PATHS: [&str; 7] = [
+    "/proc",
+    "/proc/self/exe",
+    "/sys/fs/cgroup",
+    "/sys/devices/system/cpu",
+    "/dev/null",
+    "/dev/random",
+    "/dev/urandom",
+];
 /// Where getaddrinfo(3) finds its NSS modules.
 const LIBRARY_PATHS: [&str; 4] = ["/lib", "/lib64", "/usr/lib", "/usr/lib64"];
 

@@ -48,6 +48,9 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
     let limits = c.within(Segment::Key("limits"), |c| limits(c, &spec.limits));
     let image = spec.image.as_ref();
     let image = image.and_then(|text| c.parse("image", text, "use the digest of the app's image", ImageDigest::new));
+    if spec.container_profiles && spec.image.is_some() {
+        c.fail("container_profiles", "image and container_profiles both select syscall profiles", "remove one of them");
+    }
     let dedicated = spec.isolation.as_ref().and_then(|text| c.choice("isolation", text, &ISOLATIONS)).unwrap_or(false);
     let node = spec.node.as_ref().and_then(|text| c.parse("node", text, "use a name like node-1", parse_node_name));
     let boot_token = spec.boot_token.as_ref();

@@ -33,6 +33,9 @@ pub struct PodSpec {
     pub isolation: Option<String>,
     pub guest: Option<GuestSpec>,
     pub image: Option<String>,
+    /// Whether the pod's containers select their syscall profiles by their own images.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub container_profiles: bool,
     pub uds_socket: Option<String>,
     pub volumes: Vec<VolumeSpec>,
 }

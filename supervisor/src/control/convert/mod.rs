@@ -5,6 +5,7 @@
 
 mod port;
 mod replicas;
+mod services;
 #[cfg(test)]
 mod tests;
 
@@ -24,6 +25,7 @@ use nova_proto::uds::{SocketFile, SocketRequest};
 use serde_json::Value;
 
 pub(super) use self::replicas::apply_replicas;
+pub(super) use self::services::apply_services;
 use super::diagnostics::Diagnostics;
 use super::phase::PhaseReason;
 use super::stream::StreamError;
@@ -43,11 +45,13 @@ pub fn update(
     let proto::EndpointUpdate { op, revision, epoch, live_slots: _ } = message;
     Ok(Some(match op {
         None => return Err(StreamError::NoOperation(revision)),
-        Some(Op::Replicas(_)) => return Ok(None),
-        Some(Op::Snapshot(proto::Snapshot { endpoints, replicas: _ })) => Update::Snapshot {
-            epoch,
-            rows: endpoints.into_iter().map(|message| endpoint(message, dedicated)).collect(),
-        },
+        Some(Op::Replicas(_) | Op::Services(_) | Op::NodeAddresses(_)) => return Ok(None),
+        Some(Op::Snapshot(proto::Snapshot { endpoints, replicas: _, services: _, node_addresses: _ })) => {
+            Update::Snapshot {
+                epoch,
+                rows: endpoints.into_iter().map(|message| endpoint(message, dedicated)).collect(),
+            }
+        }
         Some(Op::Upsert(message)) => Update::Upsert(Box::new(endpoint(message, dedicated))),
         Some(Op::Remove(proto::EndpointKey { pod_uid, generation })) => match PodUid::new(pod_uid.clone()) {
             Ok(pod) => Update::Remove(EndpointKey { pod, generation }),

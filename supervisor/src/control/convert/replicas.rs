@@ -17,11 +17,9 @@ pub(crate) fn apply_replicas(op: &Op, table: &ReplicaTable) {
             let removed: Vec<_> = remove.iter().filter_map(|name| errors.check(name, name.parse())).collect();
             table.update(&removed, convert(upsert, &mut errors));
         }
-        Op::Upsert(_) | Op::Remove(_) => {}
+        Op::Upsert(_) | Op::Remove(_) | Op::Services(_) | Op::NodeAddresses(_) => {}
     }
-    if let Errors { count, first: Some(first) } = errors {
-        tracing::warn!(count, first, "skipped invalid replica entries; check the node agent with `nova-agent conform`");
-    }
+    errors.log("replica entries");
 }
 
 fn convert(entries: &[proto::Replicas], errors: &mut Errors) -> Replicas {
@@ -34,16 +32,22 @@ fn convert(entries: &[proto::Replicas], errors: &mut Errors) -> Replicas {
 
 /// The errors of one message, which share one log line.
 #[derive(Default)]
-struct Errors {
+pub(super) struct Errors {
     count: usize,
     first: Option<String>,
 }
 
 impl Errors {
-    fn check<T>(&mut self, workload: &str, result: Result<T, impl Display>) -> Option<T> {
+    pub(super) fn log(self, kind: &str) {
+        if let Self { count, first: Some(first) } = self {
+            tracing::warn!(count, first, "skipped invalid {kind}; check the node agent with `nova-agent conform`");
+        }
+    }
+
+    pub(super) fn check<T>(&mut self, name: &str, result: Result<T, impl Display>) -> Option<T> {
         if let Err(error) = &result {
             self.count += 1;
-            self.first.get_or_insert_with(|| format!("workload {workload:?}: {error}"));
+            self.first.get_or_insert_with(|| format!("{name:?}: {error}"));
         }
         result.ok()
     }

@@ -22,6 +22,7 @@ mod dns;
 mod http;
 mod icmp;
 mod intercept;
+mod route;
 pub(crate) mod socks;
 mod trust;
 mod tunnel;
@@ -95,6 +96,8 @@ struct GuestConnection {
     egress: Rc<Egress>,
     endpoint: Arc<Endpoint>,
     spec: Arc<EndpointSpec>,
+    /// The workload's `tenant/name`, for decision inputs.
+    workload: Arc<str>,
     /// The connection's audit record and admission, held until its last tunnel closes.
     conn: crate::conn::Identified,
     /// The socket that a node-local app connected to. `None` for a guest.
@@ -244,6 +247,7 @@ impl Egress {
             egress: self,
             endpoint: Arc::clone(&conn.endpoint),
             spec: Arc::clone(&conn.spec),
+            workload: conn.spec.workload.key().to_string().into(),
             conn,
             app_socket,
             close_reason: Cell::new(Reason::Aborted),

@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::Instrument;
 
 use super::GuestConnection;
+use super::route::authorized;
 use crate::audit::Record;
 use crate::authz::{Permit, until_revoked};
 use crate::cause::log_cause;
@@ -84,9 +85,11 @@ async fn open<'g>(
         record.deny(Reason::BadDestination);
         return Err(Reason::BadDestination);
     };
-    record.set_dest(host.as_str(), port);
+    let host = guest.without_search_domain(host);
+    let route = guest.route(&host, port, true, record);
+    let (host, port) = authorized(route.as_deref(), &host, port);
     let permit =
-        guest.egress.decider.decide(Input::egress_udp(guest.spec.workload.key().to_string(), &host, port), record)?;
+        guest.egress.decider.decide(Input::egress_udp(&*guest.workload, host, port), record)?.with_route(route);
     let Ok(reservation) = guest.endpoint.udp_flows.try_acquire() else {
         record.deny(Reason::LimitConnections);
         record.set_detail(FLOW_LIMIT);

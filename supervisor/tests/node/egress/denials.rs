@@ -31,7 +31,7 @@ fn returns_problem_details() {
         assert!(call.starts_with("DELETE ") && call.ends_with("/v1/orders/1"), "{problem}");
         assert_eq!(
             problem["explain"],
-            format!("nova why {id} (for nova run), or nova-supervisor replay {id}"),
+            format!("nova why {id} (add --namespace on Kubernetes), or nova-supervisor replay {id}"),
             "{problem}"
         );
         assert!(problem["detail"].as_str().is_some_and(|text| text.contains("ask the policy owner")), "{problem}");

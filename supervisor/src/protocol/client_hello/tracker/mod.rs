@@ -40,9 +40,12 @@ pub enum ExpectedTls<'a> {
     Name(&'a str),
     /// A ClientHello for this host or without a server name.
     NameIfPresent(&'a str),
+    /// A ClientHello for `host`, or for the `ExternalName` Service that leads to it, by its full or single-label name.
+    /// Other forms, such as `<service>.<namespace>`, could be the name of another site on the same server.
+    NameOrService { host: &'a str, service: &'a str, is_optional: bool },
     /// None, because the supervisor adds mTLS. TLS that PostgreSQL negotiates inside its own protocol is allowed.
     NoTls,
-    /// Any, because the rule grants an IP address.
+    /// Any, because the rule grants an IP address or a Service.
     Any,
 }
 
@@ -236,7 +239,14 @@ impl<'a> SniTracker<'a> {
     fn check_name(&self, name: Option<String>) -> Result<(), SniError> {
         match (self.expected, name) {
             (ExpectedTls::NoTls, _) => Err(SniError::UnexpectedTls),
-            (ExpectedTls::Name(_), None) => Err(SniError::NoName),
+            (ExpectedTls::Name(_) | ExpectedTls::NameOrService { is_optional: false, .. }, None) => {
+                Err(SniError::NoName)
+            }
+            (ExpectedTls::NameOrService { host, service, .. }, Some(name))
+                if ![host, service, service.split('.').next().unwrap_or(service)].contains(&name.as_str()) =>
+            {
+                Err(SniError::WrongName(name))
+            }
             (ExpectedTls::Name(host) | ExpectedTls::NameIfPresent(host), Some(name)) if name != host => {
                 Err(SniError::WrongName(name))
             }

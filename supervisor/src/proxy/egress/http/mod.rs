@@ -43,8 +43,6 @@ pub(super) enum HttpMode {
 /// State shared by all requests on a connection.
 struct Connection {
     guest: Rc<GuestConnection>,
-    /// The workload's `tenant/name`, for decision inputs.
-    workload: Arc<str>,
     mode: HttpMode,
     /// Proof that requests arrive in cleartext. `None` if the supervisor terminated the app's TLS.
     plaintext: Option<PlaintextProof>,
@@ -73,7 +71,6 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, stream: PrefixedStream, mo
     let opened_while_draining = guest.endpoint.stage() >= EndpointStage::Draining;
     let connection = Connection {
         quota: UpstreamQuota::new(&guest.endpoint),
-        workload: guest.spec.workload.key().to_string().into(),
         authority_cache: AuthorityCache::default(),
         guest,
         mode,

@@ -16,6 +16,7 @@ use crate::conn::reply::{ErrorFormat, error_response};
 use crate::conn::{canonical_path, literal_path};
 use crate::credentials::BodyAction;
 use crate::dial::UpstreamProtocol;
+use crate::endpoint::services::Route;
 use crate::protocol::framing::{escape_target, is_socket_authority};
 use crate::protocol::headers;
 use crate::proxy::accept::EgressSocket;
@@ -71,14 +72,22 @@ impl Connection {
                 is_socket_authority(authority) || (has_fixed_destination && is_dummy_authority(authority))
             });
         }
-        let destination = self.destination(&head, is_websocket, record)?;
+        let tunnel_route = match &self.mode {
+            HttpMode::Tunnel(TunnelTarget { host, port }) => self.guest.route(host, *port, false, record),
+            HttpMode::Proxy | HttpMode::Socket => None,
+        };
+        let destination = self.destination(&head, is_websocket, tunnel_route.as_deref(), record)?;
         // Inside a tunnel the scheme is ignored, because the tunnel determines whether TLS is used.
         let is_https =
             !matches!(self.mode, HttpMode::Tunnel(_)) && scheme_uses_tls(&head.uri, is_websocket) == Some(true);
         let port = self.port(&destination.authority).or(is_https.then_some(443));
-        record.set_dest(destination.authority.host().as_str(), port.unwrap_or(80));
-        let method_override = method_override(&head, record)?;
         let host = destination.authority.host();
+        let route = match self.mode {
+            HttpMode::Tunnel(_) => tunnel_route,
+            HttpMode::Proxy | HttpMode::Socket => self.guest.route(host, port.unwrap_or(80), false, record),
+        };
+        let (host, port) = route.as_ref().map_or((host, port), |route| (&route.host, Some(route.port)));
+        let method_override = method_override(&head, record)?;
         let query = PolicyQuery { host, port, is_https, head: &head, method_override, is_websocket };
         let path = self.select_path(&query, record)?;
         record.set_request(head.method.as_str(), path.path());
@@ -86,6 +95,7 @@ impl Connection {
             return Err(Reason::Unsupported);
         }
         let permit = self.decide(&query, &path, record).inspect_err(|reason| query.explain(*reason, record))?;
+        let permit = permit.with_route(route);
         let expects_continue = headers::expects_continue(&head.headers);
         headers::strip_request_headers(&mut head.headers);
         let permit = if escape_target(path.path_and_query()).is_ascii() { permit } else { permit.require_http1() };
@@ -98,7 +108,7 @@ impl Connection {
             headers::set_websocket(&mut head.headers);
         }
         let protocol = UpstreamProtocol::for_permit(&permit, head.version);
-        finalize_head(&mut head, &destination, &path)?;
+        finalize_head(&mut head, &destination, permit.route(), &path)?;
         let rules = body_rules(&self.limits, &body, protocol);
         let can_await_continue =
             expects_continue && protocol != UpstreamProtocol::Http2 && matches!(body, InboundBody::Http1(_));
@@ -130,6 +140,7 @@ impl Connection {
         &self,
         head: &request::Parts,
         is_websocket: bool,
+        route: Option<&Route>,
         record: &mut Record,
     ) -> Result<Rc<ParsedAuthority>, Reason> {
         let request::Parts { uri, headers, .. } = head;
@@ -151,13 +162,14 @@ impl Connection {
                 self.authority_cache.get_or_parse(uri.authority().ok_or(Reason::BadDestination)?.as_str().as_bytes())
             }
             HttpMode::Tunnel(TunnelTarget { host, port }) => {
-                record.set_dest(host.as_str(), *port);
                 let target = uri.authority().map(|target| target.as_str().as_bytes());
                 let authorities = target.into_iter().chain(headers.get(header::HOST).map(HeaderValue::as_bytes));
                 let mut first = None;
                 for raw in authorities {
                     let destination = self.authority_cache.get_or_parse(raw)?;
-                    if destination.authority.host() != host || destination.authority.port_or(*port) != *port {
+                    let named = destination.authority.host();
+                    let is_other = named != host || destination.authority.port_or(*port) != *port;
+                    if is_other && !route.is_some_and(|route| self.guest.accepts_authority(route, named)) {
                         record.set_detail("authority_mismatch");
                         return Err(Reason::BadDestination);
                     }
@@ -186,7 +198,7 @@ impl Connection {
         let request::Parts { method, uri, .. } = query.head;
         let Some(literal) = literal_path(method, uri) else { return canonical_path(method, uri, record) };
         let is_granted = |port| {
-            let input = query.input(&self.workload, port, &literal);
+            let input = query.input(&self.guest.workload, port, &literal);
             self.guest.egress.decider.would_allow(self.guest.spec.pod_uid.as_str(), input)
         };
         if query.port.map_or_else(|| is_granted(80) || is_granted(443), is_granted) {
@@ -204,7 +216,7 @@ impl Connection {
     /// record notes. Requests are never downgraded.
     fn decide(&self, query: &PolicyQuery<'_>, path: &CanonicalPath, record: &mut Record) -> Result<Permit, Reason> {
         let (decider, host) = (&self.guest.egress.decider, query.host);
-        let input_for_port = |port| query.input(&self.workload, port, path);
+        let input_for_port = |port| query.input(&self.guest.workload, port, path);
         match query.port {
             Some(port) if query.is_https => return decider.decide_https(input_for_port(port), record),
             Some(port) => return decider.decide_request(input_for_port(port), self.plaintext, record),
@@ -294,9 +306,20 @@ pub(super) fn record_host_mismatch(headers: &HeaderMap, target: &Authority, defa
 ///
 /// Every forwarded request passes through here last. Values that the app must not control are set here, after all app
 /// input has been checked.
-fn finalize_head(head: &mut request::Parts, destination: &ParsedAuthority, path: &CanonicalPath) -> Result<(), Reason> {
+fn finalize_head(
+    head: &mut request::Parts,
+    destination: &ParsedAuthority,
+    route: Option<&Route>,
+    path: &CanonicalPath,
+) -> Result<(), Reason> {
     headers::join_cookies(&mut head.headers);
-    rewrite_target(head, destination.canonical.clone(), path)
+    let authority = match route.filter(|route| route.is_external_name()) {
+        // The server does not know the Service's name, and may serve other sites than the authorized one.
+        Some(Route { host, port: 80 | 443, .. }) => HeaderValue::from_str(host.as_str()),
+        Some(Route { host, port, .. }) => HeaderValue::from_str(&Authority::new(host, *port).to_string()),
+        None => Ok(destination.canonical.clone()),
+    };
+    rewrite_target(head, authority.map_err(|_| Reason::BadDestination)?, path)
 }
 
 /// Forwards the app's `Expect: 100-continue`, holding back the body until the upstream asks for it.

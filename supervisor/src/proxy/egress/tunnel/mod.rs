@@ -12,6 +12,8 @@ mod opaque;
 mod reject;
 mod sni_check;
 
+use std::sync::Arc;
+
 use nova_engine::data::EgressTarget;
 use nova_engine::input::Input;
 use nova_model::host::Host;
@@ -19,6 +21,7 @@ use tracing::Instrument;
 
 pub(super) use self::inspected::is_intercepted;
 use super::GuestConnection;
+use super::route::authorized;
 use crate::audit::Record;
 use crate::authz::Permit;
 use crate::net::stream::{PrefixedStream, Stream};
@@ -46,17 +49,17 @@ pub(super) async fn open(
     port: u16,
     record: &mut Record,
 ) -> Result<OpenTunnel, Reason> {
-    record.set_dest(host.as_str(), port);
-    let decider = &guest.egress.decider;
-    let workload = guest.spec.workload.key().to_string();
-    let input = Input::egress_connect(&*workload, host, port);
+    let route = guest.route(host, port, false, record);
+    let (callee, callee_port) = authorized(route.as_deref(), host, port);
+    let (decider, workload) = (&guest.egress.decider, &guest.workload);
+    let input = Input::egress_connect(Arc::clone(workload), callee, callee_port);
     let permit = match decider.decide(input.opaque(), record) {
-        Ok(permit) => permit,
+        Ok(permit) => permit.with_route(route),
         Err(Reason::NeedsOpaqueGrant) => {
             // This permit is never used to dial. Each inner request needs its own.
             let connect_permit = decider.decide(input, record)?;
             let policy = connect_permit.policy().ok_or(Reason::NoPolicy)?;
-            let targets = policy.egress_targets(&workload, host, port);
+            let targets = policy.egress_targets(workload, callee, callee_port);
             let (mut to_workload, mut intercept) = (false, false);
             for (_, target) in targets {
                 to_workload |= matches!(target, EgressTarget::Workload { .. });
@@ -73,7 +76,7 @@ pub(super) async fn open(
     Ok(OpenTunnel::Opaque { permit, upstream })
 }
 
-/// Like [`open`], but parses the host name first.
+/// Like [`open`], but parses the host name first, removes a search domain, and upgrades port 80.
 pub(super) async fn open_by_name(
     guest: &GuestConnection,
     name: &str,
@@ -84,6 +87,11 @@ pub(super) async fn open_by_name(
         record.deny(Reason::BadDestination);
         return Err(Reason::BadDestination);
     };
+    let host = guest.without_search_domain(host);
+    if port == 80 && guest.upgrades_port_80(&host) {
+        record.mark_upgraded();
+        return open(guest, &host, 443, record).await;
+    }
     open(guest, &host, port, record).await
 }
 

@@ -64,6 +64,14 @@ fn expected_tls(permit: &Permit) -> ExpectedTls<'_> {
     match permit.target() {
         Some(EgressTarget::Workload { .. }) => ExpectedTls::NoTls,
         Some(EgressTarget::Cidr { .. }) => ExpectedTls::Any,
+        Some(EgressTarget::External { sni_optional, .. }) if let Some(route) = permit.route() => {
+            let (service, is_optional) = (route.service.full_name.as_str(), *sni_optional);
+            if route.is_external_name() {
+                ExpectedTls::NameOrService { host, service, is_optional }
+            } else {
+                ExpectedTls::Any
+            }
+        }
         Some(EgressTarget::External { sni_optional: true, .. }) => ExpectedTls::NameIfPresent(host),
         Some(EgressTarget::External { .. }) | None => ExpectedTls::Name(host),
     }

@@ -1,0 +1,100 @@
+//! Kubernetes Services, as a node agent sends them. The caller is `x` in the tenant `t`.
+
+mod guards;
+mod names;
+
+use std::io::Read;
+
+use nova_proto::control::endpoint_update::Op;
+use nova_proto::control::{Service, ServiceAddress, ServiceBackend, ServiceUpdate};
+use nova_testkit::fake_agent::{self, FakeNodeAgent, Session};
+use nova_testkit::tls_upstream::{TlsUpstream, server_tls_config};
+use nova_testkit::{EndpointSource, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_X, wait_until};
+use tokio::runtime::Runtime;
+
+const RULES: &str = "
+  - {id: x-to-b, tenant: t, from: {workload: x}, to: {workload: b, port: https}, http: {methods: [GET], paths: [/b]}}
+  - {id: x-to-db, tenant: t, from: {workload: x}, to: {external: db.other.svc, port: 5432, addresses: [NET.0/24]}}
+  - {id: x-to-range, tenant: t, from: {workload: x}, to: {cidr: NET.64/26, port: 7000}}
+  - {id: x-to-one, tenant: t, from: {workload: x}, to: {cidr: NET.91/32, port: 7001}}
+";
+const ORDER: &str = "/v1/orders/1";
+
+/// A node whose agent is the test.
+struct Fixture {
+    node: Node,
+    session: Session,
+    revision: u64,
+    _agent: FakeNodeAgent,
+    runtime: Runtime,
+}
+
+impl Fixture {
+    fn start(options: NodeOptions) -> Self {
+        let node = Node::start_with(NodeOptions { source: EndpointSource::Test, ..options.with_rules(RULES) });
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let mut agent = runtime.block_on(async { FakeNodeAgent::start_at(node.dir.path().join("novalet.sock")) });
+        let (session, hello) = runtime.block_on(agent.accept());
+        assert!(hello.accepts_services);
+        let mut fixture = Self { node, session, revision: 0, _agent: agent, runtime };
+        fixture.send(fake_agent::snapshot(fixture.node.endpoint_messages()));
+        fixture.node.wait_serving(&["service-a", "b"]);
+        wait_until("x can call out", || fixture.node.stage("x").is_some_and(|stage| stage != "waiting"));
+        fixture
+    }
+
+    /// Sends `op` and waits until it has been applied.
+    fn send(&mut self, op: Op) {
+        self.revision += 1;
+        self.runtime.block_on(async {
+            self.session.send(op).await;
+            while self.session.wait_for_applied().await < self.revision {}
+        });
+    }
+
+    fn upsert(&mut self, upsert: Vec<Service>) {
+        self.send(Op::Services(ServiceUpdate { domain: "k8s.test".into(), upsert, ..ServiceUpdate::default() }));
+    }
+
+    /// Returns a backend that maps port 80 to the HTTP port. Its pod `pod-N` has the address `NET.N`.
+    fn backend(&self, workload: &str, pods: &[u8]) -> ServiceBackend {
+        let address =
+            |n: &u8| ServiceAddress { ip: self.node.ip(*n), hostname: format!("pod-{n}"), ready: true, pod: true };
+        let ports = [(80, HTTPS_PORT.into())].into();
+        ServiceBackend { workload_id: workload.into(), ports, addresses: pods.iter().map(address).collect() }
+    }
+
+    /// Starts a stand-in for a pod on another node.
+    fn start_pod(&self, workload: &str, n: u8) -> TlsUpstream {
+        TlsUpstream::start_ok(&self.node.addr(n, HTTPS_PORT), server_tls_config(&self.node.svid(workload), &[]))
+    }
+
+    /// Connects as the relay does for a captured flow. Returns `None` if that is refused.
+    fn dial(&self, host: &str, port: u16) -> Option<GuestStream> {
+        let mut link = self.node.connect_proxy(POD_X);
+        link.send([5, 1, 0]);
+        link.read_exact(&mut [0; 2]).unwrap();
+        link.send([&[5, 1, 0, 3, u8::try_from(host.len()).unwrap()], host.as_bytes(), &port.to_be_bytes()].concat());
+        let mut reply = [0; 10];
+        link.read_exact(&mut reply).unwrap();
+        (reply[1] == 0).then_some(link)
+    }
+
+    #[track_caller]
+    fn get(&self, host: &str, port: u16, authority: &str, path: &str) -> u16 {
+        get(&mut self.dial(host, port).unwrap_or_else(|| panic!("{host}:{port} was refused")), authority, path)
+    }
+}
+
+fn get(link: &mut GuestStream, authority: &str, path: &str) -> u16 {
+    link.round_trip(format!("GET {path} HTTP/1.1\r\nHost: {authority}\r\n\r\n")).status
+}
+
+fn service(name: &str, cluster_ip: Option<&str>, backends: Vec<ServiceBackend>) -> Service {
+    let cluster_ips = cluster_ip.into_iter().map(str::to_owned).collect();
+    Service { name: name.into(), cluster_ips, backends, ..Service::default() }
+}
+
+fn external_name(name: &str, host: &str) -> Service {
+    Service { name: name.into(), external_name: host.into(), ..Service::default() }
+}
