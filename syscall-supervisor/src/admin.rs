@@ -141,7 +141,7 @@ impl AdminState {
             }
             AdminRequest::Metrics => to_json(&self.components.collect_metrics()),
             AdminRequest::Profiles => {
-                to_json(&self.guests.list().iter().map(|guest| self.endpoint_profile(guest)).collect::<Vec<_>>())
+                to_json(&self.guests.list().iter().flat_map(|guest| self.endpoint_profiles(guest)).collect::<Vec<_>>())
             }
             AdminRequest::Denials => to_json(&self.denials()),
             AdminRequest::Waiting => to_json(&self.decider.approvals.calls()),
@@ -156,8 +156,17 @@ impl AdminState {
         Readiness { node: self.node.clone(), ready, checks, warnings: self.components.warnings(SystemTime::now()) }
     }
 
-    fn endpoint_profile(&self, guest: &GuestHandler) -> EndpointProfile {
-        let app = guest.endpoint.app.clone();
+    /// Returns one row for the guest or, for a pod, one for each profile that its containers can have.
+    fn endpoint_profiles(&self, guest: &GuestHandler) -> Vec<EndpointProfile> {
+        let images = self.decider.profiles.images(&guest.endpoint.app).into_iter();
+        let mut apps: Vec<_> = images.filter_map(|image| guest.endpoint.app_for(Some(image))).collect();
+        if apps.is_empty() {
+            apps.push(guest.endpoint.app.clone());
+        }
+        apps.into_iter().map(|app| self.endpoint_profile(guest, app)).collect()
+    }
+
+    fn endpoint_profile(&self, guest: &GuestHandler, app: AppIdentity) -> EndpointProfile {
         let profile = self.decider.profiles.get(&app).map(|approved| ActiveProfile {
             sha256: approved.sha256.to_string(),
             serial: approved.profile.serial,

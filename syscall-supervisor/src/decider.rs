@@ -73,8 +73,13 @@ impl SyscallDecider {
         self.record_mode
     }
 
-    /// Returns the launch plan, including the seccomp filter, for a program of `endpoint`.
-    pub(crate) fn launch_plan(&self, endpoint: &Endpoint, arch: u32) -> Result<LaunchPlan, LaunchError> {
+    /// Returns the launch plan, including the seccomp filter, for a program of `app` in `endpoint`.
+    pub(crate) fn launch_plan(
+        &self,
+        endpoint: &Endpoint,
+        app: &AppIdentity,
+        arch: u32,
+    ) -> Result<LaunchPlan, LaunchError> {
         if self.is_log_unwritable() {
             let message = "the syscall supervisor's audit log is unwritable; free up disk space on the node".to_owned();
             return Err(LaunchError { reason: reason::LOG_UNWRITABLE, message });
@@ -86,7 +91,6 @@ impl SyscallDecider {
         if self.record_mode || endpoint.is_recorded {
             return Ok(nova_profile::plan_for_recording(arch));
         }
-        let app = &endpoint.app;
         let no_profile = || LaunchError { reason: reason::NO_PROFILE, message: missing_profile_message(app) };
         let approved = self.profiles.get(app).ok_or_else(no_profile)?;
         let hold = self.approvals.hold_timeout.unwrap_or_default().as_millis();
@@ -94,11 +98,11 @@ impl SyscallDecider {
     }
 
     /// Decides a syscall, denying it if the required audit log is unwritable.
-    pub(crate) fn decide(&self, endpoint: &Endpoint, call: &PendingCall) -> SyscallOutcome {
+    pub(crate) fn decide(&self, endpoint: &Endpoint, app: &AppIdentity, call: &PendingCall) -> SyscallOutcome {
         if self.is_log_unwritable() {
             return denial(reason::LOG_UNWRITABLE);
         }
-        if endpoint.is_recorded { recorded(call) } else { self.evaluate(&endpoint.app, call) }
+        if endpoint.is_recorded { recorded(call) } else { self.evaluate(app, call) }
     }
 
     /// Evaluates a syscall regardless of the audit log's state.

@@ -44,7 +44,8 @@ impl DenialTotals {
             let AuditEvent { kind, call, verdict, reason, .. } = event;
             let call = if call.is_empty() { kind } else { call };
             let key = || (workload.clone(), call.clone(), event.program().to_owned(), reason.clone());
-            let total = || DenialTotal { app: app.clone(), last_seen: *last_seen, id: id.clone(), count: *count };
+            let app = || app.with_image(stats.image.clone());
+            let total = || DenialTotal { app: app(), last_seen: *last_seen, id: id.clone(), count: *count };
             (verdict == Verdict::Deny.as_str()).then(|| (key(), total()))
         });
         for (key, added) in denied {

@@ -36,6 +36,15 @@ pub struct AppIdentity {
 }
 
 impl AppIdentity {
+    /// Returns the same workload with `image`, if that is set.
+    pub(crate) fn with_image(&self, image: Option<ImageDigest>) -> Self {
+        Self {
+            tenant: self.tenant.clone(),
+            workload: self.workload.clone(),
+            image: image.or_else(|| self.image.clone()),
+        }
+    }
+
     pub(crate) fn key(&self) -> WorkloadKey {
         WorkloadKey { tenant: self.tenant.clone(), name: self.workload.clone() }
     }
@@ -52,6 +61,17 @@ pub(crate) struct Endpoint {
     pub(crate) guest: Guest,
     /// Whether this pod's syscalls are recorded instead of checked against a profile.
     pub(crate) is_recorded: bool,
+    /// Whether the guest is a pod whose requests name the image of their container.
+    pub(crate) has_containers: bool,
+}
+
+impl Endpoint {
+    /// Returns the app that makes a request for `image`, or `None` if this guest may not name one. The tenant and the
+    /// workload never come from the guest.
+    pub(crate) fn app_for(&self, image: Option<ImageDigest>) -> Option<AppIdentity> {
+        let may_select = self.has_containers || image.is_none();
+        may_select.then(|| self.app.with_image(image))
+    }
 }
 
 /// The contents of the endpoints file.
@@ -92,5 +112,12 @@ fn to_endpoint(file: &str, placement: Placement) -> Result<Endpoint, EndpointsEr
         return Err(EndpointsError::IncompleteGuest { file: file.to_owned(), workload: workload.id });
     };
     let app = AppIdentity { tenant: workload.tenant, workload: workload.id, image: endpoint.image };
-    Ok(Endpoint { app, pod_uid, generation: endpoint.generation, guest, is_recorded })
+    Ok(Endpoint {
+        app,
+        pod_uid,
+        generation: endpoint.generation,
+        guest,
+        is_recorded,
+        has_containers: spec.container_profiles,
+    })
 }

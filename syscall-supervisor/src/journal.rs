@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nova_daemon::audit::{AuditLog, RecordBuffer};
 use nova_daemon::token_bucket::TokenBucket;
+use nova_proto::ids::ImageDigest;
 use nova_proto::syscalls::PendingCall;
 use serde::Serialize;
 
@@ -39,6 +40,8 @@ static EXEC_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct EventKey {
     pub(crate) kind: &'static str,
+    /// The image of the calling container. Defaults to the endpoint's.
+    pub(crate) image: Option<ImageDigest>,
     /// The syscall's architecture and number.
     pub(crate) call: (u32, u32),
     /// The significant argument values.
@@ -53,7 +56,7 @@ pub(crate) struct EventKey {
 impl EventKey {
     /// Creates a key for an event that is not tied to a syscall.
     pub(crate) fn new(kind: &'static str, outcome: SyscallOutcome) -> Self {
-        Self { kind, call: (0, 0), registers: Vec::new(), program: None, exec_hash: None, outcome }
+        Self { kind, image: None, call: (0, 0), registers: Vec::new(), program: None, exec_hash: None, outcome }
     }
 
     /// Creates a key for a decided syscall.
@@ -61,6 +64,7 @@ impl EventKey {
         let program = call.exec.as_ref().and_then(|exec| exec.files.first());
         Self {
             kind: "syscall",
+            image: None,
             call: (call.arch, call.number),
             registers: event::significant_args(call),
             program: program.map(|file| (file.path.clone(), file.sha256)),
@@ -73,6 +77,8 @@ impl EventKey {
 /// An event and its occurrence count.
 pub(crate) struct EventStats {
     pub(crate) event: AuditEvent,
+    /// See [`EventKey::image`].
+    pub(crate) image: Option<ImageDigest>,
     /// ID of the latest audit record, or empty if none has been written.
     pub(crate) id: String,
     pub(crate) count: u64,
@@ -147,8 +153,10 @@ impl Journal {
             self.evict_oldest(&mut state);
         }
         let State { buffer, recent, quotas, .. } = &mut *state;
-        let (kind, outcome) = (key.kind, key.outcome.clone());
-        let entry = recent.entry(key).or_insert_with(|| EventStats::new(build_event(AuditEvent::new(kind, &outcome))));
+        let entry = recent.entry(key).or_insert_with_key(|key| EventStats {
+            image: key.image.clone(),
+            ..EventStats::new(build_event(AuditEvent::new(key.kind, &key.outcome)))
+        });
         entry.count = entry.count.saturating_add(count);
         entry.unwritten = entry.unwritten.saturating_add(count);
         entry.last_seen = SystemTime::now();
@@ -225,7 +233,7 @@ impl Journal {
             time: humantime::format_rfc3339_micros(SystemTime::now()).to_string(),
             id: &stats.id,
             node: &self.node,
-            app: &self.endpoint.app,
+            app: &self.endpoint.app.with_image(stats.image.clone()),
             pod_uid: self.endpoint.pod_uid.as_str(),
             generation: self.endpoint.generation,
             event: &stats.event,
@@ -276,7 +284,15 @@ impl Drop for Journal {
 
 impl EventStats {
     fn new(event: AuditEvent) -> Self {
-        Self { event, id: String::new(), count: 0, last_seen: SystemTime::now(), unwritten: 0, written_at: None }
+        Self {
+            event,
+            image: None,
+            id: String::new(),
+            count: 0,
+            last_seen: SystemTime::now(),
+            unwritten: 0,
+            written_at: None,
+        }
     }
 
     fn is_due(&self) -> bool {
@@ -296,7 +312,14 @@ pub(crate) mod tests {
         let app =
             AppIdentity { tenant: TenantId::new("t").unwrap(), workload: WorkloadId::new("app").unwrap(), image: None };
         let guest = Guest { backend: Backend::Vsock { cid: 3 }, boot_token: BootToken([1; 16]) };
-        Endpoint { app, pod_uid: PodUid::new("pod").unwrap(), generation: 1, guest, is_recorded: false }
+        Endpoint {
+            app,
+            pod_uid: PodUid::new("pod").unwrap(),
+            generation: 1,
+            guest,
+            is_recorded: false,
+            has_containers: false,
+        }
     }
 
     /// Runs `fill` and returns the log's size and its records as `(kind, count)`.

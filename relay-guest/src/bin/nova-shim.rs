@@ -37,6 +37,9 @@ enum Action {
         /// Require the forwarder to be outside this PID namespace
         #[arg(long)]
         forwarder_outside: bool,
+        /// Use the profile that the node gave this container of a pod, if any
+        #[arg(long, conflicts_with_all = ["forwarder_uid", "forwarder_outside"])]
+        pod: bool,
         /// The program and its arguments
         #[arg(required = true, last = true)]
         command: Vec<OsString>,
@@ -49,8 +52,12 @@ enum Action {
 
 fn main() -> ExitCode {
     match Cli::parse().command {
-        Action::Exec { socket, forwarder_uid, forwarder_outside, command } => {
-            let Err(error) = exec::exec(&ExecOptions { socket, forwarder_uid, forwarder_outside }, &command);
+        Action::Exec { socket, forwarder_uid, forwarder_outside, pod, command } => {
+            let Err(error) = if pod {
+                exec::exec_in_pod(&socket, &command)
+            } else {
+                exec::exec(&ExecOptions { socket, forwarder_uid, forwarder_outside }, &command)
+            };
             eprintln!("nova-shim: {error}");
             ExitCode::from(error.exit_code())
         }
@@ -69,7 +76,7 @@ fn main() -> ExitCode {
 
 fn forward() -> Result<(), Box<dyn std::error::Error>> {
     harden_process()?;
-    if !cfg!(any(static_shim, target_feature = "crt-static")) {
+    if !cfg!(any(static_link, target_feature = "crt-static")) {
         tracing::warn!(
             "nova-shim is dynamically linked: control of the environment of `nova-shim exec` or of its \
              container's libraries allows running code before the filter is installed; build it statically as \

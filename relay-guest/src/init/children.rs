@@ -40,6 +40,8 @@ const MAX_QUEUED_EXITS: usize = 1024;
 const RELAY: &str = "the relay";
 /// Name of `nova-shim forward` in messages.
 const FORWARDER: &str = "the syscall forwarder";
+/// Verdict timeout in service mode. It outlasts the restart of the syscall supervisor in an unattended upgrade.
+const POD_VERDICT_TIMEOUT_MS: u64 = 30_000;
 
 /// An error starting a child process.
 #[derive(Debug, thiserror::Error)]
@@ -140,7 +142,9 @@ impl Children {
     pub(crate) async fn start_forwarder(&mut self, config: &GuestConfig) -> Result<(), StartError> {
         let spawn_error = |source| StartError::Spawn { name: FORWARDER, source };
         let defaults = ForwardConfig::new(config.boot_token, config.link.clone());
-        let text = serde_json::to_vec(&ForwardConfig { host_port: config.syscall_port, ..defaults });
+        let verdict_timeout_ms = if config.is_service() { POD_VERDICT_TIMEOUT_MS } else { defaults.verdict_timeout_ms };
+        let text =
+            serde_json::to_vec(&ForwardConfig { host_port: config.syscall_port, verdict_timeout_ms, ..defaults });
         let text = text.map_err(|error| spawn_error(error.into()))?;
         let forward = [config.shim.as_os_str(), OsStr::new("forward")];
         let mut command = unprivileged_command(config.relay_uid, &["--inspection"], &forward).map_err(spawn_error)?;

@@ -188,6 +188,7 @@ async fn supervise(
 ) -> Result<i32, InitError> {
     start_services(config, children).await?;
     let (trust, refresher) = trust::prepare(config).await.map_err(InitError::Trust)?;
+    let export = trust::export(config)?;
     let app = if config.is_service() {
         None
     } else {
@@ -198,6 +199,7 @@ async fn supervise(
     let _ = ready.send(());
     let code = tokio::select! {
         never = refresh_trust(refresher) => match never {},
+        never = export => match never {},
         (pid, code) = children.wait_any() => {
             let service = children.name(pid);
             match app {

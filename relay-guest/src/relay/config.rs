@@ -43,6 +43,9 @@ pub struct RelayConfig {
     /// Ports and sockets that the supervisor may connect to.
     #[serde(default)]
     pub ingress: Vec<IngressTarget>,
+    /// Whether the supervisor may also connect to TCP ports that are not in `ingress`, except the relay's own.
+    #[serde(default)]
+    pub any_port: bool,
     /// Directory of the ingress sockets.
     #[serde(default = "default_socket_dir")]
     pub socket_dir: PathBuf,

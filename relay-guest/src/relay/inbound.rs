@@ -43,6 +43,9 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct IngressTargets {
     token: BootToken,
     ingress: Vec<IngressTarget>,
+    any_port: bool,
+    /// Ports of the relay's loopback listeners. A caller that reached one could call out as this workload.
+    own_ports: Vec<u16>,
     socket_dir: PathBuf,
     workload_ip: Option<Ipv4Addr>,
     /// Whether a socket permission error has been logged. It is logged only once, since health checks would flood the
@@ -55,10 +58,21 @@ impl IngressTargets {
         Self {
             token: config.boot_token,
             ingress: config.ingress.clone(),
+            any_port: config.any_port,
+            own_ports: config.dependencies.iter().map(|it| it.port).chain([config.proxy_port]).collect(),
             socket_dir: config.socket_dir.clone(),
             workload_ip: config.workload_ip,
             logged_permission_error: AtomicBool::new(false),
         }
+    }
+
+    /// Returns the target that `hello` asks for, if the host may connect to it.
+    fn find(&self, hello: &Hello) -> Option<IngressTarget> {
+        let declared = self.ingress.iter().find(|ingress| matches_hello(ingress, hello)).cloned();
+        declared.or_else(|| {
+            let port = hello.target.parse().ok().filter(|_| self.any_port && hello.kind == HelloKind::Tcp)?;
+            (!self.own_ports.contains(&port)).then_some(IngressTarget::Tcp(port))
+        })
     }
 
     /// Maps a connect error to the status sent to the host. A missing or stale socket is treated like a closed port,
@@ -119,7 +133,7 @@ async fn connect(
     if !targets.token.matches(&hello.token) || hello.kind.is_from_guest() {
         return Err(HelloStatus::Denied);
     }
-    let declared = targets.ingress.iter().find(|ingress| matches_hello(ingress, hello)).ok_or(HelloStatus::Absent)?;
+    let declared = &targets.find(hello).ok_or(HelloStatus::Absent)?;
     let connected = timeout(CONNECT_TIMEOUT, async {
         let permit = budget.inbound().await;
         let app = match declared {
@@ -167,4 +181,28 @@ async fn connect_tcp(from: Ipv4Addr, to: Ipv4Addr, port: u16) -> io::Result<TcpS
     }
     tcp.set_nodelay(true)?;
     Ok(tcp)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_port_excludes_own_listeners() {
+        let config = serde_json::json!({
+            "boot_token": "000102030405060708090a0b0c0d0e0f", "link": {"unix": {"dir": "/x"}}, "host_ports": [15001],
+            "guest_port": 15080, "framed": true, "proxy_port": 15003, "any_port": true,
+            "dependencies": [{"host": "db.t.nova", "port": 5432, "guest_ip": "127.0.0.1"}],
+        });
+        let config: RelayConfig = serde_json::from_value(config).unwrap();
+        let find = |config: &RelayConfig, kind, target: &str| {
+            IngressTargets::new(config).find(&Hello { kind, framed: true, token: [0; 16], target: target.into() })
+        };
+        assert_eq!(find(&config, HelloKind::Tcp, "3128"), Some(IngressTarget::Tcp(3128)));
+        for target in ["15003", "+015003", "5432", "70000"] {
+            assert_eq!(find(&config, HelloKind::Tcp, target), None, "{target}");
+        }
+        assert_eq!(find(&config, HelloKind::Socket, "3128"), None);
+        assert_eq!(find(&RelayConfig { any_port: false, ..config }, HelloKind::Tcp, "3128"), None);
+    }
 }

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::libc;
+use nova_proto::ids::ImageDigest;
 use nova_proto::syscalls::never::{self, ENOSYS, EPERM, X32};
 use nova_proto::syscalls::{ExecFile, ExecTarget, PendingCall, SyscallRequest, SyscallResponse};
 use tokio::io::unix::AsyncFd;
@@ -39,6 +40,8 @@ const MAX_ERRNO: u16 = 4095;
 /// An app under seccomp supervision.
 struct App {
     listener: AsyncFd<OwnedFd>,
+    /// The image of its container, in a pod. It is bound to the listener, so the app cannot change it.
+    image: Option<ImageDigest>,
     /// Time limit for the node's verdicts.
     verdict_timeout: Duration,
 }
@@ -71,9 +74,14 @@ impl SyscallDispatcher {
     /// Serves a seccomp listener until no process uses its filter. `hold` extends the verdict timeout for this app.
     ///
     /// On error the listener is closed, and the kernel then fails every syscall that the filter does not allow.
-    pub(super) async fn serve(self: Arc<Self>, listener: OwnedFd, hold: Duration) -> io::Result<()> {
-        let app =
-            Arc::new(App { listener: crate::sys::register(listener)?, verdict_timeout: self.verdict_timeout + hold });
+    pub(super) async fn serve(
+        self: Arc<Self>,
+        listener: OwnedFd,
+        image: Option<ImageDigest>,
+        hold: Duration,
+    ) -> io::Result<()> {
+        let verdict_timeout = self.verdict_timeout + hold;
+        let app = Arc::new(App { listener: crate::sys::register(listener)?, image, verdict_timeout });
         let listener = &app.listener;
         let mut calls = JoinSet::new();
         loop {
@@ -99,7 +107,7 @@ impl SyscallDispatcher {
 
     async fn handle(self: Arc<Self>, app: Arc<App>, call: Notification) {
         let error = match forced_errno(&call) {
-            Some(error) => self.deny(&call, error).await,
+            Some(error) => self.deny(&app, &call, error).await,
             None if program::is_exec(&call) => self.decide_exec(&app, &call).await,
             None => self.decide(&app, &call, None).await,
         };
@@ -129,21 +137,21 @@ impl SyscallDispatcher {
             Ok(target) => self.decide(app, call, Some(target)).await,
             // Not a denial: the kernel returns the same errors, and every `PATH` search hits them.
             Err(error) if [libc::ENOENT, libc::ENOTDIR, libc::EACCES].map(errno).contains(&error) => error,
-            Err(error) => self.deny(call, error).await,
+            Err(error) => self.deny(app, call, error).await,
         }
     }
 
     /// Returns the node's errno for a call, or 0 to let it continue.
     async fn decide(&self, app: &App, call: &Notification, target: Option<ExecTarget>) -> u16 {
-        self.request_verdict(app.verdict_timeout, call, target).await.unwrap_or_else(|| {
+        self.request_verdict(app, app.verdict_timeout, call, target).await.unwrap_or_else(|| {
             self.node.count_denial(LocalDenial { arch: call.arch, number: call.number, timed_out: true });
             EPERM
         })
     }
 
     /// Has the node log a call that fails with `error` regardless of its verdict.
-    async fn deny(&self, call: &Notification, error: u16) -> u16 {
-        if self.request_verdict(self.verdict_timeout, call, None).await.is_none() {
+    async fn deny(&self, app: &App, call: &Notification, error: u16) -> u16 {
+        if self.request_verdict(app, self.verdict_timeout, call, None).await.is_none() {
             self.node.count_denial(LocalDenial { arch: call.arch, number: call.number, timed_out: false });
         }
         error
@@ -151,13 +159,14 @@ impl SyscallDispatcher {
 
     async fn request_verdict(
         &self,
+        app: &App,
         verdict_timeout: Duration,
         call: &Notification,
         target: Option<ExecTarget>,
     ) -> Option<u16> {
         let Notification { thread, arch, number, registers, .. } = *call;
         let request = |id| SyscallRequest::Call(PendingCall { id, thread, arch, number, registers, exec: target });
-        match self.node.call(verdict_timeout, request).await? {
+        match self.node.call(verdict_timeout, app.image.clone(), request).await? {
             SyscallResponse::Verdict { errno, .. } if errno <= MAX_ERRNO => Some(errno),
             _ => None,
         }

@@ -6,7 +6,9 @@ use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{env, thread};
@@ -17,6 +19,7 @@ use landlock::{
 use nix::sys::prctl;
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
+use nova_proto::syscalls::ticket::{MalformedTicketError, TICKET_VARIABLE, Ticket};
 use nova_proto::syscalls::{HEADER_LEN, LaunchPlan, SyscallRequest, SyscallResponse, parse_header};
 use rustix::fs::{Access, Mode, OFlags};
 
@@ -64,6 +67,10 @@ pub enum ExecError {
     UntrustedForwarder { found: u32, expected: u32 },
     #[error("the forwarder's socket is held by process {0} of this container: restart the guest")]
     ForwarderInContainer(i32),
+    #[error(transparent)]
+    Ticket(#[from] MalformedTicketError),
+    #[error("the forwarder's socket is held by another container of this pod: delete the pod")]
+    ForwarderImpersonated,
     #[error("the node refused to start the program: {0}")]
     NoPlan(String),
     #[error(
@@ -91,11 +98,37 @@ fn setup_error<E: Into<io::Error>>(operation: &'static str) -> impl FnOnce(E) ->
 ///
 /// Errors that occur after the filters are installed are not returned. They are printed and the process exits.
 pub fn exec(options: &ExecOptions, command: &[OsString]) -> Result<Infallible, ExecError> {
+    exec_confined(command, || {
+        let mut forwarder = connect_verified(options)?;
+        Ok((request_plan(&mut forwarder, 0, None)?, forwarder))
+    })
+}
+
+/// Like [`exec`], in a container of a pod. The container's ticket selects the profile and authenticates the forwarder.
+///
+/// A container without a ticket has no profile, so `command` then runs unconfined. The command lines of probes are fixed
+/// before that is known.
+pub fn exec_in_pod(socket: &str, command: &[OsString]) -> Result<Infallible, ExecError> {
+    let Some(ticket) = env::var_os(TICKET_VARIABLE) else {
+        let name = command.first().cloned().unwrap_or_default();
+        let source = Command::new(&name).args(command.iter().skip(1)).exec();
+        return Err(ExecError::Start { program: CString::new(name.as_bytes()).unwrap_or_default(), source });
+    };
+    let ticket: Ticket = ticket.to_string_lossy().parse()?;
+    exec_confined(command, || {
+        let mut forwarder = connect(socket)?;
+        Ok((request_plan(&mut forwarder, 0, Some(&ticket))?, forwarder))
+    })
+}
+
+fn exec_confined(
+    command: &[OsString],
+    handshake: impl FnOnce() -> Result<(LaunchPlan, UnixStream), ExecError>,
+) -> Result<Infallible, ExecError> {
     // Otherwise a process of the same user could take this one over before it is filtered. `execve` resets the flag.
     prctl::set_dumpable(false).map_err(setup_error("make the process non-dumpable"))?;
     let program = prepare(command)?;
-    let mut forwarder = connect(options)?;
-    let plan = request_plan(&mut forwarder, 0)?;
+    let (plan, forwarder) = handshake()?;
     prctl::set_no_new_privs().map_err(setup_error("set no_new_privs"))?;
     restrict_execution(&plan.executable_paths)?;
     let progress = Arc::new(LaunchState::new());
@@ -108,7 +141,7 @@ pub fn exec(options: &ExecOptions, command: &[OsString]) -> Result<Infallible, E
 
 /// Returns the files and directories that the app may execute, or none if it is unrestricted. Blocks.
 pub(crate) fn executable_paths(options: &ExecOptions) -> Result<Vec<PathBuf>, ExecError> {
-    let plan = request_plan(&mut connect(options)?, QUERY_ID)?;
+    let plan = request_plan(&mut connect_verified(options)?, QUERY_ID, None)?;
     Ok(plan.executable_paths.iter().map(|path| OsStr::from_bytes(path).into()).collect())
 }
 
@@ -118,10 +151,11 @@ fn prepare(command: &[OsString]) -> Result<Program, ExecError> {
     let name = command.first().cloned().unwrap_or_default();
     let path = find_in_path(&name).ok_or(ExecError::NotFound(name))?;
     let variable = |(name, value): (OsString, OsString)| to_c_string(&[name, value].join(OsStr::new("=")));
+    let variables = env::vars_os().filter(|(name, _)| name != TICKET_VARIABLE);
     Ok(Program {
         path: to_c_string(path.as_os_str())?,
         arguments: command.iter().map(|argument| to_c_string(argument)).collect::<Result<_, _>>()?,
-        environment: env::vars_os().map(variable).collect::<Result<_, _>>()?,
+        environment: variables.map(variable).collect::<Result<_, _>>()?,
     })
 }
 
@@ -135,11 +169,9 @@ fn find_in_path(name: &OsStr) -> Option<PathBuf> {
     env::split_paths(&path).map(|dir| dir.join(name)).find(is_program).filter(|_| !name.is_empty())
 }
 
-fn connect(options: &ExecOptions) -> Result<UnixStream, ExecError> {
-    let unreachable_error = |source| ExecError::NoForwarder { socket: options.socket.clone(), source };
-    let forwarder = abstract_address(&options.socket)
-        .and_then(|address| UnixStream::connect_addr(&address))
-        .map_err(unreachable_error)?;
+/// Connects to the forwarder and checks its credentials.
+fn connect_verified(options: &ExecOptions) -> Result<UnixStream, ExecError> {
+    let forwarder = connect(&options.socket)?;
     let peer = getsockopt(&forwarder, PeerCredentials).map_err(setup_error("get the forwarder's credentials"))?;
     if peer.uid() != options.forwarder_uid {
         return Err(ExecError::UntrustedForwarder { found: peer.uid(), expected: options.forwarder_uid });
@@ -148,21 +180,38 @@ fn connect(options: &ExecOptions) -> Result<UnixStream, ExecError> {
     if options.forwarder_outside && peer.pid() != 0 {
         return Err(ExecError::ForwarderInContainer(peer.pid()));
     }
+    Ok(forwarder)
+}
+
+fn connect(socket: &str) -> Result<UnixStream, ExecError> {
+    let forwarder = abstract_address(socket).and_then(|address| UnixStream::connect_addr(&address));
+    let forwarder = forwarder.map_err(|source| ExecError::NoForwarder { socket: socket.to_owned(), source })?;
     forwarder.set_read_timeout(Some(READ_TIMEOUT)).map_err(setup_error("set a read timeout"))?;
     Ok(forwarder)
 }
 
-fn request_plan(forwarder: &mut UnixStream, id: u64) -> Result<LaunchPlan, ExecError> {
+fn request_plan(forwarder: &mut UnixStream, id: u64, ticket: Option<&Ticket>) -> Result<LaunchPlan, ExecError> {
     let request_error = |source| ExecError::Setup { operation: "request a launch plan from the forwarder", source };
-    forwarder.write_all(&SyscallRequest::Start { id, arch: ARCH }.encode()).map_err(request_error)?;
+    let mut request = SyscallRequest::Start { id, arch: ARCH }.encode_for(ticket.map(|ticket| &ticket.image));
+    request.extend(ticket.iter().flat_map(|ticket| ticket.client.0));
+    forwarder.write_all(&request).map_err(request_error)?;
     match read_response(forwarder).map_err(request_error)? {
         SyscallResponse::Plan { plan, .. } if plan.filters.is_empty() => {
             Err(ExecError::NoPlan("the launch plan has no filter".into()))
+        }
+        SyscallResponse::Plan { .. } if ticket.is_some_and(|ticket| !is_forwarder(forwarder, ticket)) => {
+            Err(ExecError::ForwarderImpersonated)
         }
         SyscallResponse::Plan { plan, .. } => Ok(plan),
         SyscallResponse::NoPlan { reason, .. } => Err(ExecError::NoPlan(reason)),
         SyscallResponse::Verdict { .. } => Err(request_error(io::ErrorKind::InvalidData.into())),
     }
+}
+
+/// Reads the secret that follows a response, and returns whether it is the forwarder's.
+fn is_forwarder(peer: &mut UnixStream, ticket: &Ticket) -> bool {
+    let mut secret = [0; 16];
+    peer.read_exact(&mut secret).is_ok() && ticket.forwarder.matches(&secret)
 }
 
 fn read_response(stream: &mut UnixStream) -> io::Result<SyscallResponse> {

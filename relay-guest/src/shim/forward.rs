@@ -8,8 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::resource::{Resource, getrlimit};
+use nova_proto::ids::{BootToken, ImageDigest};
+use nova_proto::syscalls::ticket::Ticket;
 use nova_proto::syscalls::{LaunchPlan, SyscallRequest, SyscallResponse};
-use tokio::io::{AsyncWriteExt, Interest};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -67,6 +69,17 @@ pub struct Forwarder {
     dispatcher: Arc<SyscallDispatcher>,
     slots: SupervisorSlots,
     closer: Closer,
+    boot_token: BootToken,
+}
+
+/// An app that has completed the handshake.
+struct StartedApp {
+    listener: OwnedFd,
+    /// The image of its container, in a pod.
+    image: Option<ImageDigest>,
+    /// The plan's extension of the verdict timeout.
+    hold: Duration,
+    pinned: PinnedFiles,
 }
 
 impl Forwarder {
@@ -89,20 +102,20 @@ impl Forwarder {
         // Messages are length-prefixed, so truncation is detectable without framing.
         let slots = SupervisorSlots::new(config.link, config.boot_token, false, &[config.host_port]);
         let closer = Closer::start().map_err(ForwardError::Thread)?;
-        Ok(Self { listener, node, dispatcher: Arc::new(dispatcher), slots, closer })
+        Ok(Self { listener, node, dispatcher: Arc::new(dispatcher), slots, closer, boot_token: config.boot_token })
     }
 
     /// Serves until `shutdown` resolves, then closes all listeners and reports the remaining denials. Forwarded
     /// syscalls fail from then on.
     pub async fn serve(self, shutdown: impl Future) {
-        let Self { listener, node, dispatcher, slots, closer } = self;
+        let Self { listener, node, dispatcher, slots, closer, boot_token } = self;
         let (stop_tx, stop_rx) = oneshot::channel::<()>();
         let (runtime, accept_node) = (Handle::current(), Arc::clone(&node));
         let accepting = async move {
             tokio::select! {
                 biased;
                 _ = stop_rx => {}
-                never = accept(listener, &closer, &accept_node, &dispatcher) => match never {},
+                never = accept(listener, boot_token, &closer, &accept_node, &dispatcher) => match never {},
             }
         };
         // Accept on a normal-priority thread. At real-time priority, a flood would be accepted faster than it can be
@@ -127,6 +140,7 @@ impl Forwarder {
 
 async fn accept(
     listener: UnixListener,
+    boot_token: BootToken,
     closer: &Closer,
     node: &Arc<NodeClient>,
     dispatcher: &Arc<SyscallDispatcher>,
@@ -138,7 +152,8 @@ async fn accept(
             accepted = listener.accept() => match accepted {
                 Ok((app, _)) => match quotas.begin(&app) {
                     Some(start) => {
-                        apps.spawn(serve_app(app, start, closer.clone(), Arc::clone(node), Arc::clone(dispatcher)));
+                        let (node, dispatcher) = (Arc::clone(node), Arc::clone(dispatcher));
+                        apps.spawn(serve_app(app, start, boot_token, closer.clone(), node, dispatcher));
                     }
                     None => {
                         closer.close(app);
@@ -178,6 +193,7 @@ fn listen(name: &str) -> io::Result<UnixListener> {
 async fn serve_app(
     app: UnixStream,
     start: PendingStart,
+    boot_token: BootToken,
     closer: Closer,
     node: Arc<NodeClient>,
     dispatcher: Arc<SyscallDispatcher>,
@@ -195,13 +211,13 @@ async fn serve_app(
     // for as long as the sender chooses. That must not delay syscalls.
     let runtime = Handle::current();
     let handshake = move || {
-        let result = runtime.block_on(run_handshake(app, &node, PinnedFiles::new(app_permit)));
+        let result = runtime.block_on(run_handshake(app, boot_token, &node, PinnedFiles::new(app_permit)));
         // Release only after the connection and any received descriptors are closed.
         drop(handshake_permits);
         result
     };
-    let Some((listener, hold, pinned)) = spawn_blocking(handshake).await?? else { return Ok(()) };
-    if let Err(error) = dispatcher.serve(listener, hold).await {
+    let Some(StartedApp { listener, image, hold, pinned }) = spawn_blocking(handshake).await?? else { return Ok(()) };
+    if let Err(error) = dispatcher.serve(listener, image, hold).await {
         tracing::error!(%error, "failed to serve an app's syscalls, they will fail from now on");
     }
     // Closing the last open file of a filesystem can block on its teardown.
@@ -209,17 +225,16 @@ async fn serve_app(
     Ok(())
 }
 
-/// Sends the launch plan and receives the seccomp listener. Also returns the plan's hold time and the pinned files.
+/// Sends the launch plan and receives the seccomp listener.
 async fn run_handshake(
     mut app: UnixStream,
+    boot_token: BootToken,
     node: &NodeClient,
     mut pinned: PinnedFiles,
-) -> io::Result<Option<(OwnedFd, Duration, PinnedFiles)>> {
-    let message = timeout(REQUEST_TIMEOUT, read_message(&mut app)).await??;
-    let Ok(SyscallRequest::Start { id: request_id, .. }) = SyscallRequest::decode(&message) else {
-        return Err(io::Error::other("expected a start request"));
-    };
-    let response = match node.call(PLAN_TIMEOUT, |id| SyscallRequest::Start { id, arch: ARCH }).await {
+) -> io::Result<Option<StartedApp>> {
+    let (request_id, ticket) = timeout(REQUEST_TIMEOUT, read_start(&mut app, boot_token)).await??;
+    let (image, proof) = ticket.map(|ticket| (ticket.image, ticket.forwarder.0)).unzip();
+    let response = match node.call(PLAN_TIMEOUT, image.clone(), |id| SyscallRequest::Start { id, arch: ARCH }).await {
         Some(SyscallResponse::Plan { plan, .. }) if pinned.pin_all(&app, &plan.executable_paths) => {
             SyscallResponse::Plan { id: request_id, plan }
         }
@@ -231,7 +246,9 @@ async fn run_handshake(
         }
     };
     enable_fd_passing(app.as_fd());
-    timeout(HANDSHAKE_TIMEOUT, app.write_all(&response.encode())).await??;
+    let mut message = response.encode();
+    message.extend(proof.iter().flatten());
+    timeout(HANDSHAKE_TIMEOUT, app.write_all(&message)).await??;
     let SyscallResponse::Plan { plan: LaunchPlan { hold_ms, .. }, .. } = response else { return Ok(None) };
     if request_id == QUERY_ID {
         return Ok(None);
@@ -239,7 +256,22 @@ async fn run_handshake(
     let listener = timeout(HANDSHAKE_TIMEOUT, receive_listener(&app)).await??;
     // One byte always fits in the socket buffer, so no timeout is needed.
     app.write_all(&[ACK]).await?;
-    Ok(Some((listener, Duration::from_millis(hold_ms.into()), pinned)))
+    Ok(Some(StartedApp { listener, image, hold: Duration::from_millis(hold_ms.into()), pinned }))
+}
+
+/// Reads the start request. Returns its ID and, if it names an image, the ticket that the client has proved to hold.
+async fn read_start(app: &mut UnixStream, boot_token: BootToken) -> io::Result<(u64, Option<Ticket>)> {
+    let message = read_message(app).await?;
+    let Ok((image, SyscallRequest::Start { id, .. })) = SyscallRequest::decode_with_image(&message) else {
+        return Err(io::Error::other("expected a start request"));
+    };
+    let Some(image) = image else { return Ok((id, None)) };
+    let (ticket, mut secret) = (Ticket::derive(boot_token, image), [0; 16]);
+    app.read_exact(&mut secret).await?;
+    if !ticket.client.matches(&secret) {
+        return Err(io::Error::other("the ticket is for another image or an earlier boot"));
+    }
+    Ok((id, Some(ticket)))
 }
 
 async fn receive_listener(app: &UnixStream) -> io::Result<OwnedFd> {

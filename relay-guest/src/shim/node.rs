@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use nova_proto::framed::Channel;
 use nova_proto::hello::HelloKind;
+use nova_proto::ids::ImageDigest;
 use nova_proto::syscalls::{LOADER_SUPPORTED, PendingCall, SyscallRequest, SyscallResponse};
 use tokio::io::{AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::{Notify, oneshot};
@@ -70,6 +71,7 @@ pub(super) struct LocalDenial {
 
 #[derive(Debug)]
 struct PendingRequest {
+    image: Option<ImageDigest>,
     request: SyscallRequest,
     response_tx: oneshot::Sender<SyscallResponse>,
 }
@@ -100,10 +102,11 @@ impl NodeClient {
     }
 
     /// Sends a request and waits for the response. Time already spent disconnected is deducted from `limit`, so a long
-    /// outage fails requests immediately.
+    /// outage fails requests immediately. In a pod, `image` selects the container's profile.
     pub(super) async fn call(
         &self,
         limit: Duration,
+        image: Option<ImageDigest>,
         make_request: impl FnOnce(u64) -> SyscallRequest,
     ) -> Option<SyscallResponse> {
         let (response_tx, response_rx) = oneshot::channel();
@@ -111,7 +114,7 @@ impl NodeClient {
             let mut state = self.state();
             let id = state.next_id;
             state.next_id += 1;
-            state.pending.insert(id, PendingRequest { request: make_request(id), response_tx });
+            state.pending.insert(id, PendingRequest { image, request: make_request(id), response_tx });
             let downtime = state.disconnected_at.map_or(Duration::ZERO, |since| since.elapsed());
             (RequestGuard { node: self, id }, limit.saturating_sub(downtime))
         };
@@ -249,14 +252,14 @@ impl NodeClient {
     fn next_message(&self) -> Option<Vec<u8>> {
         let mut state = self.state();
         let State { pending, first_unsent, supports_loader, .. } = &mut *state;
-        let (id, PendingRequest { request, .. }) = pending.range_mut(*first_unsent..).next()?;
+        let (id, PendingRequest { image, request, .. }) = pending.range_mut(*first_unsent..).next()?;
         if let SyscallRequest::Call(PendingCall { exec: Some(target), .. }) = request
             && !*supports_loader
         {
             target.loader.clear();
         }
         *first_unsent = id + 1;
-        Some(request.encode())
+        Some(request.encode_for(image.as_ref()))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -292,7 +295,7 @@ mod tests {
         for (supports_loader, expected) in [(true, &b"/ld"[..]), (false, b"")] {
             let (node, (response_tx, _response_rx)) = (NodeClient::new(), oneshot::channel());
             node.state().supports_loader = supports_loader;
-            node.state().pending.insert(1, PendingRequest { request: make_request(b"/ld"), response_tx });
+            node.state().pending.insert(1, PendingRequest { image: None, request: make_request(b"/ld"), response_tx });
             assert_eq!(node.next_message(), Some(make_request(expected).encode()));
         }
     }

@@ -2,7 +2,8 @@
 //! containers can reach it without a mount.
 //!
 //! It carries [`nova_proto::syscalls`] messages. The seccomp listener is then passed with `SCM_RIGHTS` on a single
-//! byte, and acknowledged with another.
+//! byte, and acknowledged with another. In a pod, the start request and its response are each followed by the sender's
+//! secret from the container's [ticket](nova_proto::syscalls::ticket).
 
 use std::io;
 use std::os::linux::net::SocketAddrExt;

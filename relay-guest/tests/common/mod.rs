@@ -104,6 +104,7 @@ impl Guest {
         let app = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let app_port = app.local_addr().unwrap().port();
         let mut config = RelayConfig {
+            any_port: false,
             boot_token: BootToken(TOKEN),
             link: HostLink::Unix { dir: dir.path().to_owned() },
             host_ports: vec![15001],

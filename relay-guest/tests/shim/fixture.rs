@@ -12,6 +12,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use nova_proto::ids::BootToken;
+use nova_proto::syscalls::ticket::{TICKET_VARIABLE, Ticket};
 use nova_proto::syscalls::{HEADER_LEN, SyscallRequest, parse_header};
 use nova_relay::config::HostLink;
 use nova_relay::relay::handover::send_with_fds;
@@ -25,7 +26,7 @@ use super::app::App;
 use super::node::MockNode;
 use crate::common::{TOKEN, first_line, send_signal};
 
-const SHIM: &str = env!("CARGO_BIN_EXE_nova-shim");
+pub(crate) const SHIM: &str = env!("CARGO_BIN_EXE_nova-shim");
 /// Verdict timeout without a hold time. Long enough for a loaded machine, yet short enough for tests to wait out.
 pub(crate) const VERDICT_TIMEOUT_MS: u64 = 5000;
 pub(crate) const VERDICT_TIMEOUT: Duration = Duration::from_millis(VERDICT_TIMEOUT_MS);
@@ -34,7 +35,7 @@ pub(crate) const VERDICT_TIMEOUT: Duration = Duration::from_millis(VERDICT_TIMEO
 pub(crate) struct Fixture {
     pub(crate) node: MockNode,
     dir: TempDir,
-    socket: String,
+    pub(crate) socket: String,
     forwarder: RefCell<Child>,
     userns: Option<Child>,
 }
@@ -99,6 +100,13 @@ impl Fixture {
         unshare.args(options).args(["-Urm", "sh", "-c", &script]).arg(self.dir.path());
         unshare.args([SHIM, "exec", "--socket", &self.socket, "--"]).args(command);
         unshare
+    }
+
+    /// Runs `command` as a container of a pod does: in its own PID and mount namespaces, and with `ticket` if it has one.
+    pub(crate) fn run_in_container(&self, ticket: Option<&Ticket>, command: &[&str]) -> Output {
+        let mut unshare = command_in(self.userns.as_ref(), Path::new("unshare"));
+        unshare.args(["-Urmpf", SHIM, "exec", "--socket", &self.socket, "--pod", "--"]).args(command);
+        unshare.envs(ticket.map(|ticket| (TICKET_VARIABLE, ticket.to_string()))).output().unwrap()
     }
 
     /// Returns whether the forwarder has `file` open.

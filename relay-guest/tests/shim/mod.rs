@@ -11,6 +11,7 @@ mod guest;
 mod hard_links;
 mod hostile_clients;
 pub(crate) mod node;
+mod pods;
 mod signals;
 mod sys;
 

@@ -10,6 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nova_proto::hello::{HEADER_LEN as HELLO_LEN, HelloKind, parse_header as parse_hello};
+use nova_proto::ids::ImageDigest;
 use nova_proto::syscalls::{
     HEADER_LEN, LOADER_SUPPORTED, LaunchPlan, PendingCall, SyscallRequest, SyscallResponse, parse_header,
 };
@@ -31,6 +32,8 @@ struct State {
     connections: Vec<UnixStream>,
     allowed: BTreeSet<Vec<u8>>,
     allows_all: bool,
+    /// Programs that only containers of one image may execute.
+    allowed_for: BTreeSet<(Option<ImageDigest>, Vec<u8>)>,
     executable_paths: Vec<Vec<u8>>,
     extra_filters: Vec<Vec<u8>>,
     plan_error: Option<String>,
@@ -95,6 +98,10 @@ impl MockNode {
         self.state().allowed.insert(canonical(program));
     }
 
+    pub(crate) fn allow_for(&self, image: &ImageDigest, program: &str) {
+        self.state().allowed_for.insert((Some(image.clone()), canonical(program)));
+    }
+
     pub(crate) fn allow_all(&self) {
         self.state().allows_all = true;
     }
@@ -152,8 +159,8 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
     assert!(hello.kind == HelloKind::Syscalls && !hello.framed && hello.token == TOKEN, "{hello:?}");
     // The forwarder may have disconnected already.
     let _ = stream.write_all(&LOADER_SUPPORTED.encode());
-    while let Ok(request) = read_request(&mut stream) {
-        let response = state.lock().unwrap().respond(request);
+    while let Ok((image, request)) = read_request(&mut stream) {
+        let response = state.lock().unwrap().respond(image, request);
         let received_at = Instant::now();
         // Poll, so that a test can shorten the delay of a pending response.
         while received_at.elapsed() < state.lock().unwrap().delay {
@@ -165,16 +172,16 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
     }
 }
 
-fn read_request(stream: &mut UnixStream) -> io::Result<SyscallRequest> {
+fn read_request(stream: &mut UnixStream) -> io::Result<(Option<ImageDigest>, SyscallRequest)> {
     let mut head = [0; HEADER_LEN];
     stream.read_exact(&mut head)?;
     let mut message = vec![0; parse_header(head).unwrap()];
     stream.read_exact(&mut message)?;
-    Ok(SyscallRequest::decode(&message).unwrap())
+    Ok(SyscallRequest::decode_with_image(&message).unwrap())
 }
 
 impl State {
-    fn respond(&mut self, request: SyscallRequest) -> Option<SyscallResponse> {
+    fn respond(&mut self, image: Option<ImageDigest>, request: SyscallRequest) -> Option<SyscallResponse> {
         let response = match request {
             SyscallRequest::Start { id, .. } => match &self.plan_error {
                 Some(reason) => SyscallResponse::NoPlan { id, reason: reason.clone() },
@@ -185,7 +192,7 @@ impl State {
                 }
             },
             SyscallRequest::Call(call) => {
-                let errno = u16::from(!self.allows(&call));
+                let errno = u16::from(!self.allows(image, &call));
                 let id = call.id;
                 self.calls.push(call);
                 SyscallResponse::Verdict { id, errno }
@@ -198,8 +205,10 @@ impl State {
         (!self.is_silent).then_some(response)
     }
 
-    fn allows(&self, call: &PendingCall) -> bool {
+    fn allows(&self, image: Option<ImageDigest>, call: &PendingCall) -> bool {
         let Some(target) = &call.exec else { return true };
-        self.allows_all || !target.files.is_empty() && target.files.iter().all(|file| self.allowed.contains(&file.path))
+        let is_listed =
+            |path: &Vec<u8>| self.allowed.contains(path) || self.allowed_for.contains(&(image.clone(), path.clone()));
+        self.allows_all || !target.files.is_empty() && target.files.iter().all(|file| is_listed(&file.path))
     }
 }

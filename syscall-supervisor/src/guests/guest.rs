@@ -13,7 +13,9 @@ use nova_daemon::guest::{self, GuestSocket, GuestStream, ReceiveHelloError};
 use nova_daemon::token_bucket::TokenBucket;
 use nova_daemon::unix::UnixStream;
 use nova_proto::hello::HelloKind;
-use nova_proto::syscalls::{HEADER_LEN, LOADER_SUPPORTED, PendingCall, SyscallRequest, SyscallResponse, parse_header};
+use nova_proto::syscalls::{
+    HEADER_LEN, LOADER_SUPPORTED, MalformedMessageError, PendingCall, SyscallRequest, SyscallResponse, parse_header,
+};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf, split};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -21,7 +23,7 @@ use tracing::{Instrument, Span};
 
 use crate::counters::SyscallCounters;
 use crate::decider::{LaunchError, SyscallDecider, denial, reason};
-use crate::endpoints::Endpoint;
+use crate::endpoints::{AppIdentity, Endpoint};
 use crate::event::SyscallOutcome;
 use crate::journal::{EventKey, Journal};
 use crate::recording::Recording;
@@ -153,7 +155,8 @@ impl GuestHandler {
             reader.read_exact(&mut header).await?;
             message.resize(parse_header(header).map_err(invalid)?, 0);
             reader.read_exact(&mut message).await?;
-            let request = SyscallRequest::decode(&message).map_err(invalid)?;
+            let (image, request) = SyscallRequest::decode_with_image(&message).map_err(invalid)?;
+            let app = self.endpoint.app_for(image).ok_or(MalformedMessageError).map_err(invalid)?;
             let is_start = matches!(request, SyscallRequest::Start { .. });
             let cost = if is_start { START_COST } else { 1 + message.len() / BYTES_PER_REQUEST };
             let delay = self.rate_limit.acquire(cost as u64, REQUESTS_PER_SECOND);
@@ -162,17 +165,17 @@ impl GuestHandler {
             }
             while held.try_join_next().is_some() {}
             let response = match request {
-                SyscallRequest::Start { id, arch } => Some(self.handle_start(id, arch)),
+                SyscallRequest::Start { id, arch } => Some(self.handle_start(app, id, arch)),
                 SyscallRequest::Call(call) => {
                     let started = Instant::now();
-                    let outcome = self.decide(&call);
+                    let outcome = self.decide(&app, &call);
                     self.counters.observe_decision(started.elapsed());
                     if self.decider.should_hold(&call, &outcome) && held.len() < MAX_HELD_SYSCALLS {
-                        held.spawn(Arc::clone(self).hold(call, outcome, responses.clone()).in_current_span());
+                        held.spawn(Arc::clone(self).hold(app, call, outcome, responses.clone()).in_current_span());
                         None
                     } else {
                         let errno = outcome.errno;
-                        self.audit(&call, outcome);
+                        self.audit(&app, &call, outcome);
                         Some(SyscallResponse::Verdict { id: call.id, errno })
                     }
                 }
@@ -188,8 +191,8 @@ impl GuestHandler {
     }
 
     /// Decides a syscall, and adds it to the pod's recording if there is one.
-    fn decide(&self, call: &PendingCall) -> SyscallOutcome {
-        let outcome = self.decider.decide(&self.endpoint, call);
+    fn decide(&self, app: &AppIdentity, call: &PendingCall) -> SyscallOutcome {
+        let outcome = self.decider.decide(&self.endpoint, app, call);
         let Some(recording) = &self.recording else { return outcome };
         let written = match outcome.reason {
             reason::LOG_UNWRITABLE => recording.mark_incomplete(outcome.reason),
@@ -201,23 +204,25 @@ impl GuestHandler {
 
     async fn hold(
         self: Arc<Self>,
+        app: AppIdentity,
         call: PendingCall,
         outcome: SyscallOutcome,
         responses: mpsc::Sender<SyscallResponse>,
     ) {
-        let mut guard = HeldSyscallGuard { guest: &self, call: &call, outcome };
-        guard.outcome = self.decider.hold_for_approval(&self.endpoint.app, &call, guard.outcome.clone()).await;
+        let mut guard = HeldSyscallGuard { guest: &self, app: &app, call: &call, outcome };
+        guard.outcome = self.decider.hold_for_approval(&app, &call, guard.outcome.clone()).await;
         let response = SyscallResponse::Verdict { id: call.id, errno: guard.outcome.errno };
         drop(guard);
         // The guest may have disconnected.
         let _ = responses.send(response).await;
     }
 
-    fn handle_start(&self, id: u64, arch: u32) -> SyscallResponse {
-        match self.decider.launch_plan(&self.endpoint, arch) {
+    fn handle_start(&self, app: AppIdentity, id: u64, arch: u32) -> SyscallResponse {
+        match self.decider.launch_plan(&self.endpoint, &app, arch) {
             Ok(plan) => SyscallResponse::Plan { id, plan },
             Err(LaunchError { reason, message }) => {
-                self.journal.record(EventKey::new("start", denial(reason)), 1, |event| event);
+                let key = EventKey { image: app.image, ..EventKey::new("start", denial(reason)) };
+                self.journal.record(key, 1, |event| event);
                 SyscallResponse::NoPlan { id, reason: message }
             }
         }
@@ -236,16 +241,18 @@ impl GuestHandler {
         self.journal.record(key, count, |event| event.with_syscall(call.0, call.1));
     }
 
-    fn audit(&self, call: &PendingCall, outcome: SyscallOutcome) {
+    fn audit(&self, app: &AppIdentity, call: &PendingCall, outcome: SyscallOutcome) {
         let number = (call.arch, call.number);
         self.counters.add(&self.endpoint.app.key(), number, &outcome, 1);
-        self.journal.record(EventKey::for_call(call, outcome), 1, |event| event.with_call(call));
+        let key = EventKey { image: app.image.clone(), ..EventKey::for_call(call, outcome) };
+        self.journal.record(key, 1, |event| event.with_call(call));
     }
 }
 
 /// A guard that audits a held syscall's outcome on drop, even if the guest stops while it waits.
 struct HeldSyscallGuard<'a> {
     guest: &'a GuestHandler,
+    app: &'a AppIdentity,
     call: &'a PendingCall,
     /// The outcome. Until an operator responds, this is the original denial.
     outcome: SyscallOutcome,
@@ -253,7 +260,7 @@ struct HeldSyscallGuard<'a> {
 
 impl Drop for HeldSyscallGuard<'_> {
     fn drop(&mut self) {
-        self.guest.audit(self.call, self.outcome.clone());
+        self.guest.audit(self.app, self.call, self.outcome.clone());
     }
 }
 

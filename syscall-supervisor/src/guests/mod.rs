@@ -288,7 +288,8 @@ impl Component for GuestRegistry {
                     app.workload
                 ));
             }
-            self.decider.profiles.get(app).is_none().then(|| decider::missing_profile_message(app))
+            (!guest.endpoint.has_containers && !self.decider.profiles.has_profile(app))
+                .then(|| decider::missing_profile_message(app))
         };
         let warnings: BTreeSet<String> = self.list().iter().filter_map(warning).collect();
         warnings.into_iter().collect()

@@ -11,7 +11,7 @@ mod error;
 mod revoked;
 mod serials;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
@@ -86,6 +86,14 @@ impl ProfileStore {
     pub(crate) fn get(&self, app: &AppIdentity) -> Option<Arc<ApprovedProfile>> {
         let subject = subject(app.tenant.as_str(), app.workload.as_str(), app.image.as_ref()?.as_str());
         self.active.load().get(&subject).cloned()
+    }
+
+    /// Returns the images for which the app's workload has an active profile, in order.
+    pub(crate) fn images(&self, app: &AppIdentity) -> BTreeSet<ImageDigest> {
+        let active = self.active.load();
+        let profiles = active.values().map(|approved| &approved.profile);
+        let own = profiles.filter(|profile| profile.tenant == app.tenant && profile.workload == app.workload);
+        own.map(|profile| profile.image.clone()).collect()
     }
 
     /// Returns the path of the app's newest profile, active or not, and the serial that its successor must use.

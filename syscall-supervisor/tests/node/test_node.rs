@@ -8,6 +8,7 @@ use std::process::{Command, Output, Stdio};
 
 use nova_profile::{ApproverKeys, Profile, Role};
 use nova_proto::hello::{Hello, HelloKind};
+use nova_proto::ids::ImageDigest;
 use nova_proto::syscalls::{
     ExecTarget, HEADER_LEN, LOADER_SUPPORTED, LaunchPlan, PendingCall, SyscallRequest, SyscallResponse, parse_header,
 };
@@ -136,6 +137,20 @@ impl TestNode {
         write_atomic(&self.path("endpoints.yaml"), text.as_bytes());
     }
 
+    /// Rewrites the endpoints file so that the containers of `pod-b` have their own profiles.
+    pub(crate) fn give_pod_b_containers(&self) {
+        let text = endpoints_yaml("").replace(&format!("image: \"{}\"", image("b")), "container_profiles: true");
+        write_atomic(&self.path("endpoints.yaml"), text.as_bytes());
+    }
+
+    /// Like [`Self::signed_profile`], for the image that [`image`] returns for `digit`.
+    pub(crate) fn signed_profile_for_image(&self, workload: &str, digit: &str, calls: &[&str]) -> String {
+        let signed = self.signed_profile(workload, 1, calls);
+        let profile = nova_profile::verify(signed.as_bytes(), &self.release.public).unwrap().profile;
+        let profile = Profile { image: ImageDigest::new(image(digit)).unwrap(), ..profile };
+        nova_profile::sign_without_approvals(&profile, &self.release.signing, "release").unwrap()
+    }
+
     /// Returns a signed profile for `workload` that allows `calls` and executing `/bin/app`.
     pub(crate) fn signed_profile(&self, workload: &str, serial: u64, calls: &[&str]) -> String {
         self.signed_profile_after(None, workload, serial, calls)
@@ -234,7 +249,7 @@ impl TestNode {
         let hello = Hello { kind, framed: false, token, target: String::new() }.encode().unwrap();
         // The supervisor may close the connection of an unauthorized peer before the hello is written.
         let _ = stream.write_all(&hello);
-        Guest { stream, last_id: 0 }
+        Guest { stream, image: None, last_id: 0 }
     }
 }
 
@@ -261,6 +276,8 @@ fn endpoints_yaml(extra: &str) -> String {
 /// A simulated guest's connection to the supervisor.
 pub(crate) struct Guest {
     pub(crate) stream: UnixStream,
+    /// The image that requests name.
+    pub(crate) image: Option<ImageDigest>,
     last_id: u64,
 }
 
@@ -299,7 +316,7 @@ impl Guest {
     }
 
     pub(crate) fn round_trip(&mut self, request: &SyscallRequest) -> io::Result<SyscallResponse> {
-        self.stream.write_all(&request.encode())?;
+        self.stream.write_all(&request.encode_for(self.image.as_ref()))?;
         self.read_response()
     }
 

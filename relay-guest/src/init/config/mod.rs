@@ -59,6 +59,9 @@ pub struct GuestConfig {
     /// Ports and sockets that the supervisor may connect to.
     #[serde(default)]
     pub ingress: Vec<IngressTarget>,
+    /// Whether the supervisor may also connect to TCP ports that are not in `ingress`, except the relay's own.
+    #[serde(default)]
+    pub any_port: bool,
     /// Directory of the ingress sockets.
     #[serde(default = "default_socket_dir")]
     pub socket_dir: PathBuf,
@@ -186,7 +189,7 @@ impl GuestConfig {
         self.is_service() && self.on_exit.unwrap_or(default_action) == ExitAction::PowerOff
     }
 
-    fn is_vm(&self) -> bool {
+    pub(super) fn is_vm(&self) -> bool {
         matches!(self.link, HostLink::Vsock { .. })
     }
 
@@ -237,6 +240,7 @@ impl GuestConfig {
             framed: self.framed,
             proxy_port: self.proxy_port,
             ingress: self.ingress.clone(),
+            any_port: self.any_port,
             socket_dir: self.socket_dir.clone(),
             dependencies: self.dependencies.clone(),
             max_connections: self.max_connections,

@@ -27,11 +27,22 @@ pub(super) struct TrustDir {
     /// The image's CA bundles, with symlinks resolved, and the certificates in the first of them.
     system_paths: BTreeSet<PathBuf>,
     system_roots: Vec<u8>,
+    /// The contents of `variables.json`.
+    variables: Option<Vec<u8>>,
 }
 
 impl TrustDir {
     pub(super) fn new(dir: PathBuf, roots: Vec<u8>, is_vm: bool) -> Self {
-        Self { dir, roots, is_vm, system_paths: BTreeSet::new(), system_roots: Vec::new() }
+        Self { dir, roots, is_vm, system_paths: BTreeSet::new(), system_roots: Vec::new(), variables: None }
+    }
+
+    /// Also writes `variables.json`, for the program that starts the containers.
+    pub(super) fn with_variables(self, json: Vec<u8>) -> Self {
+        Self { variables: Some(json), ..self }
+    }
+
+    pub(super) fn is_installed(&self) -> bool {
+        self.dir.join("bundle.pem").exists()
     }
 
     /// Also maintains a replacement for each of the CA `bundles` that exists.
@@ -58,7 +69,7 @@ impl TrustDir {
 
     /// Writes the trust files, replacing each one atomically.
     pub(super) fn install(&self, ca: &str) -> io::Result<()> {
-        let is_mounted = self.dir.join("bundle.pem").exists();
+        let is_mounted = self.is_installed();
         create_world_readable(&self.dir)?;
         if self.is_vm {
             let flags = if is_mounted { RESTRICTED | MsFlags::MS_REMOUNT } else { RESTRICTED };
@@ -78,8 +89,9 @@ impl TrustDir {
         if !self.system_paths.is_empty() {
             self.write_system_bundle(ca)?;
         }
-        // Written last, so that its presence implies that the other files exist.
-        self.write("bundle.pem", &bundle)
+        // Written last, so that their presence implies that the other files exist.
+        self.write("bundle.pem", &bundle)?;
+        self.variables.as_ref().map_or(Ok(()), |json| self.write("variables.json", json))
     }
 
     /// Overwrites in place, because the bind mounts pin the inode. The roots come first and never change.

@@ -9,12 +9,14 @@
 //! | `bundle.pem` | image roots and CAs | OpenSSL, Python, curl, git and others |
 //! | `truststore.p12` | image roots and CAs | Java |
 //! | `system.pem` | mounted over the image's bundle | GnuTLS and others |
+//! | `variables.json` | variables that name the files | the node agent, in service mode |
 //!
 //! If the supervisor intercepts nothing when the app starts, no files are written and no variables are set. In a
 //! microVM the directory is a separate mount that is read-only except during updates.
 
 mod container;
 mod dir;
+mod export;
 mod store;
 mod subscription;
 
@@ -32,6 +34,7 @@ use tokio::time::{Instant, timeout_at};
 
 pub(super) use self::container::ContainerTrust;
 use self::dir::TrustDir;
+pub use self::export::{EXPORT_PORT, install_exported};
 use self::subscription::{CaSubscription, CaUpdate};
 use super::config::GuestConfig;
 
@@ -88,12 +91,19 @@ pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<TrustFiles>, Op
              it, so requests under `tls: intercept` rules will fail until the guest is restarted"
         );
     }
-    if !refresher.combined_pem().is_empty() {
-        // In service mode, the guest's containers do not share this mount namespace.
-        let system = SYSTEM_BUNDLE_PATHS.map(Path::new).into_iter().filter(|_| !config.is_service());
+    let pem = refresher.combined_pem();
+    let is_installed = !pem.is_empty();
+    let new_dir = || TrustDir::new(dir.clone(), image_roots(config).unwrap_or_default(), config.is_guest_init);
+    if config.is_service() {
+        // Containers do not share this mount namespace. Those that start later can use a CA that arrives later.
         let trust_dir =
-            TrustDir::new(dir.clone(), image_roots(config).unwrap_or_default(), config.is_guest_init).replacing(system);
-        trust_dir.install(&refresher.combined_pem())?;
+            refresher.trust_dir.insert(new_dir().with_variables(TrustFiles { dir: dir.clone() }.to_json()?));
+        if is_installed {
+            trust_dir.install(&pem)?;
+        }
+    } else if is_installed {
+        let trust_dir = new_dir().replacing(SYSTEM_BUNDLE_PATHS.map(Path::new).into_iter());
+        trust_dir.install(&pem)?;
         if let Err(error) = trust_dir.mount_system_bundle() {
             eprintln!(
                 "nova-init: failed to mount over the system CA bundle, so wget and apt will not trust the interception CA: {error}"
@@ -101,9 +111,18 @@ pub async fn prepare(config: &GuestConfig) -> io::Result<(Option<TrustFiles>, Op
         }
         refresher.trust_dir = Some(trust_dir);
     }
-    let is_installed = refresher.trust_dir.is_some();
     initial.into_iter().for_each(|update| update.ack(is_installed));
     Ok((is_installed.then(|| TrustFiles { dir: dir.clone() }), Some(refresher)))
+}
+
+/// Listens for the node agent if this is a VM in service mode, and returns a future that serves it the CAs.
+pub(super) fn export(config: &GuestConfig) -> io::Result<impl Future<Output = Infallible>> {
+    let dir = config.trust_dir.as_deref().filter(|_| config.is_service() && config.is_vm());
+    let listener = dir.map(|_| config.link.listen(EXPORT_PORT)).transpose()?;
+    Ok(async move {
+        let Some((listener, dir)) = listener.zip(dir) else { return std::future::pending().await };
+        export::serve(listener, dir).await
+    })
 }
 
 /// Keeps the trust files of a running guest up to date.
@@ -123,9 +142,11 @@ impl TrustRefresher {
         while let Some(update) = self.subscription.next().await {
             let previous = self.latest.insert(update.port, update.pem.clone());
             let is_new = previous.as_ref() != self.latest.get(&update.port);
-            let result = self.trust_dir.as_ref().map(|trust_dir| trust_dir.install(&self.combined_pem()));
+            let pem = self.combined_pem();
+            let trust_dir = self.trust_dir.as_ref().filter(|dir| dir.is_installed() || !pem.is_empty());
+            let result = trust_dir.map(|trust_dir| trust_dir.install(&pem));
             let installed = result.is_some_and(|result| result.inspect_err(log_update_error).is_ok());
-            if self.trust_dir.is_none() && is_new && !self.combined_pem().is_empty() {
+            if self.trust_dir.is_none() && is_new && !pem.is_empty() {
                 eprintln!(
                     "nova-init: a rule now uses `tls: intercept`, but the app was started without an \
                      interception CA: restart the guest"
@@ -175,6 +196,13 @@ impl TrustFiles {
         for (variable, value) in bundle.into_iter().chain(ca) {
             variables.entry(variable.to_owned()).or_insert(value);
         }
+    }
+
+    /// Serializes all variables that name the trust files.
+    fn to_json(&self) -> serde_json::Result<Vec<u8>> {
+        let mut variables = BTreeMap::from([("JAVA_TOOL_OPTIONS".to_owned(), self.java_options())]);
+        self.add_to(&mut variables);
+        serde_json::to_vec(&variables)
     }
 
     /// Returns the system properties that select the trust store.

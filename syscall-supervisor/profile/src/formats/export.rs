@@ -22,13 +22,7 @@ pub fn export_oci(profile: &Profile) -> Result<String, ProfileError> {
 /// # Errors
 /// Fails like [`export_oci`], and also if a condition's value does not fit in an `i64`.
 pub fn export_spo(profile: &Profile) -> Result<String, ProfileError> {
-    let conditions = profile.seccomp.syscalls.iter().flat_map(|rule| &rule.args);
-    let mut values = conditions.flat_map(|args| [args.value, args.value_two]);
-    if let Some(large) = values.find(|value| i64::try_from(*value).is_err()) {
-        let message = format!("{large} is too large for a SeccompProfile");
-        let remedy = "compare the lower bits only, with SCMP_CMP_MASKED_EQ";
-        return Err(ProfileError::invalid_field("seccomp.syscalls.args.value", message, remedy));
-    }
+    check_signed_values(&profile.seccomp, "SeccompProfile")?;
     let document: Json = json!({
         "apiVersion": "security-profiles-operator.x-k8s.io/v1",
         "kind": "SeccompProfile",
@@ -36,6 +30,36 @@ pub fn export_spo(profile: &Profile) -> Result<String, ProfileError> {
         "spec": to_oci_json(&profile.seccomp)?,
     });
     Ok(format!("{document:#}\n"))
+}
+
+/// Exports the whole profile as one of nova's `SyscallProfile` resources, without a namespace.
+///
+/// # Errors
+/// Fails if a condition's value does not fit in an `i64`.
+pub fn export_kubernetes(profile: &Profile, service_account: &str) -> Result<String, ProfileError> {
+    check_signed_values(&profile.seccomp, "SyscallProfile")?;
+    let Profile { image, seccomp, nova, .. } = profile;
+    let short_digest: String = image.as_str().trim_start_matches("sha256:").chars().take(12).collect();
+    let document: Json = json!({
+        "apiVersion": "nova.io/v1alpha1",
+        "kind": "SyscallProfile",
+        "metadata": {"name": format!("{service_account}-{short_digest}")},
+        "spec": {"serviceAccount": service_account, "image": image, "seccomp": seccomp, "nova": nova},
+    });
+    Ok(format!("{document:#}\n"))
+}
+
+/// Checks that all values are within the range of the API server's integers.
+fn check_signed_values(seccomp: &Seccomp, kind: &str) -> Result<(), ProfileError> {
+    let conditions = seccomp.syscalls.iter().flat_map(|rule| &rule.args);
+    let mut values = conditions.flat_map(|args| [args.value, args.value_two]);
+    let Some(large) = values.find(|value| i64::try_from(*value).is_err()) else { return Ok(()) };
+    let remedy = "compare the lower bits only, with SCMP_CMP_MASKED_EQ";
+    Err(ProfileError::invalid_field(
+        "seccomp.syscalls.args.value",
+        format!("{large} is too large for a {kind}"),
+        remedy,
+    ))
 }
 
 fn to_oci_json(seccomp: &Seccomp) -> Result<Json, ProfileError> {

@@ -12,7 +12,7 @@ use super::seccomp::Seccomp;
 use super::tables;
 use foreign::{Effect, ForeignRule, ForeignSeccomp};
 
-pub use export::{export_oci, export_spo};
+pub use export::{export_kubernetes, export_oci, export_spo};
 
 /// The result of importing a third-party seccomp profile.
 #[derive(Debug, Clone, PartialEq, Eq)]
