@@ -10,12 +10,15 @@ pub(super) const LATEST_VERSION: &str = "1.0.0";
 pub enum ErrorCode {
     /// The configuration uses an unsupported CNI version.
     IncompatibleVersion = 1,
+    UnknownContainer = 3,
     /// Required environment variables are missing or invalid.
     InvalidEnvironment = 4,
     Io = 5,
     Decode = 6,
     InvalidConfig = 7,
-    /// The IPAM plugin returned an unexpected result.
+    /// The runtime should retry later.
+    TryAgain = 11,
+    /// A delegated plugin returned an unexpected result.
     Ipam = 100,
 }
 

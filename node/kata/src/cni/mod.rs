@@ -7,19 +7,27 @@
 //!
 //! The runtime reports the address as the pod IP. The guest assigns it to `lo`, and the node's supervisor accepts
 //! connections for it. Since the pod's network namespace contains only `lo`, Kata gives the VM no network device.
+//!
+//! With `delegate` instead of `ipam`, the address comes from the cluster's own CNI plugins, which also route it.
 
+mod args;
+mod delegate;
 mod error;
-mod ipam;
+mod netns;
+mod plugin;
 
-use std::ffi::OsString;
 use std::net::IpAddr;
 
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
+pub use self::args::CniArgs;
+pub use self::delegate::AGENT_SOCKET;
+use self::delegate::{Delegate, DelegateConfig};
 use self::error::LATEST_VERSION;
 pub use self::error::{CniError, ErrorCode};
-use self::ipam::IpamPlugin;
+pub use self::netns::{SUPERVISOR_NETNS, ensure_supervisor_netns};
+use self::plugin::{Plugin, addresses};
 
 /// Supported versions of the CNI specification.
 const SUPPORTED_VERSIONS: [&str; 3] = ["0.3.1", "0.4.0", LATEST_VERSION];
@@ -28,21 +36,6 @@ const VERSION_WITHOUT_FAMILY: &str = "1.0.0";
 /// The supported version that predates `CHECK`.
 const VERSION_WITHOUT_CHECK: &str = "0.3.1";
 
-/// Parameters passed by the container runtime in environment variables.
-#[derive(Debug, Clone, Default)]
-pub struct CniArgs {
-    /// `CNI_COMMAND`
-    pub command: String,
-    /// `CNI_CONTAINERID`
-    pub container: String,
-    /// `CNI_NETNS`
-    pub namespace: String,
-    /// `CNI_IFNAME`
-    pub interface: String,
-    /// `CNI_PATH`
-    pub path: OsString,
-}
-
 /// The fields of the network configuration that this plugin uses.
 #[derive(Debug, Deserialize)]
 struct NetworkConfig {
@@ -50,6 +43,9 @@ struct NetworkConfig {
     version: String,
     #[serde(default)]
     ipam: IpamConfig,
+    delegate: Option<DelegateConfig>,
+    #[serde(rename = "runtimeConfig", default)]
+    runtime_config: Map<String, Value>,
     #[serde(rename = "prevResult", default)]
     prev_result: Option<Value>,
 }
@@ -58,49 +54,6 @@ struct NetworkConfig {
 struct IpamConfig {
     #[serde(rename = "type", default)]
     program: String,
-}
-
-/// The fields of an IPAM result that this plugin forwards.
-#[derive(Debug, Deserialize)]
-struct IpamResult {
-    #[serde(default)]
-    ips: Vec<Allocation>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Allocation {
-    address: String,
-}
-
-impl CniArgs {
-    /// Reads the parameters from the process environment.
-    pub fn from_environment() -> Self {
-        let env_var = |name| std::env::var(name).unwrap_or_default();
-        Self {
-            command: env_var("CNI_COMMAND"),
-            container: env_var("CNI_CONTAINERID"),
-            namespace: env_var("CNI_NETNS"),
-            interface: env_var("CNI_IFNAME"),
-            path: std::env::var_os("CNI_PATH").unwrap_or_default(),
-        }
-    }
-
-    fn check(&self, needs_namespace: bool) -> Result<(), CniError> {
-        let variables = [
-            ("CNI_CONTAINERID", self.container.is_empty()),
-            ("CNI_IFNAME", self.interface.is_empty()),
-            ("CNI_PATH", self.path.is_empty()),
-            ("CNI_NETNS", needs_namespace && self.namespace.is_empty()),
-        ];
-        let missing: Vec<&str> =
-            variables.iter().filter(|(_, is_missing)| *is_missing).map(|(name, _)| *name).collect();
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let message = format!("{} missing in the environment", missing.join(", "));
-        Err(CniError::new(ErrorCode::InvalidEnvironment, message)
-            .with_details("the container runtime must set these variables"))
-    }
 }
 
 /// Executes a CNI command. `configuration` is the plugin's stdin, and the returned value belongs on stdout.
@@ -124,27 +77,33 @@ pub fn execute(args: &CniArgs, configuration: &[u8]) -> Result<Option<Value>, Cn
 
 fn dispatch(args: &CniArgs, network: &NetworkConfig, configuration: &[u8]) -> Result<Option<Value>, CniError> {
     args.check(matches!(args.command.as_str(), "ADD" | "CHECK"))?;
-    let ipam = IpamPlugin::find(&network.ipam.program, &args.path, configuration);
-    match args.command.as_str() {
-        "ADD" => add(network, &ipam?).map(Some),
-        "DEL" => ipam?.call("DEL").map(|_| None),
-        "CHECK" if network.version == VERSION_WITHOUT_CHECK => Err(CniError::new(
+    let ipam = Plugin::find(&network.ipam.program, &args.path, configuration);
+    let delegate = network.delegate.as_ref().map(|config| Delegate::new(args, config, &network.runtime_config));
+    match (args.command.as_str(), delegate.transpose()?) {
+        ("ADD", _) if network.prev_result.is_some() => {
+            Err(CniError::new(ErrorCode::InvalidConfig, "nova-cni is chained after another plugin").with_details(
+                "a supervised pod has no network interface: remove all other plugins from this network's list",
+            ))
+        }
+        ("ADD", Some(delegate)) => Ok(Some(result(&[delegate.add()?.into()], &network.version))),
+        ("ADD", None) => add(network, &ipam?).map(Some),
+        ("DEL", Some(delegate)) => delegate.del().map(|()| None),
+        ("DEL", None) => ipam?.call("DEL").map(|_| None),
+        ("CHECK", _) if network.version == VERSION_WITHOUT_CHECK => Err(CniError::new(
             ErrorCode::IncompatibleVersion,
             format!("cniVersion {VERSION_WITHOUT_CHECK} does not support CHECK"),
         )),
+        ("CHECK", Some(delegate)) => delegate.check().map(|()| None),
         // There is no interface to check. The guest and the supervisor hold the address.
-        "CHECK" => ipam?.call("CHECK").map(|_| None),
-        other => Err(CniError::new(ErrorCode::InvalidEnvironment, format!("CNI_COMMAND {other:?} is not supported"))
-            .with_details("supported commands are ADD, DEL, CHECK and VERSION")),
+        ("CHECK", None) => ipam?.call("CHECK").map(|_| None),
+        (other, _) => {
+            Err(CniError::new(ErrorCode::InvalidEnvironment, format!("CNI_COMMAND {other:?} is not supported"))
+                .with_details("supported commands are ADD, DEL, CHECK and VERSION"))
+        }
     }
 }
 
-fn add(network: &NetworkConfig, ipam: &IpamPlugin<'_>) -> Result<Value, CniError> {
-    if network.prev_result.is_some() {
-        return Err(CniError::new(ErrorCode::InvalidConfig, "nova-cni is chained after another plugin").with_details(
-            "a supervised pod has no network interface: remove all other plugins from this network's list",
-        ));
-    }
+fn add(network: &NetworkConfig, ipam: &Plugin<'_>) -> Result<Value, CniError> {
     let allocated = ipam.call("ADD")?;
     build_result(&allocated, &network.version).map_err(|cause| {
         // The runtime never learns of this address, so release it here. A failure would recur on the runtime's DEL.
@@ -153,20 +112,14 @@ fn add(network: &NetworkConfig, ipam: &IpamPlugin<'_>) -> Result<Value, CniError
     })
 }
 
-/// Builds the CNI result from an IPAM result. It lists no interfaces, so the runtime attributes the addresses to the
-/// pod.
 fn build_result(allocated: &[u8], version: &str) -> Result<Value, String> {
-    let IpamResult { ips } = serde_json::from_slice(allocated).map_err(|error| error.to_string())?;
-    let mut addresses = Vec::new();
-    for Allocation { address } in ips {
-        let ip = address.split_once('/').map_or(address.as_str(), |(ip, _)| ip);
-        addresses.push(ip.parse::<IpAddr>().map_err(|_| format!("invalid address {address:?}"))?);
-    }
-    if !addresses.iter().any(IpAddr::is_ipv4) {
-        return Err("a workload needs an IPv4 address: configure an IPv4 subnet for the IPAM plugin".to_owned());
-    }
-    let ips: Vec<Value> = addresses.into_iter().map(|ip| ip_entry(ip, version)).collect();
-    Ok(json!({"cniVersion": version, "ips": ips}))
+    Ok(result(&addresses(allocated)?, version))
+}
+
+/// Builds the CNI result. It lists no interfaces, so the runtime attributes the addresses to the pod.
+fn result(addresses: &[IpAddr], version: &str) -> Value {
+    let ips: Vec<Value> = addresses.iter().map(|ip| ip_entry(*ip, version)).collect();
+    json!({"cniVersion": version, "ips": ips})
 }
 
 fn ip_entry(ip: IpAddr, version: &str) -> Value {
