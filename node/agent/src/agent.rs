@@ -32,11 +32,13 @@ impl Agent {
         }
     }
 
-    pub(crate) fn node(&self) -> &Node {
+    /// Returns the state that all pods share.
+    pub fn node(&self) -> &Node {
         &self.node
     }
 
-    pub(crate) fn pods(&self) -> MutexGuard<'_, Pods> {
+    /// Locks the set of pods.
+    pub fn pods(&self) -> MutexGuard<'_, Pods> {
         lock(&self.pods)
     }
 
@@ -45,11 +47,12 @@ impl Agent {
     }
 
     /// Replaces the diagnostics for the current placements.
-    pub(crate) fn set_diagnostics(&self, diagnostics: Vec<String>) {
+    pub fn set_diagnostics(&self, diagnostics: Vec<String>) {
         *lock(&self.diagnostics) = diagnostics;
     }
 
-    pub(crate) fn missing_capabilities(&self) -> &watch::Sender<Vec<MissingCapability>> {
+    /// Returns the missing capabilities that currently prevent this node from running workloads.
+    pub fn missing_capabilities(&self) -> &watch::Sender<Vec<MissingCapability>> {
         &self.missing_capabilities
     }
 

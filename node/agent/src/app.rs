@@ -43,7 +43,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const SHUTDOWN_LINGER: Duration = Duration::from_millis(500);
 
 /// Runs the agent until it is stopped. If startup fails, anything already started is cleaned up.
-pub async fn run(mut options: RunOptions) -> anyhow::Result<()> {
+pub async fn run(options: RunOptions) -> anyhow::Result<()> {
+    run_with(options, async |_| Ok(JoinSet::new())).await
+}
+
+/// Like [`run`], for a program that supplies the placements itself.
+///
+/// `source` is called once the previous agent's pods have been adopted, and before shared supervisors can connect. The
+/// tasks that it returns run until the agent stops. Pods stay as they are until it calls [`pods::Pods::reconcile`].
+pub async fn run_with(
+    mut options: RunOptions,
+    source: impl AsyncFnOnce(&Arc<Agent>) -> anyhow::Result<JoinSet<Infallible>>,
+) -> anyhow::Result<()> {
     options.make_absolute()?;
     options.supervisors.resolve_trust_domain();
     DedicatedInstance::check_unique_ids(&options.dedicated, &options.supervisor_uid, options.supervisor_gid)?;
@@ -68,7 +79,7 @@ pub async fn run(mut options: RunOptions) -> anyhow::Result<()> {
         FlowManager::open(&options.switch, options.supervisor_netns.as_deref(), &retained_ips).await?.map(Arc::new);
     let node = Arc::new(build_node(&options, children, supervisors, flows)?);
     let previous = node.adopt_all(previous).await;
-    let result = serve(&options, node, previous, placements, watcher).await;
+    let result = serve(&options, node, previous, placements, watcher, source).await;
     clean_up(&options);
     result
 }
@@ -86,6 +97,7 @@ async fn serve(
     previous: Vec<DesiredState>,
     placements: Option<Vec<Placement>>,
     watcher: FileWatcher,
+    source: impl AsyncFnOnce(&Arc<Agent>) -> anyhow::Result<JoinSet<Infallible>>,
 ) -> anyhow::Result<()> {
     let replicas = ReplicaSource::open(options, &node.table).await?;
     let own_uid = nix::unistd::geteuid().as_raw();
@@ -94,8 +106,6 @@ async fn serve(
     let listener = sockets::listen(&options.control_socket, 0o660, options.supervisor_gid)?;
     let admin_listener = sockets::listen(&options.run_dir.join(admin::SOCKET_NAME), 0o600, None)?;
     let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
-    let mut servers = serve_dedicated(options, &node.table)?;
-    servers.spawn(server::serve(listener, uids, Arc::clone(&node.table)));
     node.supervisors.start_shared();
     node.supervisors.stop_orphans().await;
     let agent = Arc::new(Agent::new(Arc::clone(&node)));
@@ -105,11 +115,18 @@ async fn serve(
     if let Some(placements) = placements {
         agent.pods().reconcile(placements);
     }
+    let mut source_tasks = source(&agent).await?;
+    let mut servers = serve_dedicated(options, &node.table)?;
+    servers.spawn(server::serve(listener, uids, Arc::clone(&node.table)));
     let mut background = spawn_background_tasks(&agent, Arc::clone(&node), options, watcher);
     background.extend(replicas.map(ReplicaSource::run));
     let admin_server = tokio::spawn(admin::server::serve(admin_listener, Arc::clone(&agent)));
     tracing::info!(socket = %options.control_socket.display(), "ready for supervisor connections");
-    wait_for_stop(&agent, &mut signals).await;
+    tokio::select! {
+        () = wait_for_stop(&agent, &mut signals) => {}
+        Some(Err(error)) = source_tasks.join_next() => return Err(error).context("the source of placements failed"),
+    }
+    source_tasks.shutdown().await;
     background.shutdown().await;
     if options.children.keep && !agent.is_shutting_down() {
         tracing::info!("leaving guests and supervisors running for the next agent with this run directory to adopt");
@@ -261,7 +278,7 @@ fn build_supervisors(
         run_dir: options.run_dir.clone(),
         records,
     };
-    Ok(Supervisors::new(launcher, config.supervisor.clone(), dedicated, previous))
+    Ok(Supervisors::new(launcher, config.supervisor.clone(), config.syscall_supervisor.clone(), dedicated, previous))
 }
 
 /// Returns the sources of SVIDs and credentials for dedicated supervisors.
@@ -272,13 +289,7 @@ fn sources(options: &RunOptions) -> SecretSources {
 fn build_guests(options: &RunOptions, process: ProcessGuests) -> anyhow::Result<GuestRuntime> {
     Ok(match options.guests {
         GuestKind::None => GuestRuntime::None,
-        GuestKind::Kata if options.syscalls.is_some() => {
-            bail!(
-                "--syscalls only applies to apps started by this agent: with --guests kata the container \
-                 runtime starts them"
-            )
-        }
-        GuestKind::Kata => GuestRuntime::Kata(options.kata.build()?),
+        GuestKind::Kata => GuestRuntime::Kata(options.kata.build(process)?),
         GuestKind::Process => {
             let bin_dir = &process.bin_dir;
             let shim = options.syscalls.is_some().then_some("nova-shim");

@@ -23,7 +23,7 @@
 //! | `supervisors` | Supervisors managed by the agent |
 //! | `delivery` | Selection of the container Unix socket that supervisors deliver to |
 //! | `syscalls` | Admission and configuration for syscall supervision |
-//! | `placement`, `load` | Validated pods, and the placements file |
+//! | `placement`, `sandbox`, `load` | Validated pods, their sandboxes, and the placements file |
 //! | `replicas` | Ready addresses of all workloads, from the fleet's workload table |
 //! | `controller`, `capability`, `failure` | Controller protocol and status reporting |
 //! | `conform` | Conformance checker for node agents |
@@ -55,6 +55,7 @@ pub mod net;
 mod placement;
 pub mod pods;
 mod replicas;
+mod sandbox;
 pub mod server;
 pub mod sockets;
 mod supervisors;
@@ -62,6 +63,11 @@ mod syscalls;
 pub mod table;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
+
+pub use agent::Agent;
+pub use placement::Placement;
+pub use supervisors::{SYSCALL_SUPERVISOR, SupervisorStatus, shared_name};
+pub use syscalls::{SyscallError, SyscallIntegration};
 
 /// Locks `mutex`, ignoring poisoning. No update under the agent's locks can panic halfway.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

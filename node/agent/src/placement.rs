@@ -7,6 +7,8 @@ use nova_proto::ids::{BootToken, WorkloadKey};
 use nova_proto::uds::{self, Origin};
 use serde::{Deserialize, Serialize};
 
+use crate::sandbox::Sandbox;
+
 /// Default file name of the hybrid vsock socket.
 const DEFAULT_SOCKET_FILE: &str = "v.sock";
 
@@ -18,6 +20,8 @@ pub struct Placement {
     pub endpoint: Endpoint<()>,
     /// Whether the pod has a dedicated supervisor.
     pub dedicated: bool,
+    /// Whether its containers have syscall profiles. A change applies from the next boot, and does not cause one.
+    pub container_profiles: bool,
     /// A fixed boot token. If `None`, the agent generates one per boot.
     pub boot_token: Option<BootToken>,
     /// File name of the hybrid socket in the pod's directory.
@@ -28,6 +32,8 @@ pub struct Placement {
     pub guest: Launch,
     /// Host Unix socket settings, used if the pod is a container.
     pub socket: SocketSelection,
+    /// The sandbox of a Kubernetes pod. It is not part of the spec, since only the node knows it.
+    pub sandbox: Option<Sandbox>,
     source: SourceSpec,
 }
 
@@ -43,6 +49,8 @@ struct StoredPlacement {
     trust_domain: String,
     socket_policy: Option<SocketPolicySpec>,
     pod: PodSpec,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    sandbox: Option<Sandbox>,
 }
 
 impl Placement {
@@ -67,6 +75,11 @@ impl Placement {
     /// Returns whether the pod is an externally managed container on the host kernel.
     pub(crate) fn is_container(&self) -> bool {
         self.guest.is_container
+    }
+
+    /// Returns whether the pod's guest needs the syscall forwarder.
+    pub(crate) fn is_supervised(&self) -> bool {
+        self.endpoint.image.is_some() || self.container_profiles
     }
 
     /// Returns whether the pod runs an image in the container sandbox.
@@ -124,7 +137,10 @@ impl Placement {
         // policy.
         let request = self.requested_socket().map(|(_, request)| request);
         let socket = self.is_container().then_some((request, &self.socket.volumes));
-        let link = (self.dedicated, &self.socket_file, self.half_close, socket, self.ingress_targets());
+        let mut targets = self.ingress_targets();
+        // The relay of a sandbox accepts any TCP port.
+        targets.retain(|target| self.sandbox.is_none() || !matches!(target, PortTarget::Tcp(_)));
+        let link = (self.dedicated, &self.socket_file, self.half_close, socket, targets, &self.sandbox);
         let mut guest = Launch { restart: RestartPolicy::No, ..self.guest.clone() };
         guest.image.iter_mut().for_each(|image| image.attach = false);
         (&workload.id, &workload.tenant, ip, image, dependencies, guest, link)
@@ -156,7 +172,19 @@ impl TryFrom<nova_model::Placement> for Placement {
                 return Err(InvalidFieldError::new("backend", message, remedy));
             }
         };
-        Ok(Self { endpoint, dedicated, boot_token, socket_file, half_close, guest, socket, source: SourceSpec(spec) })
+        let source = SourceSpec(spec);
+        Ok(Self {
+            container_profiles: source.0.container_profiles,
+            endpoint,
+            dedicated,
+            boot_token,
+            socket_file,
+            half_close,
+            guest,
+            socket,
+            sandbox: None,
+            source,
+        })
     }
 }
 
@@ -166,15 +194,15 @@ impl TryFrom<StoredPlacement> for Placement {
     fn try_from(stored: StoredPlacement) -> Result<Self, SpecError> {
         let mut validator = Validator::new(&stored.trust_domain);
         stored.socket_policy.map_or(Ok(()), |policy| validator.add_policy(policy))?;
-        Self::new(&mut validator, stored.pod)
+        Ok(Self { sandbox: stored.sandbox, ..Self::new(&mut validator, stored.pod)? })
     }
 }
 
 impl From<Placement> for StoredPlacement {
-    fn from(Placement { endpoint, socket, source: SourceSpec(pod), .. }: Placement) -> Self {
+    fn from(Placement { endpoint, socket, sandbox, source: SourceSpec(pod), .. }: Placement) -> Self {
         let policy = |(name, uds_socket)| SocketPolicySpec { name, workload_id: pod.workload_id.clone(), uds_socket };
         let trust_domain = endpoint.workload.spiffe_id.trust_domain().to_owned();
-        Self { trust_domain, socket_policy: socket.policy.map(policy), pod }
+        Self { trust_domain, socket_policy: socket.policy.map(policy), pod, sandbox }
     }
 }
 

@@ -4,7 +4,8 @@ mod microvm;
 
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::builder::Resettable;
+use clap::{Args, FromArgMatches, Parser, Subcommand, ValueEnum};
 use nova_proto::link;
 
 use crate::children::ChildOptions;
@@ -263,6 +264,13 @@ pub struct RunOptions {
 }
 
 impl RunOptions {
+    /// Parses the arguments for [`crate::app::run_with`], which needs neither a placements file nor a controller.
+    pub fn parse_embedded(args: &[&str]) -> Result<Self, clap::Error> {
+        let command = Self::augment_args(clap::Command::new("run").no_binary_name(true));
+        let command = command.mut_arg("placements", |arg| arg.required_unless_present(Resettable::Reset));
+        Self::from_arg_matches(&command.try_get_matches_from(args)?)
+    }
+
     /// Makes all paths absolute, since guests and helpers run in other working directories.
     pub(crate) fn make_absolute(&mut self) -> std::io::Result<()> {
         let paths = [&mut self.control_socket, &mut self.guest_root, &mut self.run_dir];

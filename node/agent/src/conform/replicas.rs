@@ -16,6 +16,9 @@ pub(super) fn violation(slot: u32, op: &Op) -> Option<String> {
         }
         Op::Replicas(update) => (&update.upsert, &update.remove[..]),
         Op::Snapshot(snapshot) => (&snapshot.replicas, &[][..]),
+        Op::Services(_) | Op::NodeAddresses(_) => {
+            return Some(format!("slot {slot} received Services or node addresses, but did not set accepts_services"));
+        }
         Op::Upsert(_) | Op::Remove(_) => return None,
     };
     let mut names = entries.iter().map(|entry| &entry.workload).chain(removed);

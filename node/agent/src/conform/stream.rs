@@ -63,6 +63,7 @@ impl SyncStream {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             bundle_revision: String::new(),
             accepts_replicas: accepts_replicas(slot),
+            accepts_services: false,
         };
         acks.send(SupervisorAck { kind: Some(Kind::Hello(hello)) }).await?;
         let reader = tokio::spawn(async move {

@@ -131,6 +131,7 @@ impl SlotView {
             }
             Some(Op::Remove(key)) => self.remove(key, cx, &mut delta),
             Some(Op::Replicas(_)) => self.replicas = None,
+            Some(Op::Services(_) | Op::NodeAddresses(_)) => {}
             None => cx.results.record(Rule::ValidEndpoints, Some(format!("revision {revision} has no operation"))),
         }
         (self.revision, self.epoch, self.live_slots) = (Some(*revision), (*epoch).max(self.epoch), live_slots);

@@ -49,7 +49,7 @@ impl IdentityProxy {
     fn authorize(&self, selectors: &[Selector], pid: i32) -> Result<Vec<String>, Status> {
         let workload_pods = pods_of(&self.table, &self.workload);
         let pod = |selector: &Selector| {
-            let pod = selector.value.strip_prefix("pod_uid:").filter(|_| selector.r#type == "nova")?;
+            let pod = selected_pod(selector)?;
             workload_pods.iter().find(|uid| *uid == pod).cloned()
         };
         match selectors.iter().map(pod).collect::<Option<Vec<_>>>() {
@@ -81,6 +81,15 @@ impl IdentityProxy {
             let has_all = |workload_pods: &[String]| pods.iter().all(|pod| workload_pods.contains(pod));
             while has_all(&pods_of(&table, &workload)) && changes.changed().await.is_ok() {}
         }
+    }
+}
+
+/// Returns the UID in a `nova:pod_uid:<uid>` selector, or in the `k8s:pod-uid:<uid>` of SPIRE's Kubernetes attestor.
+pub fn selected_pod(selector: &Selector) -> Option<&str> {
+    match selector.r#type.as_str() {
+        "nova" => selector.value.strip_prefix("pod_uid:"),
+        "k8s" => selector.value.strip_prefix("pod-uid:"),
+        _ => None,
     }
 }
 

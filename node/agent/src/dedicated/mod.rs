@@ -28,6 +28,7 @@ use nova_proto::delegated_identity::delegated_identity_server::DelegatedIdentity
 use tonic::body::Body;
 use tonic::codegen::Service;
 
+pub use self::identity::selected_pod;
 pub use self::instance::{DedicatedInstance, InstanceError};
 use crate::server::{self, ControlServer};
 use crate::sockets;

@@ -44,6 +44,9 @@ pub(crate) struct GuestConfig {
     pub proxy_port: u16,
     /// Ports and sockets that the supervisor may connect to.
     pub ingress: Vec<Ingress>,
+    /// Whether the supervisor may also connect to other TCP ports.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub any_port: bool,
     pub socket_dir: String,
     /// Upstreams that get a dedicated local listener.
     pub dependencies: Vec<Dependency>,
@@ -144,6 +147,10 @@ impl GuestConfig {
             guest_ip: dependency.guest_ip.map(|ip| ip.to_string()).unwrap_or_default(),
         });
         let command = placement.guest.command.iter().map(|arg| guest_env.translate(arg)).collect();
+        // A Kubernetes pod's ports follow its Services, and its apps are given no proxy variables.
+        let is_pod = placement.sandbox.is_some();
+        let ingress: Vec<Ingress> = placement.ingress_targets().into_iter().map(Ingress::from).collect();
+        let free_port = (CONTAINER_PROXY_PORT..u16::MAX).find(|port| !ingress.contains(&Ingress::Tcp(*port)));
         Self {
             workload: placement.endpoint.workload.id.to_string(),
             workload_ip: placement.endpoint.ip.to_string(),
@@ -152,8 +159,9 @@ impl GuestConfig {
             host_ports: ports.host.clone(),
             guest_port: ports.guest,
             framed: !placement.half_close && !guest_env.supports_half_close,
-            proxy_port: PROXY_PORT,
-            ingress: placement.ingress_targets().into_iter().map(Ingress::from).collect(),
+            proxy_port: free_port.filter(|_| is_pod).unwrap_or(PROXY_PORT),
+            ingress,
+            any_port: is_pod,
             socket_dir: SOCKET_DIR.to_owned(),
             dependencies: dependencies.collect(),
             egress_dir: EGRESS_DIR.to_owned(),
@@ -169,10 +177,10 @@ impl GuestConfig {
             relay: format!("{}/nova-relay", guest_env.bin_dir),
             ready_timeout_s: if guest_env.is_emulated { EMULATED_READY_TIMEOUT_S } else { READY_TIMEOUT_S },
             // Profiles are looked up by image digest, so an app without one cannot be supervised.
-            syscalls: ports.syscalls.is_some() && placement.endpoint.image.is_some(),
+            syscalls: ports.syscalls.is_some() && placement.is_supervised(),
             syscall_port: ports.syscalls,
             shim: format!("{}/nova-shim", guest_env.bin_dir),
-            capture: false,
+            capture: is_pod,
             container: None,
         }
     }

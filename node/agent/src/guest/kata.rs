@@ -13,20 +13,22 @@
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fmt, fs, io};
+use std::{fs, io};
 
 use anyhow::Context;
 use clap::Args;
 use nova_daemon::error_chain;
-use nova_kata::push::{PushOutcome, push};
 use nova_kata::shim::{DEFAULT_SHIM_DIRS, GuestLocation, ShimError, locate};
 use serde_json::{Map, Value};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::config::{GuestEnvironment, Link, READY_TIMEOUT_S};
-use super::{BootSpec, Guest, GuestError, config_bytes, io_error};
+use super::config::{GuestEnvironment, Link};
+use super::sandbox::{create_export_dir, start_runc};
+use super::service::ServiceGuest;
+use super::{BootSpec, Guest, GuestError, ProcessGuests, io_error};
 use crate::children::ManagedProcess;
+use crate::sandbox::{Sandbox, SandboxKind};
 
 /// Time allowed for the shim to finish creating a sandbox.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(20);
@@ -34,10 +36,6 @@ const SANDBOX_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive failed queries after which a shim is considered dead.
 const MAX_MISSED_POLLS: u32 = 3;
-/// Time allowed for a guest to accept its configuration, on top of the relay and forwarder readiness timeout.
-const CONFIG_PUSH_TIMEOUT: Duration = Duration::from_secs(30);
-/// `guest.json` keys that only apply when nova-init starts the app. Under Kata the container runtime starts it.
-const APP_KEYS: [&str; 7] = ["command", "env", "app_uid", "egress_dir", "hosts_file", "socket_dir", "trust_dir"];
 
 /// Options for Kata Containers pods.
 #[derive(Debug, Clone, Args)]
@@ -51,8 +49,8 @@ pub struct KataOptions {
 }
 
 impl KataOptions {
-    /// Builds the Kata backend, loading the settings file if one is configured.
-    pub fn build(&self) -> anyhow::Result<KataGuests> {
+    /// Builds the Kata backend, loading the settings file if one is configured. `programs` run in runc sandboxes.
+    pub fn build(&self, programs: ProcessGuests) -> anyhow::Result<KataGuests> {
         let settings = match &self.kata_settings {
             Some(path) => {
                 let context = || format!("{} must be a JSON object of settings; see --kata-settings", path.display());
@@ -60,7 +58,7 @@ impl KataOptions {
             }
             None => Map::new(),
         };
-        Ok(KataGuests { dirs: self.kata_shims.clone(), settings })
+        Ok(KataGuests { dirs: self.kata_shims.clone(), settings, programs })
     }
 }
 
@@ -69,21 +67,7 @@ impl KataOptions {
 pub struct KataGuests {
     dirs: Vec<PathBuf>,
     settings: Map<String, Value>,
-}
-
-/// The VM of a Kata sandbox.
-pub(super) struct Sandbox {
-    pub(super) id: String,
-    pub(super) address: GuestLocation,
-    /// Serialized `guest.json`, held until it is pushed. Contains the boot token.
-    config: Vec<u8>,
-    timeout: Duration,
-}
-
-impl fmt::Debug for Sandbox {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sandbox").field("id", &self.id).field("place", &self.address).finish_non_exhaustive()
-    }
+    programs: ProcessGuests,
 }
 
 impl KataGuests {
@@ -93,6 +77,12 @@ impl KataGuests {
             let message = "pod has no sandbox: run `nova-agent sandbox` once the sandbox is running";
             return Err(GuestError::Program(message.to_owned()));
         };
+        if let Some(Sandbox { kind, .. }) = &boot.placement.sandbox {
+            create_export_dir(boot)?;
+            if let SandboxKind::Runc { netns, cgroup_parent } = kind {
+                return start_runc(&self.programs, boot, id, netns, cgroup_parent).await;
+            }
+        }
         let deadline = Instant::now() + SANDBOX_TIMEOUT;
         let address = loop {
             match locate(&self.dirs, id).await {
@@ -103,28 +93,26 @@ impl KataGuests {
         };
         if let GuestLocation::Hybrid { socket } = &address {
             let pod_socket = boot.dirs.shared.join(&boot.placement.socket_file);
-            link_muxer(socket, &pod_socket, &boot.ports.host)
+            link_muxer(socket, &pod_socket, &[&boot.ports.host[..], boot.ports.syscalls.as_slice()].concat())
                 .map_err(io_error("create supervisor links to", socket))?;
         }
-        let config = self.config(boot, &address)?;
-        Ok(self.guest(id, address, config))
+        let guest_env = guest_env(&address);
+        let mut guest = self.guest(ServiceGuest::new(id, address).with_config(boot, guest_env, &self.settings)?);
+        guest.mirror_trust(boot.dirs, boot.placement);
+        Ok(guest)
     }
 
     /// Adopts a sandbox configured by a previous agent process.
     pub(super) async fn adopt(&self, id: &str) -> Result<Guest, GuestError> {
-        let address = locate(&self.dirs, id).await?;
-        Ok(self.guest(id, address, Vec::new()))
+        Ok(self.guest(ServiceGuest::new(id, locate(&self.dirs, id).await?)))
     }
 
-    fn guest(&self, id: &str, address: GuestLocation, config: Vec<u8>) -> Guest {
-        let (kata, sandbox) = (self.clone(), id.to_owned());
+    fn guest(&self, guest: ServiceGuest) -> Guest {
+        let (kata, sandbox) = (self.clone(), guest.id.clone());
         let monitor = |stop| async move { kata.watch(&sandbox, stop).await };
         // The agent owns no process here. The guest ends when its shim does.
         let machine = ManagedProcess::with_monitor("sandbox", 0, Path::new("the container runtime's log"), monitor);
-        let ready_timeout_secs =
-            self.settings.get("ready_timeout_s").and_then(Value::as_u64).unwrap_or(READY_TIMEOUT_S.into());
-        let timeout = CONFIG_PUSH_TIMEOUT + Duration::from_secs(ready_timeout_secs);
-        Guest { children: vec![machine], sandbox: Some(Sandbox { id: id.to_owned(), address, config, timeout }) }
+        Guest { children: vec![machine], sandbox: Some(guest) }
     }
 
     /// Waits until the sandbox is gone or `stop` fires, and returns the reason.
@@ -138,41 +126,19 @@ impl KataGuests {
         }
         "shim is not responding".to_owned()
     }
-
-    fn config(&self, boot: &BootSpec<'_>, address: &GuestLocation) -> Result<Vec<u8>, GuestError> {
-        let guest_env = GuestEnvironment {
-            link: Link::Vsock { host_cid: 2 },
-            modules: Vec::new(),
-            is_guest_init: false,
-            separate_users: true,
-            has_tun: false,
-            bin_dir: "/nova".into(),
-            is_emulated: false,
-            // Kernel vsock propagates half-close.
-            supports_half_close: matches!(address, GuestLocation::Vsock { .. }),
-        };
-        let json_error = |error: serde_json::Error| GuestError::Program(error.to_string());
-        let mut config: Map<String, Value> =
-            serde_json::from_slice(&config_bytes(boot, guest_env)?).map_err(json_error)?;
-        config.retain(|key, _| !APP_KEYS.contains(&key.as_str()));
-        config.extend(self.settings.clone());
-        serde_json::to_vec(&config).map_err(json_error)
-    }
 }
 
-impl Sandbox {
-    /// Pushes the configuration to the guest. On failure the VM must be destroyed without starting any container.
-    pub(super) async fn configure(&mut self) -> Result<(), GuestError> {
-        let config = std::mem::take(&mut self.config);
-        let reason = match push(&self.address, &config, self.timeout).await {
-            PushOutcome::Ready => return Ok(()),
-            PushOutcome::Rejected(reason) => format!("guest rejected its configuration: {reason}"),
-            PushOutcome::Unreachable(error) => {
-                format!("guest did not listen for its configuration: {error}; check its console for nova-init output")
-            }
-            PushOutcome::DestroyVm(reason) => error_chain::format_error_chain(&reason),
-        };
-        Err(GuestError::Program(reason))
+fn guest_env(address: &GuestLocation) -> GuestEnvironment {
+    GuestEnvironment {
+        link: Link::Vsock { host_cid: 2 },
+        modules: Vec::new(),
+        is_guest_init: false,
+        separate_users: true,
+        has_tun: false,
+        bin_dir: "/nova".into(),
+        is_emulated: false,
+        // Kernel vsock propagates half-close.
+        supports_half_close: matches!(address, GuestLocation::Vsock { .. }),
     }
 }
 

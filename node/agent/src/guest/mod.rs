@@ -8,7 +8,10 @@ mod kata;
 mod microvm;
 mod outcome;
 mod process;
+mod sandbox;
 mod serial;
+mod service;
+mod trust;
 mod virtiofs;
 
 use std::io::Write;
@@ -28,15 +31,17 @@ pub use microvm::{Microvm, MicrovmOptions, VsockBackend};
 pub use outcome::Outcome;
 pub use process::ProcessGuests;
 pub(crate) use serial::is_relay_ready;
+pub use trust::{EXPORT_DIR, SANDBOX_TRUST_DIR};
 
 use crate::children::{ChildRegistry, ManagedProcess, PodRecord, ProcessRecord};
 use crate::console::{self, GuestAddress, MonitorConfig};
 use crate::dirs;
 use crate::launch::Launch;
 use crate::placement::Placement;
+pub use crate::sandbox::{Sandbox, SandboxKind};
 use config::{GuestConfig, LinkPorts};
 use gate::SocketGate;
-use kata::Sandbox;
+use service::ServiceGuest;
 
 /// Timeout for the muxer to create the hybrid socket.
 const MUXER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -146,7 +151,7 @@ pub enum GuestRuntime {
     /// A process tree in its own namespaces, behind the emulated muxer.
     Process(ProcessGuests),
     Microvm(Box<Microvm>),
-    /// A Kata Containers VM started by the container runtime.
+    /// A sandbox created by the container runtime: a Kata Containers VM, unless the placement names a runc sandbox.
     Kata(KataGuests),
 }
 
@@ -221,8 +226,8 @@ impl BootSpec<'_> {
 pub struct Guest {
     /// Processes in shutdown order: the guest first, then the monitor of its container, then its helpers.
     children: Vec<ManagedProcess>,
-    /// The VM, if it was started externally.
-    sandbox: Option<Sandbox>,
+    /// `nova-init` in a sandbox of the container runtime.
+    sandbox: Option<ServiceGuest>,
 }
 
 impl GuestRuntime {
@@ -258,7 +263,9 @@ impl GuestRuntime {
     /// Adopts the surviving parts of a guest recorded by a previous agent. The second value describes any part that is
     /// no longer running.
     pub(crate) async fn adopt(&self, record: &PodRecord) -> (Guest, Option<GuestError>) {
+        // Only in a runc sandbox does the agent own processes.
         let sandbox = record.boot.as_ref().and_then(|boot| boot.sandbox.as_deref());
+        let sandbox = sandbox.filter(|_| record.processes.is_empty());
         let (Self::Kata(kata), Some(sandbox)) = (self, sandbox) else { return Guest::adopt(&record.processes) };
         match kata.adopt(sandbox).await {
             Ok(guest) => (guest, None),
@@ -268,6 +275,7 @@ impl GuestRuntime {
 
     /// Resumes watching an adopted microVM's console, and publishes its socket if the previous agent had not.
     pub(crate) fn resume_boot(&self, guest: &mut Guest, dirs: &PodDirs, placement: &Placement) {
+        guest.mirror_trust(dirs, placement);
         if matches!(self, Self::Microvm(_)) && !placement.is_container() {
             guest.children.extend(SocketGate::new(dirs, &placement.socket_file).open_when_ready());
             guest.children.push(serial::watch(&dirs.console_log(), placement.guest.image.is_some()));
@@ -325,14 +333,23 @@ impl Guest {
         (Self { children, sandbox: None }, missing)
     }
 
-    /// Pushes the configuration to an externally started VM, which supervisors must already know about. Does nothing
+    /// Pushes the configuration to a sandbox's guest, which supervisors must already know about. Does nothing
     /// for other guests.
     ///
-    /// On error, nothing may be run in the VM.
+    /// On error, nothing may be run in the sandbox.
     pub(crate) async fn configure(&mut self) -> Result<(), GuestError> {
         match &mut self.sandbox {
             Some(sandbox) => sandbox.configure().await,
             None => Ok(()),
+        }
+    }
+
+    /// Starts copying the interception CAs to the host, if this is the VM of a Kubernetes pod.
+    fn mirror_trust(&mut self, dirs: &PodDirs, placement: &Placement) {
+        let is_kata = placement.sandbox.as_ref().is_some_and(|sandbox| sandbox.kind == SandboxKind::Kata);
+        if let Some(guest) = self.sandbox.as_mut().filter(|_| is_kata) {
+            let mirror = guest.trust.insert(trust::TrustMirror::new(guest.address.clone(), dirs));
+            self.children.push(mirror.clone().spawn());
         }
     }
 

@@ -92,7 +92,7 @@ impl ProcessGuests {
         }
     }
 
-    fn mux(&self, socket: &Path, link: &Path, ports: &LinkPorts) -> Launch {
+    pub(super) fn mux(&self, socket: &Path, link: &Path, ports: &LinkPorts) -> Launch {
         let mut command = vec![self.self_exe.display().to_string(), "mux".into()];
         command.extend(["--socket".into(), socket.display().to_string()]);
         command.extend(["--guest".into(), link.display().to_string()]);
@@ -136,7 +136,7 @@ pub(super) fn write_config(boot: &BootSpec<'_>, guest_env: GuestEnvironment) -> 
 
 /// Creates the link directory. The relay and the app bind sockets here as different users, so the sticky bit keeps each
 /// from replacing the other's.
-fn create_link_dir(link: &Path) -> Result<(), GuestError> {
+pub(super) fn create_link_dir(link: &Path) -> Result<(), GuestError> {
     let _ = fs::remove_dir_all(link);
     fs::create_dir_all(link).map_err(io_error("create", link))?;
     fs::set_permissions(link, fs::Permissions::from_mode(0o1777)).map_err(io_error("set the mode of", link))

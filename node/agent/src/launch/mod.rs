@@ -20,6 +20,7 @@
 mod confine;
 mod monitor;
 mod mounts;
+mod sandbox;
 mod share;
 mod sys;
 mod vacate;
@@ -91,6 +92,9 @@ pub struct Launch {
     /// UID and GID to switch to.
     #[serde(default)]
     user: Option<u32>,
+    /// The pod cgroup below which the child runs.
+    #[serde(default)]
+    cgroup: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -100,6 +104,8 @@ enum Network {
     Own,
     /// A supervisor's namespace: a file such as `/run/netns/node`, or the agent's if `None`.
     OfSupervisor(Option<PathBuf>),
+    /// The namespace of a runc pod.
+    OfSandbox(sandbox::SandboxView),
 }
 
 impl Launch {
@@ -126,6 +132,7 @@ impl Launch {
             share: None,
             is_vmm: false,
             user: None,
+            cgroup: None,
         }
     }
 
@@ -202,7 +209,12 @@ impl Launch {
             Some(parent) => die_with_parent(parent, launch.parent_death_signal())?,
             None => wait_for_start_signal()?,
         }
+        launch.cgroup.as_deref().map_or(Ok(()), sandbox::enter_cgroup)?;
         launch.enter_network()?;
+        if let Network::OfSandbox(view) = &launch.network {
+            unshare(CloneFlags::CLONE_NEWNS).context(UNSHARE_ERROR)?;
+            mounts::replace_run(&view.stage, &view.mounts)?;
+        }
         if launch.mounts.is_some() {
             let others = CloneFlags::CLONE_NEWPID | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS;
             unshare(CloneFlags::CLONE_NEWNS | others).context(UNSHARE_ERROR)?;
@@ -237,7 +249,7 @@ impl Launch {
         match &self.network {
             Network::Own => unshare(CloneFlags::CLONE_NEWNET).context(UNSHARE_ERROR),
             Network::OfSupervisor(None) => Ok(()),
-            Network::OfSupervisor(Some(path)) => {
+            Network::OfSupervisor(Some(path)) | Network::OfSandbox(sandbox::SandboxView { netns: path, .. }) => {
                 let file = File::open(path).with_context(|| format!("no network namespace {}", path.display()))?;
                 setns(file, CloneFlags::CLONE_NEWNET).with_context(|| format!("cannot enter {}", path.display()))
             }

@@ -55,11 +55,27 @@ pub(super) fn make_private() -> anyhow::Result<()> {
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE).context("cannot make mounts private")
 }
 
+/// Lets only the host's mount changes propagate. Its unmounts must arrive here, or those file systems would stay busy.
+fn make_slave() -> anyhow::Result<()> {
+    mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE).context("cannot set mount propagation to slave")
+}
+
+/// Covers `/run` with a tmpfs that holds only `dirs`, by their names in `/run/nova`. The caller must be in its own mount
+/// namespace.
+pub(super) fn replace_run(stage: &Path, dirs: &[(String, PathBuf)]) -> anyhow::Result<()> {
+    make_slave()?;
+    fs::create_dir_all(stage).context("cannot create the staging directory")?;
+    tmpfs(stage, "mode=0755")?;
+    let nova = stage.join("nova");
+    fs::create_dir(&nova)?;
+    set_mode(&nova, 0o755)?;
+    dirs.iter().try_for_each(|(name, dir)| bind_dir(dir, &nova.join(name)))?;
+    bind(stage, Path::new("/run"))
+}
+
 /// Remounts `dir` with `nosymfollow`. The caller must be in its own mount namespace.
 pub(super) fn remount_nosymfollow(dir: &Path) -> anyhow::Result<()> {
-    // Unmounts on the host must propagate here, or those file systems would stay busy.
-    mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)
-        .context("cannot set mount propagation to slave")?;
+    make_slave()?;
     bind(dir, dir)?;
     let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MS_NOSYMFOLLOW | locked_flags(dir)?;
     mount(NONE, dir, NONE, flags, NONE).with_context(|| format!("cannot remount {} with nosymfollow", dir.display()))

@@ -121,6 +121,9 @@ impl Node {
         let token = token.ok_or("invalid stored boot token")?;
         let published_state = State::try_from(boot.published_state).ok().filter(|state| *state != State::Unspecified);
         let published_state = published_state.ok_or("invalid stored endpoint state")?;
+        if placement.sandbox.is_some() && published_state == State::Pending {
+            return Err("guest may not have received its configuration".into());
+        }
         self.check_external_supervisor(&placement).map_err(|error| error.to_string())?;
         if boot.link != self.link_record(&placement) {
             return Err("this agent uses different ports or a different guest backend".into());

@@ -90,6 +90,9 @@ pub struct PodStatus {
     /// Outcome of the host socket request, if there was one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub socket: Option<SocketStatus>,
+    /// ID of the placement's sandbox that `phase` refers to.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sandbox: Option<String>,
     /// Name and PID of each of the pod's processes.
     pub pids: Vec<(String, u32)>,
     /// Directory shared with the supervisor.
@@ -270,7 +273,7 @@ impl Pods {
     }
 
     /// Reconciles the node's pods with `placements`: starts new pods, updates changed ones and drains missing ones.
-    pub(crate) fn reconcile(&mut self, placements: Vec<Placement>) {
+    pub fn reconcile(&mut self, placements: Vec<Placement>) {
         self.handles.retain(|_, handle| !handle.task.is_finished());
         let placed: BTreeSet<&str> = placements.iter().map(Placement::pod_uid).collect();
         for (uid, handle) in &self.handles {
@@ -305,7 +308,7 @@ impl Pods {
     }
 
     /// Returns the current placements.
-    pub(crate) fn placements(&self) -> Vec<Placement> {
+    pub fn placements(&self) -> Vec<Placement> {
         let desired = self.handles.values().map(|handle| handle.desired.borrow());
         desired.filter(|desired| desired.goal != Goal::Removed).map(|desired| desired.placement.clone()).collect()
     }
@@ -367,6 +370,12 @@ impl Pods {
     pub fn status(&self) -> Vec<PodStatus> {
         let live = self.handles.values().filter(|handle| !handle.task.is_finished());
         live.map(|handle| handle.status.borrow().clone()).collect()
+    }
+
+    /// Returns the status of one pod, or `None` once it has been removed.
+    pub fn status_of(&self, pod_uid: &str) -> Option<PodStatus> {
+        let handle = self.handles.get(pod_uid).filter(|handle| !handle.task.is_finished())?;
+        Some(handle.status.borrow().clone())
     }
 
     fn change(&self, pod_uid: &str, change: impl FnOnce(&mut DesiredState)) -> PodResult {

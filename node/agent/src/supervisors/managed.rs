@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nova_daemon::backoff::Backoff;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
 use super::SupervisorRecord;
@@ -18,8 +18,10 @@ use crate::net::flows::{DedicatedNetwork, FlowManager};
 const MIN_RESTART_DELAY: Duration = Duration::from_millis(200);
 /// Maximum restart delay. A supervisor that keeps failing needs an operator.
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
-/// Time allowed for an adopted supervisor to drain its connections.
-const ADOPTED_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// Time allowed for an adopted supervisor to drain its connections, which takes 10 s by default, and flush its log.
+const ADOPTED_GRACE_PERIOD: Duration = Duration::from_secs(13);
+/// Name of the managed syscall supervisor.
+pub const SYSCALL_SUPERVISOR: &str = "syscalls";
 
 /// Settings for launching supervisors.
 #[derive(Debug)]
@@ -58,6 +60,9 @@ pub struct SupervisorStatus {
     /// PID, or 0 while waiting to be started.
     pub pid: u32,
     pub restarts: u64,
+    /// Whether the process was adopted with a program or configuration that has changed since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_outdated: bool,
     /// Cause of the most recent exit or start failure.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
@@ -67,6 +72,7 @@ pub struct SupervisorStatus {
 #[derive(Debug)]
 pub(super) struct ManagedSupervisor {
     stop: watch::Sender<bool>,
+    replace: Arc<Notify>,
     status: watch::Receiver<SupervisorStatus>,
     task: JoinHandle<()>,
     network: Option<(Arc<FlowManager>, DedicatedNetwork)>,
@@ -87,8 +93,15 @@ impl ManagedSupervisor {
         let (stop, stopped) = watch::channel(false);
         let (status, status_rx) = watch::channel(SupervisorStatus { name, dedicated, ..SupervisorStatus::default() });
         let dedicated_network = network.as_ref().map(|(_, dedicated_network)| *dedicated_network);
-        let monitor = SupervisorMonitor { launcher: Arc::clone(launcher), config, dedicated_network, user, status };
-        Self { stop, status: status_rx, task: tokio::spawn(monitor.run(orphan, stopped)), network }
+        let (launcher, replace) = (Arc::clone(launcher), Arc::new(Notify::new()));
+        let monitor = SupervisorMonitor { launcher, config, dedicated_network, user, status };
+        let task = tokio::spawn(monitor.run(orphan, stopped, Arc::clone(&replace)));
+        Self { stop, replace, status: status_rx, task, network }
+    }
+
+    /// Restarts the running process gracefully. Does nothing if there is none, or if it is already stopping.
+    pub(super) fn replace(&self) {
+        self.replace.notify_waiters();
     }
 
     pub(super) fn status(&self) -> SupervisorStatus {
@@ -114,7 +127,7 @@ struct SupervisorMonitor {
 }
 
 impl SupervisorMonitor {
-    async fn run(self, orphan: Option<SupervisorRecord>, mut stopped: watch::Receiver<bool>) {
+    async fn run(self, orphan: Option<SupervisorRecord>, mut stopped: watch::Receiver<bool>, replace: Arc<Notify>) {
         let name = self.status.borrow().name.clone();
         let mut backoff = Backoff::new(MIN_RESTART_DELAY, MAX_RESTART_DELAY);
         let mut process = self.adopt(&name, orphan).await;
@@ -128,17 +141,23 @@ impl SupervisorMonitor {
                     let exit = tokio::select! {
                         exit_reason = child.wait() => Some(exit_reason),
                         () = stop_requested(&mut stopped) => None,
+                        () = replace.notified() => None,
                     };
                     child.stop().await;
                     self.launcher.kill_leftovers(&name, self.user).await;
-                    let Some(exit_reason) = exit else { return self.launcher.records.remove(&name) };
-                    exit_reason
+                    self.status.send_modify(|status| (status.pid, status.is_outdated) = (0, false));
+                    match exit {
+                        Some(exit_reason) => exit_reason,
+                        None if *stopped.borrow() || stopped.has_changed().is_err() => {
+                            return self.launcher.records.remove(&name);
+                        }
+                        None => continue,
+                    }
                 }
-                Err(error) => format!("cannot start {}: {error}", self.launcher.program.display()),
+                Err(error) => format!("cannot start {}: {error}", self.program(&name).display()),
             };
             tracing::warn!(supervisor = name, "{reason}; restarting");
             self.status.send_modify(|status| {
-                status.pid = 0;
                 status.restarts += 1;
                 status.reason = reason;
             });
@@ -150,7 +169,7 @@ impl SupervisorMonitor {
     }
 
     async fn adopt(&self, name: &str, orphan: Option<SupervisorRecord>) -> Option<ManagedProcess> {
-        let SupervisorRecord { config, process, network, .. } = orphan?;
+        let SupervisorRecord { config, process, network, started_with, .. } = orphan?;
         let process = process?;
         if !self.launcher.records.is_persistent() {
             stop_orphan(name, &process, "this agent runs without --keep").await;
@@ -170,15 +189,27 @@ impl SupervisorMonitor {
             Some(_) => tracing::info!(supervisor = name, pid = process.pid, "adopted supervisor"),
             None => tracing::warn!(supervisor = name, "supervisor exited while the agent was down, see {log}"),
         }
+        let is_outdated = adopted.is_some() && started_with.is_some_and(|old| Some(old) != self.inputs(name));
+        self.status.send_modify(|status| status.is_outdated = is_outdated);
         adopted
     }
 
+    fn program(&self, name: &str) -> PathBuf {
+        let program = &self.launcher.program;
+        if name == SYSCALL_SUPERVISOR { program.with_file_name("nova-syscall-supervisor") } else { program.clone() }
+    }
+
+    /// Returns the program and the configuration text that a new process would start with.
+    fn inputs(&self, name: &str) -> Option<(PathBuf, String)> {
+        Some((self.program(name), std::fs::read_to_string(&self.config).ok()?))
+    }
+
     fn spawn(&self, name: &str) -> std::io::Result<ManagedProcess> {
-        let SupervisorLauncher { self_exe, program, namespace, run_dir, records } = &*self.launcher;
+        let SupervisorLauncher { self_exe, namespace, run_dir, records, .. } = &*self.launcher;
         let logs = run_dir.join("supervisors");
         std::fs::create_dir_all(&logs)?;
         let path_arg = |path: &Path| path.display().to_string();
-        let command = vec![path_arg(program), "run".into(), "--config".into(), path_arg(&self.config)];
+        let command = vec![path_arg(&self.program(name)), "run".into(), "--config".into(), path_arg(&self.config)];
         let namespace = self.dedicated_network.map(DedicatedNetwork::namespace).or_else(|| namespace.clone());
         let launch = Launch::supervisor(command, namespace);
         let launch = if records.is_persistent() { launch.detached() } else { launch };
@@ -188,6 +219,7 @@ impl SupervisorMonitor {
                 record.config.clone_from(&self.config);
                 record.network = self.dedicated_network;
                 record.process = Some(process);
+                record.started_with = self.inputs(name);
             });
         })
     }

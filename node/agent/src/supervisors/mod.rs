@@ -26,7 +26,8 @@ use nova_proto::ids::WorkloadKey;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use dedicated::{DedicatedSupervisors, StartError};
-pub(crate) use managed::{SupervisorLauncher, SupervisorStatus};
+pub(crate) use managed::SupervisorLauncher;
+pub use managed::SupervisorStatus;
 pub(crate) use options::SupervisorOptions;
 
 use crate::children::ProcessRecord;
@@ -35,6 +36,7 @@ use crate::lock;
 use crate::net::flows::DedicatedNetwork;
 use dedicated::instance_name;
 use managed::ManagedSupervisor;
+pub use managed::SYSCALL_SUPERVISOR;
 
 /// The persisted state of a managed supervisor.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -43,6 +45,8 @@ pub struct SupervisorRecord {
     /// Path of its configuration file.
     pub config: PathBuf,
     pub process: Option<ProcessRecord>,
+    /// The program's path and the text of the configuration when the process started.
+    pub started_with: Option<(PathBuf, String)>,
     /// Index of a dedicated instance, which determines its ports and network.
     pub index: Option<u32>,
     /// Its dedicated UID. Stored because the next agent process may use a different UID range.
@@ -64,7 +68,8 @@ pub(crate) struct SupervisorPorts {
 #[derive(Debug)]
 pub struct Supervisors {
     launcher: Arc<SupervisorLauncher>,
-    configs: Vec<PathBuf>,
+    /// Name and configuration of each supervisor that serves the whole node.
+    configs: Vec<(String, PathBuf)>,
     shared: Mutex<Vec<ManagedSupervisor>>,
     dedicated: Option<DedicatedSupervisors>,
     /// Supervisors left running by a previous agent process and not yet adopted.
@@ -75,26 +80,40 @@ impl Supervisors {
     /// Creates the manager without starting anything. `orphans` are the records of a previous agent process.
     pub fn new(
         launcher: SupervisorLauncher,
-        configs: Vec<PathBuf>,
+        shared: Vec<PathBuf>,
+        syscalls: Option<PathBuf>,
         dedicated: Option<DedicatedSupervisors>,
         orphans: BTreeMap<String, SupervisorRecord>,
     ) -> Self {
         if let Some(dedicated) = &dedicated {
             dedicated.restore(&orphans);
         }
+        let syscalls = syscalls.map(|config| (SYSCALL_SUPERVISOR.to_owned(), config));
+        let configs = (0..).map(shared_name).zip(shared).chain(syscalls).collect();
         let (launcher, orphans) = (Arc::new(launcher), Mutex::new(orphans));
         Self { launcher, configs, shared: Mutex::default(), dedicated, orphans }
     }
 
     /// Starts or adopts the shared supervisors.
     pub(crate) fn start_shared(&self) {
-        let names = (0..).map(|slot| format!("shared-{slot}"));
-        let running = self.configs.iter().zip(names).map(|(config, name)| {
-            let orphan = self.take_orphan(&name);
-            ManagedSupervisor::new(&self.launcher, name, String::new(), config.clone(), None, None, orphan)
+        let running = self.configs.iter().map(|(name, config)| {
+            let orphan = self.take_orphan(name);
+            ManagedSupervisor::new(&self.launcher, name.clone(), String::new(), config.clone(), None, None, orphan)
         });
         let running: Vec<ManagedSupervisor> = running.collect();
         lock(&self.shared).extend(running);
+    }
+
+    /// Drains and stops the named shared or syscall supervisor, and starts it with the current program and
+    /// configuration. Returns at once; [`SupervisorStatus::is_outdated`] is cleared when the old process has exited.
+    pub fn replace(&self, name: &str) {
+        lock(&self.shared).iter().filter(|running| running.status().name == name).for_each(ManagedSupervisor::replace);
+    }
+
+    /// Starts a workload's dedicated supervisor ahead of its pods, or lets it stop with the last of them.
+    pub async fn reserve(&self, workload: &WorkloadKey, is_reserved: bool) -> anyhow::Result<()> {
+        // The key contains a slash, so it cannot be a pod's UID.
+        Ok(self.assign(&workload.to_string(), is_reserved.then_some(workload)).await?)
     }
 
     /// Returns whether the agent starts supervisors for dedicated workloads that have no external one.
@@ -181,6 +200,11 @@ impl Supervisors {
     fn take_orphan(&self, name: &str) -> Option<SupervisorRecord> {
         lock(&self.orphans).remove(name)
     }
+}
+
+/// Returns the name of the shared supervisor in `slot`.
+pub fn shared_name(slot: u32) -> String {
+    format!("shared-{slot}")
 }
 
 /// Returns the network addresses of adoptable supervisors, given that dedicated addresses start at `first`.

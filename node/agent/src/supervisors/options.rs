@@ -26,6 +26,9 @@ pub struct SupervisorOptions {
     /// Supervisor binary [default: `nova-supervisor` next to the agent]
     #[arg(long, value_name = "PATH")]
     pub supervisor_program: Option<PathBuf>,
+    /// Configuration of a syscall supervisor to run. Only for programs that embed the agent.
+    #[arg(skip)]
+    pub syscall_supervisor: Option<PathBuf>,
     /// Configuration template for dedicated supervisors
     ///
     /// Starts a supervisor for each dedicated workload that is not listed with --dedicated.

@@ -3,6 +3,7 @@
 //! The agent publishes its guests in the syscall supervisor's endpoints file and does not boot a guest whose app would
 //! be denied. Shared settings are read from the supervisor's configuration.
 
+mod containers;
 mod profile_cache;
 mod ready;
 
@@ -21,6 +22,7 @@ use nova_proto::ids::{ImageDigest, WorkloadId};
 use nova_syscall_supervisor::{AppIdentity, Config};
 use serde_json::{Value, json};
 
+pub(crate) use self::containers::check_selection;
 use self::profile_cache::ProfileCache;
 pub(crate) use self::ready::ProbeError;
 use crate::lock;
@@ -47,6 +49,16 @@ pub enum SyscallError {
          and set [recording] dir in that file"
     )]
     CannotRecord(WorkloadId),
+    #[error("workload {0} has container_profiles, which needs --guests kata and --syscalls: pass them, or remove it")]
+    NoContainers(WorkloadId),
+    #[error("workload {0} has an image, but the container runtime starts its app: use container_profiles instead")]
+    ExternalApp(WorkloadId),
+    #[error("the pod started before it had any syscall profile, so it has no forwarder: recreate the pod")]
+    NoForwarder,
+    #[error("the syscall supervisor has no {0} yet; if this persists, recreate the pod and see the node's log")]
+    Pending(&'static str),
+    #[error("cannot give the syscall supervisor access to {0}: {1}; use a file system with POSIX ACLs")]
+    Acl(PathBuf, io::Error),
     #[error("cannot write {0}: {1}; create its directory and make it writable by the agent")]
     Write(PathBuf, io::Error),
     #[error("the syscall supervisor at {0} {1}")]
@@ -105,7 +117,8 @@ impl SyscallIntegration {
         let endpoint = &placement.endpoint;
         let Some(image) = &endpoint.image else {
             reject_recording(placement)?;
-            return if self.optional { Ok(()) } else { Err(SyscallError::NoImage(endpoint.workload.id.clone())) };
+            let has_no_need = self.optional || placement.container_profiles;
+            return if has_no_need { Ok(()) } else { Err(SyscallError::NoImage(endpoint.workload.id.clone())) };
         };
         let config = self.config()?;
         if config.recordings.is_none() {
@@ -114,15 +127,16 @@ impl SyscallIntegration {
         if !config.record && !is_recorded(placement) {
             self.check_profile(&config, endpoint, image)?;
         }
-        let row = endpoint_entry(placement, image, generation, token, backend);
+        let row = endpoint_entry(placement, generation, token, backend);
         self.update(|rows| drop(rows.insert(placement.pod_uid().to_owned(), row)))
     }
 
     /// Registers an adopted guest without writing the endpoints file.
     pub(crate) fn register_adopted(&self, placement: &Placement, generation: u64, token: &[u8; 16], backend: &Backend) {
-        let Some(image) = &placement.endpoint.image else { return };
-        let row = endpoint_entry(placement, image, generation, token, backend);
-        lock(&self.rows).insert(placement.pod_uid().to_owned(), row);
+        if placement.is_supervised() {
+            lock(&self.rows)
+                .insert(placement.pod_uid().to_owned(), endpoint_entry(placement, generation, token, backend));
+        }
     }
 
     /// Writes all registered guests to the endpoints file.
@@ -195,13 +209,7 @@ fn is_recorded(placement: &Placement) -> bool {
 }
 
 /// Builds a pod's endpoints file entry, which identifies its guest and selects its profile.
-fn endpoint_entry(
-    placement: &Placement,
-    image: &ImageDigest,
-    generation: u64,
-    token: &[u8; 16],
-    backend: &Backend,
-) -> Value {
+fn endpoint_entry(placement: &Placement, generation: u64, token: &[u8; 16], backend: &Backend) -> Value {
     let endpoint = &placement.endpoint;
     let backend = match backend {
         Backend::Vsock { cid } => json!({ "vsock_cid": cid }),
@@ -216,12 +224,15 @@ fn endpoint_entry(
         "pod_uid": placement.pod_uid(),
         "generation": generation,
         "workload_ip": endpoint.ip.to_string(),
-        "image": image.as_str(),
         "boot_token": hex::encode(token),
         "backend": backend,
     });
+    match &endpoint.image {
+        Some(image) => entry["image"] = image.as_str().into(),
+        None => entry["container_profiles"] = true.into(),
+    }
     if is_recorded(placement) {
-        entry["guest"] = json!({"image": image.as_str(), "record_syscalls": true});
+        entry["guest"] = json!({"image": endpoint.image, "record_syscalls": true});
     }
     entry
 }
@@ -264,12 +275,12 @@ mod tests {
         (dir, config)
     }
 
-    fn pod(image: &str) -> Placement {
+    pub(super) fn pod(image: &str) -> Placement {
         let row = "endpoints:\n  - {workload_id: a, tenant: t, pod_uid: pod-a, workload_ip: 10.64.3.21";
         parse("p.yaml", &format!("{row}{image}}}\n"), None, None).unwrap().remove(0)
     }
 
-    fn image(digit: &str) -> String {
+    pub(super) fn image(digit: &str) -> String {
         format!(", image: \"sha256:{}\"", digit.repeat(64))
     }
 

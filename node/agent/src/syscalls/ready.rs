@@ -6,13 +6,14 @@ use std::time::Duration;
 
 use nova_daemon::admin::{AdminError, AdminResponse};
 use nova_daemon::unix::UnixStream;
+use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::timeout;
 
 /// A supervisor that takes longer than this is not serving its guests either.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum response length in bytes.
-const MAX_RESPONSE_LEN: u64 = 1024 * 1024;
+const MAX_RESPONSE_LEN: u64 = 16 * 1024 * 1024;
 
 /// A failed readiness probe. The message continues a sentence about the syscall supervisor.
 #[derive(Debug, thiserror::Error)]
@@ -29,9 +30,17 @@ pub enum ProbeError {
 
 /// Queries readiness on the admin socket.
 pub(super) async fn check(socket: &Path) -> Result<(), ProbeError> {
-    match timeout(PROBE_TIMEOUT, query(socket, "ready")).await {
-        Ok(Ok(AdminResponse::Result(response))) if response["ready"] == true => Ok(()),
-        Ok(Ok(AdminResponse::Result(_))) => Err(ProbeError::NotReady),
+    if request(socket, "ready").await?["ready"] == true { Ok(()) } else { Err(ProbeError::NotReady) }
+}
+
+/// Lists the endpoints and their active profiles.
+pub(super) async fn profiles(socket: &Path) -> Result<Value, ProbeError> {
+    request(socket, "profiles").await
+}
+
+async fn request(socket: &Path, op: &str) -> Result<Value, ProbeError> {
+    match timeout(PROBE_TIMEOUT, query(socket, op)).await {
+        Ok(Ok(AdminResponse::Result(response))) => Ok(response),
         Ok(Ok(AdminResponse::Error(error))) => Err(ProbeError::Rejected(error)),
         Ok(Err(error)) => Err(ProbeError::Unreachable(error)),
         Err(_) => Err(ProbeError::Timeout),

@@ -3,6 +3,8 @@
 //! The table does no I/O, and each session is a bounded channel. A session receives a snapshot on joining, then deltas
 //! with increasing revisions. A session that falls behind is closed and receives a new snapshot when it reconnects.
 
+mod services;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Mutex;
@@ -14,6 +16,7 @@ use nova_proto::control::{Endpoint, EndpointKey, EndpointStatus, EndpointUpdate,
 use nova_proto::ids::WorkloadKey;
 use tokio::sync::{mpsc, watch};
 
+use self::services::Services;
 use crate::lock;
 
 /// Number of updates queued for a slow supervisor before its session is closed.
@@ -69,6 +72,9 @@ struct Inner {
     revision: u64,
     endpoints: BTreeMap<String, Endpoint>,
     replicas: Replicas,
+    /// `None` until the Services are known, so that a restarted agent does not erase those of running supervisors.
+    services: Option<Services>,
+    node_addresses: Option<proto::NodeAddresses>,
     sessions: BTreeMap<SessionId, Session>,
     slots: BTreeMap<SlotKey, SlotInfo>,
     acks: BTreeMap<(String, SlotKey), EndpointStatus>,
@@ -80,6 +86,7 @@ struct Session {
     key: SlotKey,
     /// False for an older supervisor, which would close the stream on a `ReplicaUpdate`.
     accepts_replicas: bool,
+    accepts_services: bool,
     updates: mpsc::Sender<EndpointUpdate>,
 }
 
@@ -160,7 +167,8 @@ impl EndpointTable {
         inner.acks.retain(|(_, slot), _| *slot != key);
         inner.next_session += 1;
         let id = SessionId(inner.next_session);
-        let session = Session { key: key.clone(), accepts_replicas: hello.accepts_replicas, updates: updates.clone() };
+        let Hello { accepts_replicas, accepts_services, .. } = hello;
+        let session = Session { key: key.clone(), accepts_replicas, accepts_services, updates: updates.clone() };
         inner.sessions.insert(id, session);
         if inner.live_slots(&key) == previous_count {
             let _ = updates.try_send(inner.snapshot(&key));
@@ -266,7 +274,8 @@ impl Inner {
     fn snapshot(&self, key: &SlotKey) -> EndpointUpdate {
         // An older supervisor ignores the unknown field.
         let replicas = self.replicas.iter().map(to_replicas).collect();
-        self.update(Op::Snapshot(Snapshot { endpoints: self.visible_to(key), replicas }), key)
+        let (services, node_addresses) = (self.services.as_ref().map(Services::to_update), self.node_addresses.clone());
+        self.update(Op::Snapshot(Snapshot { endpoints: self.visible_to(key), replicas, services, node_addresses }), key)
     }
 
     fn update(&self, op: Op, to: &SlotKey) -> EndpointUpdate {

@@ -38,7 +38,7 @@ impl FakeAgent {
     }
 
     fn snapshot(&mut self, endpoints: Vec<Endpoint>) {
-        self.send(Op::Snapshot(Snapshot { endpoints, replicas: Vec::new() }));
+        self.send(Op::Snapshot(Snapshot { endpoints, ..Snapshot::default() }));
     }
 
     fn upsert(&mut self, endpoint: &Endpoint) {

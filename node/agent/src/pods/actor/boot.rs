@@ -35,6 +35,14 @@ impl PodActor {
         // The group of the directories is only known once the supervisor is running.
         self.dirs = node.dirs(placement);
         self.dirs.create(&placement.socket_file, vmm_user)?;
+        crate::syscalls::check_selection(placement, node.syscalls.is_some(), matches!(runtime, GuestRuntime::Kata(_)))?;
+        let admit_containers = || match node.syscalls.as_ref().filter(|_| placement.container_profiles) {
+            Some(syscalls) => {
+                syscalls.admit_containers(placement, generation, &token, &node.backend(placement), &self.dirs.shared)
+            }
+            None => Ok(()),
+        };
+        admit_containers()?;
         if let Some(syscalls) = &node.syscalls {
             // Register before boot, so that the syscall supervisor creates its socket in the pod's directory before the
             // guest connects.
@@ -48,6 +56,10 @@ impl PodActor {
         let guest = runtime.start(&boot).await?;
         if let Some(cid) = guest.cid() {
             children.cids.reserve(uid, cid);
+            // The CID of an externally started VM has only now become known.
+            if let Err(error) = admit_containers() {
+                tracing::warn!("failed to register {uid} with the syscall supervisor: {error}");
+            }
         }
         node.history.record(uid, generation, Step::GuestStarted, guest.describe_pids());
         Ok((guest, volumes))

@@ -48,7 +48,7 @@ impl EndedBoot {
 /// Returns whether the app must not simply run again. A bare app whose guest failed is retried after any change, and by
 /// the next agent.
 fn is_final(placement: &Placement, outcome: &Outcome) -> bool {
-    placement.guest.image.is_some() || outcome.exit_code.is_some()
+    placement.guest.image.is_some() || placement.sandbox.is_some() || outcome.exit_code.is_some()
 }
 
 fn should_restart(policy: RestartPolicy, exit_code: Option<u8>, restart_count: u32) -> bool {
@@ -159,14 +159,14 @@ impl PodActor {
     }
 
     fn report_end(&self, will_restart: bool) {
-        let Some(EndedBoot { outcome, generation, failure, .. }) = &self.ended else { return };
+        let Some(EndedBoot { placement, outcome, generation, failure, .. }) = &self.ended else { return };
         if will_restart || outcome.exit_code.is_some() {
             let phase = if will_restart { Phase::Restarting } else { Phase::Exited };
             return self.set_status(phase, *generation, &outcome.message);
         }
-        // Users of images restart them through their own tools.
-        let has_image = self.desired_rx.borrow().placement.guest.image.is_some();
-        let remedy = if has_image { String::new() } else { format!("; then run `nova-agent restart {}`", self.uid()) };
+        // Users of images and of Kubernetes restart pods through their own tools.
+        let has_tools = placement.guest.image.is_some() || placement.sandbox.is_some();
+        let remedy = if has_tools { String::new() } else { format!("; then run `nova-agent restart {}`", self.uid()) };
         self.set_status(Phase::Failed, *generation, &format!("{}{remedy}", outcome.message));
         self.status.send_modify(|status| status.failure = Some(*failure));
     }

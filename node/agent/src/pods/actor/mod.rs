@@ -199,6 +199,7 @@ impl PodActor {
         }
         if self.instance.is_none() {
             let needs_sandbox = self.node.guests.needs_sandbox()
+                && desired.placement.sandbox.is_none()
                 && !desired.placement.is_container()
                 && desired.placement.guest.image.is_none();
             if needs_sandbox && (desired.sandbox.is_none() || desired.sandbox == self.last_sandbox) {
@@ -226,7 +227,8 @@ impl PodActor {
             Ok(token) => token,
             Err(error) => return self.fail(desired, generation, FailureReason::VmBootFailed, &error.to_string()),
         };
-        let sandbox = desired.sandbox.as_ref().map(|entry| entry.sandbox.as_str());
+        let assigned = desired.sandbox.as_ref().map(|entry| entry.sandbox.as_str());
+        let sandbox = desired.placement.sandbox.as_ref().map(|sandbox| sandbox.id.as_str()).or(assigned);
         let (guest, volumes) = match self.boot(&placement, token, generation, sandbox).await {
             Ok(booted) => booted,
             Err(error) => {
@@ -367,7 +369,10 @@ impl PodActor {
     fn set_status(&self, phase: Phase, generation: u64, reason: &str) {
         let pids = self.instance.as_ref().map(|instance| instance.guest.pids()).unwrap_or_default();
         let address = self.desired_rx.borrow().placement.endpoint.ip.to_string();
+        let booted = self.instance.as_ref().map(|instance| &instance.placement);
+        let sandbox = booted.or(self.ended.as_ref().map(|ended| &ended.placement)).and_then(|it| it.sandbox.as_ref());
         self.status.send_modify(|status| {
+            status.sandbox = sandbox.map(|sandbox| sandbox.id.clone());
             status.phase = phase;
             status.failure = None;
             status.generation = generation;

@@ -1,6 +1,7 @@
 //! Acquires a pod's route, and releases its endpoint, route and address in the right order.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use nova_proto::control::{self, State};
 use tokio::time::Instant;
@@ -9,6 +10,9 @@ use super::{PodActor, PodResources};
 use crate::history::Step;
 use crate::net::routes::RouteError;
 use crate::pods::{Goal, Phase};
+
+/// Drain timeout for a sandbox. Its containers have already exited, and its address may be reused at once.
+const SANDBOX_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Phases from `SVID_READY` onwards.
 pub(super) const PHASES_WITH_SVID: [control::Phase; 5] = [
@@ -124,7 +128,10 @@ impl PodActor {
     }
 
     async fn drain(&mut self) {
-        let Some(instance) = &self.instance else { return };
+        let Some(instance) = &mut self.instance else { return };
+        if instance.placement.sandbox.is_some() {
+            instance.placement.endpoint.drain_timeout = SANDBOX_DRAIN_TIMEOUT;
+        }
         let (uid, generation) = (instance.placement.pod_uid().to_owned(), instance.generation);
         let drain_start = instance.reconnect_deadline.max(Instant::now());
         let deadline = drain_start + instance.placement.endpoint.drain_timeout + self.node.drain_margin;

@@ -24,9 +24,8 @@ impl PodActor {
     /// Asks the app to stop and waits until the guest exits, the wait times out or the pod is killed.
     pub(super) async fn shutdown_app(&mut self) {
         // Apps in externally started guests are stopped by their runtime.
-        let Some(instance) = self.instance.as_ref().filter(|instance| !instance.guest.pids().is_empty()) else {
-            return;
-        };
+        let has_app = |it: &&PodInstance| !it.guest.pids().is_empty() && it.placement.sandbox.is_none();
+        let Some(instance) = self.instance.as_ref().filter(has_app) else { return };
         let node = Arc::clone(&self.node);
         let grace_period = async {
             if request_stop(&node, instance).await {

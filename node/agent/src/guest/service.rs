@@ -1,0 +1,80 @@
+//! `nova-init` in service mode, which waits in a sandbox for its configuration and starts no app.
+
+use std::fmt;
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use nova_daemon::error_chain;
+use nova_kata::push::{PushOutcome, push};
+use nova_kata::shim::GuestLocation;
+use serde_json::{Map, Value};
+
+use super::config::{GuestEnvironment, READY_TIMEOUT_S};
+use super::trust::{SANDBOX_TRUST_DIR, TrustMirror};
+use super::{BootSpec, GuestError, config_bytes};
+
+/// Time allowed for a guest to accept its configuration, on top of the relay and forwarder readiness timeout.
+const CONFIG_PUSH_TIMEOUT: Duration = Duration::from_secs(30);
+/// `guest.json` keys that only apply when nova-init starts the app. In a sandbox the container runtime starts it.
+const APP_KEYS: [&str; 7] = ["command", "env", "app_uid", "egress_dir", "hosts_file", "socket_dir", "trust_dir"];
+
+/// The guest of a sandbox.
+pub(super) struct ServiceGuest {
+    /// The sandbox's ID.
+    pub(super) id: String,
+    pub(super) address: GuestLocation,
+    /// Serialized `guest.json`, held until it is pushed. Contains the boot token.
+    config: Vec<u8>,
+    timeout: Duration,
+    /// Set if the guest cannot write to the directory that its containers mount.
+    pub(super) trust: Option<TrustMirror>,
+}
+
+impl ServiceGuest {
+    pub(super) fn new(id: &str, address: GuestLocation) -> Self {
+        Self { id: id.to_owned(), address, config: Vec::new(), timeout: CONFIG_PUSH_TIMEOUT, trust: None }
+    }
+
+    /// Prepares the configuration to push. `settings` override its keys.
+    pub(super) fn with_config(
+        self,
+        boot: &BootSpec<'_>,
+        guest_env: GuestEnvironment,
+        settings: &Map<String, Value>,
+    ) -> Result<Self, GuestError> {
+        let json_error = |error: serde_json::Error| GuestError::Program(error.to_string());
+        let mut config: Map<String, Value> =
+            serde_json::from_slice(&config_bytes(boot, guest_env)?).map_err(json_error)?;
+        config.retain(|key, _| !APP_KEYS.contains(&key.as_str()));
+        if boot.placement.sandbox.is_some() {
+            config.insert("trust_dir".to_owned(), SANDBOX_TRUST_DIR.into());
+        }
+        config.extend(settings.clone());
+        let ready_timeout_s = config.get("ready_timeout_s").and_then(Value::as_u64).unwrap_or(READY_TIMEOUT_S.into());
+        let timeout = CONFIG_PUSH_TIMEOUT + Duration::from_secs(ready_timeout_s);
+        Ok(Self { config: serde_json::to_vec(&config).map_err(json_error)?, timeout, ..self })
+    }
+
+    /// Pushes the configuration to the guest. On failure the sandbox must be destroyed without starting any container.
+    pub(super) async fn configure(&mut self) -> Result<(), GuestError> {
+        let config = std::mem::take(&mut self.config);
+        let reason = match push(&self.address, &config, self.timeout).await {
+            PushOutcome::Ready => match OptionFuture::from(self.trust.as_ref().map(TrustMirror::update)).await {
+                Some(Err(error)) => format!("failed to copy the interception CAs from the guest: {error}"),
+                _ => return Ok(()),
+            },
+            PushOutcome::Rejected(reason) => format!("guest rejected its configuration: {reason}"),
+            PushOutcome::Unreachable(error) => {
+                format!("guest did not listen for its configuration: {error}; check its console for nova-init output")
+            }
+            PushOutcome::DestroyVm(reason) => error_chain::format_error_chain(&reason),
+        };
+        Err(GuestError::Program(reason))
+    }
+}
+
+impl fmt::Debug for ServiceGuest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ServiceGuest").field("id", &self.id).field("address", &self.address).finish_non_exhaustive()
+    }
+}
