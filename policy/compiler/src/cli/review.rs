@@ -54,7 +54,7 @@ pub(super) struct ReviewArgs {
 
 #[derive(Args)]
 pub(super) struct ApproveArgs {
-    /// Output of `review --json`, or the controller's status file
+    /// Output of `review --json`, the controller's status file, or the status of a Policy
     #[arg(long)]
     held: PathBuf,
     /// Approve only this object, such as rule/TENANT/ID; may be repeated
@@ -71,6 +71,9 @@ pub(super) struct ApproveArgs {
     /// File to write the approvals to, or - for standard output
     #[arg(short, long)]
     output: PathBuf,
+    /// Write an Approval resource for `kubectl create`
+    #[arg(long)]
+    kubernetes: bool,
 }
 
 /// The part that the output of `review --json` and the controller's status file have in common.
@@ -123,7 +126,16 @@ pub(super) fn approve(args: &ApproveArgs) -> anyhow::Result<ExitCode> {
         Ok(approvals) => approvals,
         Err(error) => return Ok(print_rejection(error.reason(), &error)),
     };
-    files::write(&args.output, serde_json::to_string_pretty(&approvals)?.as_bytes())?;
+    let text = if args.kubernetes {
+        let (metadata, spec) = (json!({ "generateName": "approval-" }), json!({ "approvals": approvals }));
+        format!(
+            "{:#}",
+            json!({ "apiVersion": "nova.io/v1alpha1", "kind": "Approval", "metadata": metadata, "spec": spec })
+        )
+    } else {
+        serde_json::to_string_pretty(&approvals)?
+    };
+    files::write(&args.output, text.as_bytes())?;
     if !files::is_stdio(&args.output) {
         held.iter().for_each(|held| print_change("APPROVED", held));
     }

@@ -59,7 +59,7 @@ pub(super) fn node_data(
         let targets =
             add_egress(data.egress.entry(subject.id.clone()).or_default(), resolved.rule, peers, fleet, &entry);
         if !resolved.is_disabled && !targets.is_empty() {
-            data.targets.entry(subject.id.clone()).or_default().insert(entry.id.clone(), targets);
+            data.targets.entry(subject.id.clone()).or_default().entry(entry.id.clone()).or_default().extend(targets);
         }
         if let Some(declared) = rules.credentials.get(&entry.credential) {
             data.credentials.entry(entry.credential).or_insert_with(|| declared.clone());

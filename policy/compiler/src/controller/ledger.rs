@@ -195,7 +195,8 @@ impl StoredBundle {
 }
 
 impl Signer<'_> {
-    fn digest(&self) -> String {
+    /// Returns a digest of the key, the settings and the policy module.
+    pub fn digest(&self) -> String {
         let Self { key, key_id, lifetime, engine } = self;
         let settings = format!("{} {key_id:?} {lifetime} {engine:?}", key.fingerprint());
         sha256(&[settings.as_bytes(), REGO.as_bytes(), if *engine == EngineKind::Wasm { WASM } else { &[] }])

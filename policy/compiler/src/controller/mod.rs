@@ -36,7 +36,7 @@ pub use self::inputs::{InputPaths, list_rule_files};
 pub use self::ledger::{BundleId, InvalidNodeIdError, Ledger, NodeId, Signer, StoredBundle, StoredBundles};
 pub use self::status::{ObjectState, ObjectStatus, Status};
 use crate::compile::Compiled;
-use crate::publish::{PublishOptions, build_tested_bundle};
+use crate::publish::{EngineKind, PublishError, PublishOptions, build_tested_bundle};
 use crate::review::{Approvals, Gate};
 use crate::rules::Proposal;
 
@@ -106,9 +106,7 @@ impl State {
             (data, Some(workload)) => data.restrict_to(&workload.to_string()),
             (data, None) => data,
         };
-        let build = |data: &NodeData, options: &PublishOptions<'_>| {
-            isolate::build_isolated(data, |part| build_tested_bundle(part, signer.engine, options))
-        };
+        let build = |data: &NodeData, options: &PublishOptions<'_>| build_isolated_bundle(data, signer.engine, options);
         let mut write = BTreeMap::new();
         for (id, result) in self.ledger.sign_due_with(&ids, data, build, stored, signer, now_ms) {
             match result {
@@ -122,6 +120,18 @@ impl State {
         let deadline = self.ledger.next_renewal(now).map_or(latest, |renewal| renewal.min(latest));
         Plan { write, delete, status, deadline }
     }
+}
+
+/// Builds and tests a bundle, leaving out the tenants whose rules make that fail. Returns each of them with the reason.
+///
+/// # Errors
+/// Fails if the bundle does not build even without any rules.
+pub fn build_isolated_bundle(
+    data: &NodeData,
+    engine: EngineKind,
+    options: &PublishOptions<'_>,
+) -> Result<(Vec<u8>, BTreeMap<String, String>), PublishError> {
+    isolate::build_isolated(data, |part| build_tested_bundle(part, engine, options))
 }
 
 /// Lists a bundle for each node and for each workload with a dedicated supervisor.

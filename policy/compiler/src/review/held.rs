@@ -80,13 +80,17 @@ pub enum BundleSigner<'a> {
 
 /// The reason why an approval is refused.
 #[derive(Debug, Error)]
-pub(super) enum ApprovalError {
+pub enum ApprovalError {
+    /// The approver's key also signs bundles.
     #[error("key {0} signs bundles: approve the change with a different key")]
     SelfApproval(String),
+    /// The signature does not verify.
     #[error("the signature by key {0} is invalid: approve the change again")]
     Signature(String),
+    /// The digest is not that of the held change.
     #[error("the approval is for a different or an earlier change: approve this one")]
     Stale,
+    /// The signature is malformed, or its key is not an approver's.
     #[error("{0}: approve the change with a key from the approvers file")]
     Key(#[from] DetachedError),
 }
@@ -116,6 +120,20 @@ impl Held {
         let sha256 = self.sha256();
         let jws = detached::sign(JWS_TYPE, sha256.as_bytes(), key, key_id)?;
         Ok(Approval { object: self.object.clone(), sha256, jws })
+    }
+
+    /// Returns the approver's key ID if `approval` is valid for exactly this change.
+    pub fn check(
+        &self,
+        approval: &Approval,
+        approvers: &VerifyKeys,
+        signer: BundleSigner<'_>,
+    ) -> Result<String, ApprovalError> {
+        let digest = self.sha256();
+        if approval.sha256 != digest {
+            return Err(ApprovalError::Stale);
+        }
+        verify(&approval.jws, digest.as_bytes(), approvers, signer)
     }
 
     /// Returns the key ID of the first valid approval, or records why there is none.

@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 
 use self::grant::Grant;
 use self::held::Accepted;
-pub use self::held::{Approval, Approvals, BundleSigner, Held};
+pub use self::held::{Approval, ApprovalError, Approvals, BundleSigner, Held};
 pub use self::risk::{Risk, RiskKind};
 use crate::rules::{self, Approved, Declaration, ObjectId, Proposal, RuleSet};
 
@@ -82,6 +82,13 @@ impl Gate {
     /// Returns the form in force of each rule, credential and CA.
     pub fn approved(&self) -> Approved<'_> {
         self.rules.iter().map(|grant| (&grant.id, &grant.declaration)).chain(&self.definitions).collect()
+    }
+
+    /// Puts the credentials and external CAs of `proposal` in force without approval. For drivers that take them only
+    /// from the administrators who also choose the approvers.
+    pub fn accept_definitions(&mut self, proposal: &Proposal) {
+        let definitions = proposal.objects.iter().filter(|(id, _)| !matches!(id, ObjectId::Rule { .. }));
+        self.definitions.extend(definitions.map(|(id, declaration)| (id.clone(), declaration.clone())));
     }
 
     /// Puts the harmless and the approved changes of `proposal` in force. Repeating a review changes nothing.

@@ -17,7 +17,7 @@ pub(super) enum ProfileCommand {
     Propose(sources::ProposeArgs),
     /// Import an OCI, Docker or Security Profiles Operator profile
     Import(sources::ImportArgs),
-    /// Export a profile's seccomp rules for container runtimes
+    /// Export a profile for container runtimes or Kubernetes
     Export(sources::ExportArgs),
     /// List changes from the live profile and their required approvers
     ///

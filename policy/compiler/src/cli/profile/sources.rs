@@ -68,6 +68,12 @@ pub(in crate::cli) struct ExportArgs {
     /// Output format
     #[arg(long, value_enum, default_value = "oci")]
     format: ExportFormat,
+    /// With --format kubernetes: the pod's image, as NAME@sha256:...
+    #[arg(long, value_parser = parse_pinned_image, required_if_eq("format", "kubernetes"))]
+    image: Option<ImageDigest>,
+    /// With --format kubernetes: the pod's ServiceAccount
+    #[arg(long, value_name = "NAME", default_value = "default", requires = "image")]
+    service_account: String,
     /// Output file, or - for standard output
     #[arg(short, long, default_value = "-")]
     output: PathBuf,
@@ -81,6 +87,8 @@ enum ExportFormat {
     Docker,
     /// `SeccompProfile` resource of the Security Profiles Operator
     Spo,
+    /// `SyscallProfile` resource, for `kubectl apply`
+    Kubernetes,
 }
 
 pub(super) fn propose(args: ProposeArgs) -> anyhow::Result<ExitCode> {
@@ -110,15 +118,27 @@ pub(super) fn import(args: ImportArgs) -> anyhow::Result<ExitCode> {
 
 pub(super) fn export(args: &ExportArgs) -> anyhow::Result<ExitCode> {
     let profile = read_profile(&args.file)?;
-    let text = match args.format {
-        ExportFormat::Oci | ExportFormat::Docker => nova_profile::export_oci(&profile)?,
-        ExportFormat::Spo => nova_profile::export_spo(&profile)?,
+    let text = match (args.format, args.image.clone()) {
+        (ExportFormat::Oci | ExportFormat::Docker, None) => nova_profile::export_oci(&profile)?,
+        (ExportFormat::Spo, None) => nova_profile::export_spo(&profile)?,
+        (ExportFormat::Kubernetes, Some(image)) => {
+            nova_profile::export_kubernetes(&Profile { image, ..profile }, &args.service_account)?
+        }
+        _ => anyhow::bail!("--image applies only to --format kubernetes"),
     };
-    // Without no-new-privileges, runtimes install the filter early and then make syscalls that the profile does not
-    // allow.
-    eprintln!("nova-policy: run the container with no-new-privileges, or it will fail to start under this profile");
+    if args.image.is_none() {
+        // Without no-new-privileges, runtimes install the filter early and then make syscalls that the profile does not
+        // allow.
+        eprintln!("nova-policy: run the container with no-new-privileges, or it will fail to start under this profile");
+    }
     files::write(&args.output, text.as_bytes())?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Parses an image reference that ends in a digest, or a bare digest.
+fn parse_pinned_image(reference: &str) -> Result<ImageDigest, String> {
+    let digest = reference.rsplit('@').next().unwrap_or_default();
+    ImageDigest::new(digest).map_err(|_| "pin the image by its digest, as in nginx@sha256:...".to_owned())
 }
 
 /// Writes the profile and lists skipped entries on stderr. Their names are untrusted, so unprintable characters are
