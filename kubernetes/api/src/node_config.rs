@@ -1,0 +1,99 @@
+//! Everything that the controller publishes for one node.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use k8s_openapi::ByteString;
+use kube::CustomResource;
+use nova_model::spec::PodSpec;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The pods and policy of the node with the same name. Written by nova's controller; do not edit.
+#[derive(Debug, Clone, Default, PartialEq, CustomResource, JsonSchema, Serialize, Deserialize)]
+#[kube(group = "nova.io", version = "v1alpha1", kind = "NodeConfig", status = "NodeConfigStatus", derive = "PartialEq")]
+#[kube(printcolumn = r#"{"name": "Ready", "type": "boolean", "jsonPath": ".status.ready"}"#)]
+#[kube(printcolumn = r#"{"name": "Message", "type": "string", "jsonPath": ".status.message"}"#)]
+#[serde(default, rename_all = "camelCase")]
+pub struct NodeConfigSpec {
+    /// The node's pods, by UID.
+    pub pods: BTreeMap<String, NodePod>,
+    /// Pods that cannot run, by UID, with the reason and a remedy.
+    pub rejected_pods: BTreeMap<String, String>,
+    /// The signed bundle of the shared supervisors.
+    #[schemars(with = "Option<String>")]
+    pub bundle: Option<ByteString>,
+    /// The signed bundles of dedicated supervisors, by `TENANT/NAME` of the workload.
+    #[schemars(with = "BTreeMap<String, String>")]
+    pub dedicated_bundles: BTreeMap<String, ByteString>,
+    /// The backends of the Services in nova that the node's pods may call, by `NAMESPACE/NAME`.
+    pub services: BTreeMap<String, Vec<ServiceBackend>>,
+    /// The record from which any replica of the controller can tell whether the bundles are current.
+    pub signing: SigningRecord,
+    /// The values of the credentials that the pods list, by name.
+    pub credentials: BTreeMap<String, crate::sealed::SealedCredential>,
+    /// The signed syscall profiles of the pods' containers, by `TENANT.WORKLOAD.<hex image digest>`.
+    pub syscall_profiles: BTreeMap<String, String>,
+}
+
+/// The inputs and validity of a node's bundles.
+#[derive(Debug, Clone, Default, PartialEq, JsonSchema, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct SigningRecord {
+    /// Hex SHA-256 digest of the bundles and of everything that they were built from.
+    pub digest: String,
+    /// The bundles' serial number.
+    pub serial: u64,
+    /// Time of the next renewal, in Unix seconds.
+    pub renew_at: u64,
+    /// The namespaces whose rules the bundles omit, each with the reason.
+    pub excluded: BTreeMap<String, String>,
+}
+
+/// A pod that is scheduled to the node and has not finished.
+#[derive(Debug, Clone, Default, PartialEq, JsonSchema, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct NodePod {
+    /// The pod's name. Its namespace is the endpoint's tenant.
+    pub name: String,
+    /// The endpoint, without the address and backend, which only the node knows.
+    #[schemars(schema_with = "crate::any_object")]
+    pub endpoint: PodSpec,
+    /// All containers by name, if the pod is subject to syscall profiles. Then no others may start.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub containers: BTreeMap<String, crate::syscall_profile::Confinement>,
+}
+
+/// The pods of a Service that have the same workload and target ports.
+#[derive(Debug, Clone, Default, PartialEq, JsonSchema, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct ServiceBackend {
+    /// The workload, in the Service's namespace.
+    pub workload: String,
+    /// The target port of each TCP port of the Service.
+    pub ports: BTreeMap<String, i32>,
+    /// The names of the pods. Absent if the Service has no others, so that a rolling update changes nothing here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pods: Option<BTreeSet<String>>,
+}
+
+impl ServiceBackend {
+    /// Returns whether the Service's pod with this name belongs to the backend.
+    pub fn includes(&self, pod: &str) -> bool {
+        self.pods.as_ref().is_none_or(|pods| pods.contains(pod))
+    }
+}
+
+/// The state of a node. Admission lets only that node's agent write it.
+#[derive(Debug, Clone, Default, PartialEq, JsonSchema, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct NodeConfigStatus {
+    /// Whether the node can start pods.
+    pub ready: bool,
+    /// Why it cannot.
+    pub message: String,
+    /// Why the node cannot run pods of the class `nova`. Empty if it can.
+    pub kata_problem: String,
+    /// The public key that credentials are sealed to. It changes when the node reboots.
+    #[schemars(with = "Option<String>")]
+    pub sealing_key: Option<ByteString>,
+}

@@ -1,0 +1,72 @@
+//! The admission webhook, and the watcher of `EndpointPolicy` objects.
+//!
+//! ```text
+//! kubectl apply --> API server --/mutate----> adapts nova pods                mutate
+//!                        |     --/validate--> checks Unix socket settings     pod, policy
+//!                        '-------watch------> selects the effective policy    table --> file
+//! ```
+//!
+//! The webhook is not a security boundary. The chart's ValidatingAdmissionPolicies check its output, and the components
+//! that place, mount and dial a pod validate socket settings again. See `docs/sockets.md` for the rationale of each rule.
+
+mod certificate;
+mod connections;
+mod meta;
+mod mutate;
+pub mod pod;
+pub mod policy;
+mod rejection;
+mod review;
+pub mod server;
+mod table;
+mod watch;
+
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::Context;
+use clap::Args;
+use nova_daemon::component::ComponentRegistry;
+
+use self::certificate::CertificateResolver;
+use self::pod::ClusterConfig;
+use self::server::Webhook;
+pub use self::watch::{PoliciesOptions, write_policies};
+
+/// Options of the webhook server.
+#[derive(Debug, Clone, Args)]
+pub struct WebhookOptions {
+    /// Listen address, printed to stdout (port 0 picks a free port)
+    #[arg(long = "webhook-listen", value_name = "ADDRESS", default_value = "[::]:8443")]
+    pub listen: SocketAddr,
+    /// PEM certificate chain, reloaded on change
+    #[arg(long = "webhook-certificate", value_name = "FILE")]
+    pub certificate: PathBuf,
+    /// PEM private key, reloaded on change
+    #[arg(long = "webhook-key", value_name = "FILE")]
+    pub key: PathBuf,
+    /// Name of the CSI driver that provides socket volumes
+    #[arg(long, default_value = nova_proto::uds::DRIVER)]
+    driver: String,
+    /// Runtime class whose pods are virtual machines (may be repeated)
+    #[arg(long = "machine-class", default_value = nova_kube_api::names::KATA_CLASS)]
+    machines: Vec<String>,
+}
+
+/// Serves the webhook until `shutdown` resolves, then drains the requests in flight.
+///
+/// # Errors
+/// Fails if the certificate cannot be loaded or the address cannot be bound.
+pub async fn serve(options: WebhookOptions, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
+    let certificate = Arc::new(CertificateResolver::open(options.certificate, options.key)?);
+    let tls = server::acceptor(Arc::clone(&certificate))?;
+    let listener =
+        server::listen(options.listen).await.with_context(|| format!("cannot listen on {}", options.listen))?;
+    writeln!(io::stdout(), "listening on {}", listener.local_addr()?)?;
+    tokio::spawn(ComponentRegistry::new(vec![certificate]).watch());
+    let webhook = Webhook::new(ClusterConfig { driver: options.driver, vm_runtime_classes: options.machines });
+    server::serve(listener, tls, Arc::new(webhook), shutdown).await;
+    Ok(())
+}

@@ -1,0 +1,99 @@
+//! The contents of a Secret or of a Vault secret, and the selection of a credential's value from them.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::Secret;
+use serde_json::Value;
+use zeroize::Zeroizing;
+
+/// The supervisor's limit.
+const MAX_VALUE_LEN: usize = 16 * 1024;
+const AWS_FIELDS: [&str; 3] = ["access_key_id", "secret_access_key", "session_token"];
+
+/// One version of a secret.
+#[derive(PartialEq)]
+pub(crate) struct StoredSecret {
+    /// Differs whenever the fields do, and reveals nothing about them.
+    pub(super) version: String,
+    fields: BTreeMap<String, Zeroizing<Vec<u8>>>,
+}
+
+/// An unusable value. Never contains any part of it.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub(super) enum ValueError {
+    #[error("has no key {0:?}; add it, or set `key` in spec.source")]
+    Missing(String),
+    #[error("must hold 1 to {MAX_VALUE_LEN} bytes")]
+    Size,
+    #[error("must hold one line of UTF-8 without control characters")]
+    ControlCharacter,
+}
+
+impl StoredSecret {
+    /// Keeps only the data and the version, because annotations may hold another copy of the data.
+    pub(crate) fn from_secret(secret: Secret) -> Option<Self> {
+        let fields = secret.data.into_iter().flatten().map(|(key, value)| (key, value.0.into())).collect();
+        Some(Self { version: secret.metadata.resource_version?, fields })
+    }
+
+    /// Converts the `data` member of a KV version 2 response. Version numbers restart if a secret is created again.
+    pub(super) fn from_vault(mut data: Value) -> Self {
+        let (version, created) = (&data["metadata"]["version"], data["metadata"]["created_time"].as_str());
+        let version = format!("{version}@{}", created.unwrap_or_default());
+        let members = data.get_mut("data").and_then(Value::as_object_mut).map(std::mem::take);
+        let fields = members.into_iter().flatten().filter_map(|member| match member {
+            (key, Value::String(text)) => Some((key, text.into_bytes().into())),
+            _ => None,
+        });
+        Self { version, fields: fields.collect() }
+    }
+
+    /// Returns the contents of the credential file. AWS keys may span lines, or be stored as separate fields.
+    pub(super) fn value(&self, key: Option<&str>, is_aws: bool) -> Result<Zeroizing<Vec<u8>>, ValueError> {
+        let name = key.unwrap_or("value");
+        let value = self.fields.get(name).cloned().or_else(|| self.aws_keys().filter(|_| is_aws && key.is_none()));
+        let value = value.ok_or_else(|| ValueError::Missing(name.to_owned()))?;
+        let line = value.strip_suffix(b"\n").unwrap_or(&value);
+        if line.is_empty() || value.len() > MAX_VALUE_LEN {
+            return Err(ValueError::Size);
+        }
+        let is_valid = std::str::from_utf8(line).is_ok_and(|text| is_aws || !text.contains(char::is_control));
+        if is_valid { Ok(value) } else { Err(ValueError::ControlCharacter) }
+    }
+
+    fn aws_keys(&self) -> Option<Zeroizing<Vec<u8>>> {
+        let field = |name| Some((name, std::str::from_utf8(self.fields.get(name)?).ok()?.trim_end()));
+        let keys: BTreeMap<&str, _> = AWS_FIELDS.into_iter().filter_map(field).collect();
+        let is_complete = AWS_FIELDS[..2].iter().all(|name| keys.contains_key(name));
+        nova_alloc::with_wipe_on_free(|| serde_json::to_vec(&keys)).ok().map(Zeroizing::new).filter(|_| is_complete)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn value(fields: Value, key: Option<&str>, is_aws: bool) -> Result<String, ValueError> {
+        let value = StoredSecret::from_vault(json!({"data": fields})).value(key, is_aws)?;
+        Ok(String::from_utf8(value.to_vec()).unwrap())
+    }
+
+    #[test]
+    fn selects_and_validates_value() {
+        assert_eq!(value(json!({"value": "a\n", "other": "b"}), None, false).unwrap(), "a\n");
+        assert_eq!(value(json!({"value": "a", "other": "b"}), Some("other"), false).unwrap(), "b");
+        assert_eq!(value(json!({"value": 1}), None, false), Err(ValueError::Missing("value".into())));
+        assert_eq!(value(json!({"value": "\n"}), None, false), Err(ValueError::Size));
+        assert_eq!(value(json!({"value": "a".repeat(MAX_VALUE_LEN + 1)}), None, false), Err(ValueError::Size));
+        assert_eq!(value(json!({"value": "a\r\nX: 1"}), None, false), Err(ValueError::ControlCharacter));
+    }
+
+    #[test]
+    fn combines_aws_fields() {
+        let fields = json!({"access_key_id": "id", "secret_access_key": "key\n", "note": "private"});
+        assert_eq!(value(fields.clone(), None, true).unwrap(), r#"{"access_key_id":"id","secret_access_key":"key"}"#);
+        assert!(value(fields, None, false).is_err() && value(json!({"access_key_id": "id"}), None, true).is_err());
+    }
+}

@@ -1,0 +1,26 @@
+//! nova's Kubernetes controller. See `docs/reference/kubernetes.md`.
+//!
+//! ```text
+//! API server --watch--> cache --snapshot--> reconcile --plan--> writes --> PolicyStates, NodeConfigs, statuses
+//!     |                                     pods, policies      (only while `election` holds the Lease)
+//!     '------review---> admission
+//! ```
+//!
+//! Read `run`, then `reconcile`.
+
+pub mod admission;
+mod cache;
+mod cluster;
+mod credentials;
+mod election;
+pub mod keys;
+mod memo;
+mod metrics;
+mod pods;
+mod policies;
+mod profiles;
+mod reconcile;
+pub mod run;
+mod signer;
+pub mod uninstall;
+mod writes;

@@ -1,0 +1,55 @@
+//! The controller's metrics. Only the leader updates those of reconciliations.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use nova_daemon::component::Component;
+use nova_daemon::metrics::MetricsSnapshot;
+
+#[derive(Default)]
+pub(crate) struct Metrics {
+    pub(crate) leader: AtomicU64,
+    pub(crate) synced: AtomicU64,
+    pub(crate) pods: AtomicU64,
+    pub(crate) rejected_pods: AtomicU64,
+    pub(crate) held_policies: AtomicU64,
+    pub(crate) invalid_policies: AtomicU64,
+    pub(crate) reconciles: AtomicU64,
+    pub(crate) reconcile_ms: AtomicU64,
+    pub(crate) signed_bundles: AtomicU64,
+    pub(crate) errors: AtomicU64,
+}
+
+impl Metrics {
+    /// Zeroes the gauges, so that a sum over all replicas is the leader's value.
+    pub(crate) fn reset_gauges(&self) {
+        for gauge in
+            [&self.leader, &self.synced, &self.pods, &self.rejected_pods, &self.held_policies, &self.invalid_policies]
+        {
+            gauge.store(0, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Component for Metrics {
+    fn name(&self) -> String {
+        "controller".to_owned()
+    }
+
+    fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
+        for (name, help, value) in [
+            ("leader", "Whether this replica is the leader.", &self.leader),
+            ("synced", "Whether the leader's caches are synced, without which it publishes nothing.", &self.synced),
+            ("pods", "Pods in NodeConfigs.", &self.pods),
+            ("rejected_pods", "Pods that cannot run.", &self.rejected_pods),
+            ("held_policies", "Policies that wait for approval.", &self.held_policies),
+            ("invalid_policies", "Policies with errors.", &self.invalid_policies),
+            ("reconciles_total", "Reconciliations.", &self.reconciles),
+            ("reconcile_milliseconds_total", "Duration of reconciliations, without writes.", &self.reconcile_ms),
+            ("signed_bundles_total", "Bundles signed.", &self.signed_bundles),
+            ("errors_total", "Failed writes other than conflicts, and bundles that failed to build.", &self.errors),
+        ] {
+            let add = if name.ends_with("_total") { MetricsSnapshot::counter } else { MetricsSnapshot::gauge };
+            add(snapshot, &format!("nova_controller_{name}"), help, &[], value.load(Ordering::Relaxed));
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Translates pods into endpoints: the namespace is the tenant, and the ServiceAccount is the workload.
+
+mod info;
+mod ports;
+mod services;
+#[cfg(test)]
+pub(crate) mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Service;
+use nova_kube_api::names::{self, ISOLATION_ANNOTATION};
+use nova_model::Placement;
+use nova_model::spec::{PodSpec, Validator};
+
+pub(crate) use self::info::{ContainerInfo, PodInfo};
+pub(crate) use self::ports::{PodPort, numbered_port_name};
+pub(crate) use self::services::{Backends, ServiceInfo, Services};
+use crate::memo::reuse;
+
+/// Range of the drain timeout in seconds. It also applies when a supervisor is upgraded, so a pod's grace period must
+/// neither cut requests short nor stall the node.
+const DRAIN_SECONDS: (u64, u64) = (10, 60);
+/// Labels that change with every rollout or run, so that rules cannot usefully select them.
+const VOLATILE_LABELS: [&str; 5] =
+    ["pod-template-hash", "pod-template-generation", "controller-revision-hash", "controller-uid", "job-name"];
+const JOB_LABEL_PREFIX: &str = "batch.kubernetes.io/";
+/// Stands in for the pod's address, which only its node knows and no rule depends on (RFC 5737).
+const PLACEHOLDER_IP: &str = "192.0.2.1";
+
+/// The translated pods of every namespace.
+pub(crate) type Workloads = BTreeMap<String, Arc<NamespacePods>>;
+
+/// The scheduled nova pods of one namespace.
+#[derive(Default)]
+pub(crate) struct NamespacePods {
+    pub(crate) members: Vec<Member>,
+    /// The pods that cannot run, each with the reason and a remedy.
+    pub(crate) rejected: Vec<(Arc<PodInfo>, String)>,
+    /// The distinct variants, sorted by workload. Scaling or moving a workload keeps this allocation.
+    pub(crate) variants: Arc<Vec<Arc<Variant>>>,
+    pub(crate) services: Services,
+}
+
+/// A pod that can run.
+pub(crate) struct Member {
+    pub(crate) pod: Arc<PodInfo>,
+    /// The endpoint, as its node receives it.
+    pub(crate) spec: PodSpec,
+    pub(crate) variant: Arc<Variant>,
+}
+
+/// The attributes that rules can see, shared by the pods that agree in all of them.
+#[derive(PartialEq)]
+pub(crate) struct Variant {
+    /// A row for the compiler, on a node that does not exist.
+    pub(crate) row: Placement,
+    pub(crate) ports: Vec<PodPort>,
+}
+
+/// The workload ID, labels and ports of a [`Variant`].
+type VariantKey = (String, BTreeMap<String, String>, Vec<PodPort>);
+
+impl NamespacePods {
+    /// Translates the pods of a namespace that has `services`.
+    pub(crate) fn new<'a>(
+        pods: impl Iterator<Item = &'a Arc<PodInfo>>,
+        services: &[&Service],
+        trust_domain: &str,
+        previous: &Self,
+    ) -> Self {
+        let (mut members, mut rejected, mut variants) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let pods: Vec<_> = pods.collect();
+        for &pod in pods.iter().filter(|pod| pod.is_nova() && !pod.node.is_empty()) {
+            match Member::new(pod, services, trust_domain, &mut variants) {
+                Ok(member) => members.push(member),
+                Err(reason) => rejected.push((Arc::clone(pod), reason)),
+            }
+        }
+        let variants = reuse(&previous.variants, variants.into_values().collect());
+        Self { members, rejected, variants, services: Services::new(&pods, services, &previous.services) }
+    }
+}
+
+impl Member {
+    fn new(
+        pod: &Arc<PodInfo>,
+        services: &[&Service],
+        trust_domain: &str,
+        variants: &mut BTreeMap<VariantKey, Arc<Variant>>,
+    ) -> Result<Self, String> {
+        let isolation = pod.annotations.get(ISOLATION_ANNOTATION).cloned();
+        if isolation.as_deref().is_some_and(|value| !matches!(value, "shared" | "dedicated")) {
+            return Err(format!("the annotation {ISOLATION_ANNOTATION} is invalid; set it to shared or dedicated"));
+        }
+        let ports = ports::derive(pod, services)?;
+        let spec = PodSpec {
+            workload_id: names::workload_id(&pod.service_account),
+            tenant: pod.namespace.clone(),
+            pod_uid: pod.uid.clone(),
+            ports: ports.iter().map(PodPort::spec).collect(),
+            drain_timeout_ms: Some(pod.grace_seconds.clamp(DRAIN_SECONDS.0, DRAIN_SECONDS.1) * 1000),
+            isolation,
+            ..PodSpec::default()
+        };
+        let is_stable = |key: &str| !VOLATILE_LABELS.contains(&key) && !key.starts_with(JOB_LABEL_PREFIX);
+        let labels = pod.labels.iter().filter(|(key, _)| is_stable(key));
+        let labels = labels.map(|(key, value)| (label_text(key), label_text(value))).collect();
+        let key = (spec.workload_id.clone(), labels, ports);
+        let variant = match variants.get(&key) {
+            Some(variant) => Arc::clone(variant),
+            None => {
+                let variant = Arc::new(Variant::new(&spec, &key, trust_domain)?);
+                Arc::clone(variants.entry(key).or_insert(variant))
+            }
+        };
+        Ok(Self { pod: Arc::clone(pod), spec, variant })
+    }
+
+    pub(crate) fn is_dedicated(&self) -> bool {
+        self.spec.isolation.as_deref() == Some("dedicated")
+    }
+}
+
+impl Variant {
+    fn new(spec: &PodSpec, (workload_id, labels, ports): &VariantKey, trust_domain: &str) -> Result<Self, String> {
+        let spec = PodSpec {
+            workload_id: workload_id.clone(),
+            tenant: spec.tenant.clone(),
+            labels: labels.clone(),
+            ports: spec.ports.clone(),
+            pod_uid: "any".to_owned(),
+            workload_ip: PLACEHOLDER_IP.to_owned(),
+            ..PodSpec::default()
+        };
+        let row =
+            Validator::new(trust_domain).validate(spec).map_err(|error| format!("the pod is invalid: {error}"))?;
+        Ok(Self { row: Placement { node: Some(String::new()), spec: PodSpec::default(), ..row }, ports: ports.clone() })
+    }
+
+    pub(crate) fn workload(&self) -> &nova_model::Workload {
+        &self.row.endpoint.workload
+    }
+}
+
+/// Maps the key or value of a Kubernetes label to one that rules accept. Pods and selectors use the same mapping.
+pub(crate) fn label_text(text: &str) -> String {
+    match text.len() {
+        // No Kubernetes label has this value.
+        0 => "-".to_owned(),
+        1..=63 => text.to_owned(),
+        _ => names::hashed_label(text, 63),
+    }
+}

@@ -1,0 +1,132 @@
+//! Matches rules with pods, to resolve port names and to find rules that may not do what their author intended.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use nova_policy::rules::{Destination, PeerTenant, Rule, Source};
+use nova_proto::ids::{PortName, TenantId, WorkloadId, WorkloadKey};
+
+use crate::pods::{Variant, Workloads};
+
+/// A view of the pods that the sides of rules select.
+pub(crate) struct Selector<'a>(pub(crate) &'a Workloads);
+
+/// One side of a rule that names pods.
+#[derive(Clone, Copy)]
+enum Side<'r> {
+    Name(&'r WorkloadId),
+    Labels(&'r BTreeMap<String, String>),
+}
+
+/// The callers, and the callees with their ports, of the rules between two namespaces in one direction.
+#[derive(Default)]
+pub(super) struct Half {
+    callers: BTreeSet<WorkloadKey>,
+    callees: BTreeSet<(WorkloadKey, String)>,
+}
+
+impl<'a> Selector<'a> {
+    /// Returns a copy of `rule` for each endpoint port that its port stands for. A copy applies only to the workloads in
+    /// which it does.
+    pub(crate) fn resolve_ports(&self, rule: &Rule) -> Vec<Rule> {
+        let ports = self.callee_ports(rule);
+        let names: BTreeSet<_> = ports.iter().filter_map(|(_, name)| PortName::new(name.as_str()).ok()).collect();
+        if names.is_empty() {
+            return vec![rule.clone()];
+        }
+        let workloads: BTreeSet<_> = self.callees(rule).map(|variant| variant.workload().key()).collect();
+        let copy = |name: PortName| {
+            let others = workloads.iter().filter(|key| !ports.contains(&((*key).clone(), name.to_string())));
+            let mut copy =
+                Rule { excluded_ports: others.map(|key| (key.clone(), name.clone())).collect(), ..rule.clone() };
+            if let Destination::Workload { port, .. } | Destination::Labels { port, .. } = &mut copy.to {
+                *port = name;
+            }
+            copy
+        };
+        names.into_iter().map(copy).collect()
+    }
+
+    /// Returns a ServiceAccount of the rule's own namespace that its labels select, although not all its pods have them.
+    pub(super) fn shared_account(&self, rule: &Rule) -> Option<&'a WorkloadId> {
+        let sides = [(rule.caller_tenant(), from(rule)), (rule.callee_tenant(), to(rule).map(|(side, _)| side))];
+        sides.into_iter().filter(|(tenant, _)| **tenant == rule.tenant).find_map(|(tenant, side)| {
+            let side = side.filter(|side| matches!(side, Side::Labels(_)))?;
+            let mut accounts = self.select(tenant, Some(side)).map(|variant| &variant.workload().id);
+            accounts.find(|id| self.select(tenant, Some(Side::Name(id))).any(|other| !side.matches(other)))
+        })
+    }
+
+    /// Adds the pods that `rule` selects to `half`.
+    pub(super) fn add_half(&self, half: &mut Half, rule: &Rule) {
+        half.callers.extend(self.select(rule.caller_tenant(), from(rule)).map(|variant| variant.workload().key()));
+        half.callees.extend(self.callee_ports(rule));
+    }
+
+    /// Returns whether `half` has a caller and a callee of `rule`.
+    pub(super) fn overlaps(&self, half: &Half, rule: &Rule) -> bool {
+        let mut own = Half::default();
+        self.add_half(&mut own, rule);
+        !own.callers.is_disjoint(&half.callers) && !own.callees.is_disjoint(&half.callees)
+    }
+
+    /// Returns the selected workloads with their endpoint ports, except for those that the gate holds.
+    fn callee_ports(&self, rule: &Rule) -> BTreeSet<(WorkloadKey, String)> {
+        let Some((_, name)) = to(rule) else { return BTreeSet::new() };
+        let ports = self.callees(rule).flat_map(|variant| {
+            let ports = variant.ports.iter().filter(|port| port.aliases().any(|alias| alias == name.as_str()));
+            ports.map(|port| (variant.workload().key(), port.endpoint_name()))
+        });
+        ports.filter(|(key, _)| !rule.excluded_ports.contains(&(key.clone(), name.clone()))).collect()
+    }
+
+    pub(super) fn callees(&self, rule: &Rule) -> impl Iterator<Item = &'a Variant> {
+        self.select(rule.callee_tenant(), to(rule).map(|(side, _)| side))
+    }
+
+    fn select(&self, tenant: &TenantId, side: Option<Side<'_>>) -> impl Iterator<Item = &'a Variant> {
+        let all = self.0.get(tenant.as_str()).map_or(&[][..], |pods| &pods.variants);
+        let candidates = match side {
+            Some(Side::Name(id)) => {
+                let rest = &all[all.partition_point(|variant| variant.workload().id < *id)..];
+                &rest[..rest.partition_point(|variant| variant.workload().id == *id)]
+            }
+            Some(Side::Labels(_)) => all,
+            None => &[],
+        };
+        candidates
+            .iter()
+            .map(|variant| &**variant)
+            .filter(move |variant| side.is_some_and(|side| side.matches(variant)))
+    }
+}
+
+impl Side<'_> {
+    fn matches(self, variant: &Variant) -> bool {
+        let workload = variant.workload();
+        match self {
+            Self::Name(id) => workload.id == *id,
+            Self::Labels(labels) => labels.iter().all(|(key, value)| workload.labels.get(key) == Some(value)),
+        }
+    }
+}
+
+/// Returns the other namespace of a rule.
+pub(crate) fn peer_namespace(rule: &Rule) -> Option<&str> {
+    rule.peer_tenant.as_ref().map(|(PeerTenant::Caller(tenant) | PeerTenant::Callee(tenant))| tenant.as_str())
+}
+
+fn from(rule: &Rule) -> Option<Side<'_>> {
+    match &rule.from {
+        Source::Workload(id) => Some(Side::Name(id)),
+        Source::Labels(labels) => Some(Side::Labels(labels)),
+        Source::External { .. } | Source::Range(_) | Source::Token(_) => None,
+    }
+}
+
+fn to(rule: &Rule) -> Option<(Side<'_>, &PortName)> {
+    match &rule.to {
+        Destination::Workload { workload, port } => Some((Side::Name(workload), port)),
+        Destination::Labels { labels, port } => Some((Side::Labels(labels), port)),
+        Destination::External { .. } | Destination::Icmp { .. } | Destination::Cidr { .. } => None,
+    }
+}

@@ -1,0 +1,220 @@
+//! Expands `to: {service}` into the rule forms that supervisors evaluate for a call to that Service.
+//!
+//! | Service | Expansion |
+//! |---|---|
+//! | With nova pods | One rule for each workload and target port |
+//! | With other pods or none | `external: NAME.NAMESPACE.svc`, limited to the cluster IPs |
+//! | `ExternalName` | `external` with that host, or the expansion of the Service that it names |
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::ServicePort;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use nova_policy::rules::{PeerTenant, Rule};
+use serde_json::{Value, json};
+
+use super::select::Selector;
+use crate::pods::{Backends, ServiceInfo, Workloads};
+
+/// The ranges of a headless Service's addresses. Listing its pods instead would change the rule with every restart.
+const PRIVATE_RANGES: [&str; 4] = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"];
+/// Settings that apply only to a destination outside nova, as JSON pointers.
+const OUTSIDE_ONLY: [&str; 6] = ["/credential", "/tls", "/sni", "/to/ca", "/to/addresses", "/to/via"];
+/// Maximum rules that one rule expands to. Another namespace may choose the Service's pods.
+const MAX_TARGETS: usize = 32;
+
+/// A Service that a rule names.
+struct Target<'a> {
+    namespace: &'a str,
+    name: &'a str,
+    info: &'a ServiceInfo,
+}
+
+/// Expands a rule of a Policy in `namespace`. The error says why the rule grants nothing.
+pub(crate) fn expand(rule: Value, namespace: &str, workloads: &Workloads) -> Result<Vec<Value>, String> {
+    let to = &rule["to"];
+    let Some(name) = to["service"].as_str() else { return Ok(vec![rule]) };
+    if let Some(key) = ["workload", "labels", "external", "cidr", "tenant"].iter().find(|key| !to[**key].is_null()) {
+        return Err(format!("to.service cannot be combined with to.{key}; remove one"));
+    }
+    if rule["tls"] == "intercept" {
+        return Err("tls: intercept does not apply to a Service; call it with http://, or remove the setting".into());
+    }
+    let target = Target::find(workloads, to["namespace"].as_str().unwrap_or(namespace), name)?;
+    let target = target.follow(workloads, namespace)?;
+    let mut rules = target.rules(&rule, namespace).map_err(|cause| format!("{target} {cause}"))?;
+    for (rule, number) in rules.iter_mut().zip(1..).skip(1) {
+        rule["id"] = format!("{}.{number}", rule["id"].as_str().unwrap_or_default()).into();
+    }
+    Ok(rules)
+}
+
+/// Returns the namespaces of the Services that the `ExternalName` Services of `namespace` may refer to.
+pub(crate) fn aliased_namespaces<'a>(namespace: &str, workloads: &'a Workloads) -> BTreeSet<&'a str> {
+    let services = workloads.get(namespace).into_iter().flat_map(|pods| pods.services.0.values());
+    services.filter_map(|info| Some(parse_cluster_name(info.external_name.as_ref()?)?.0)).collect()
+}
+
+/// Returns the backends that the nodes of `namespace` need, by `NAMESPACE/NAME`: those of its own Services, and of
+/// other Services with a workload that `rules` call.
+pub(crate) fn callable(namespace: &str, rules: &[Rule], workloads: &Workloads) -> Backends {
+    let (selector, mut callees) = (Selector(workloads), BTreeSet::new());
+    for rule in rules.iter().filter(|rule| matches!(rule.peer_tenant, Some(PeerTenant::Callee(_)))) {
+        let selected = selector.callees(rule).map(|variant| variant.workload());
+        callees.extend(selected.map(|workload| (workload.tenant.as_str(), workload.id.as_str())));
+    }
+    let mut backends = Backends::new();
+    for tenant in callees.iter().map(|(tenant, _)| *tenant).chain([namespace]).collect::<BTreeSet<_>>() {
+        for (name, info) in workloads.get(tenant).iter().flat_map(|pods| &pods.services.0) {
+            let is_called = |workload: &str| tenant == namespace || callees.contains(&(tenant, workload));
+            if info.backends.iter().any(|backend| is_called(&backend.workload)) {
+                backends.insert(format!("{tenant}/{name}"), info.backends.clone());
+            }
+        }
+    }
+    backends
+}
+
+impl<'a> Target<'a> {
+    fn find(workloads: &'a Workloads, namespace: &'a str, name: &'a str) -> Result<Self, String> {
+        let info = workloads.get(namespace).and_then(|pods| pods.services.0.get(name));
+        let missing = || match name.contains('.') {
+            true => {
+                format!("to.service must be a name without dots, not {name}; set to.namespace for another namespace")
+            }
+            false => format!("Service {namespace}/{name} does not exist; create it, or check to.namespace"),
+        };
+        Ok(Self { namespace, name, info: info.ok_or_else(missing)? })
+    }
+
+    /// Follows an `ExternalName` that refers to another Service, once, as supervisors do.
+    fn follow(self, workloads: &'a Workloads, own: &str) -> Result<Self, String> {
+        let next = self.info.external_name.as_deref().filter(|_| self.namespace == own).and_then(parse_cluster_name);
+        let target = next.map_or(Ok(self), |(namespace, name)| Self::find(workloads, namespace, name))?;
+        match &target.info.external_name {
+            Some(_) if target.namespace != own => Err(format!(
+                "{target} is an ExternalName, which its namespace could point anywhere; create one in this namespace"
+            )),
+            _ => Ok(target),
+        }
+    }
+
+    fn rules(&self, rule: &Value, own: &str) -> Result<Vec<Value>, String> {
+        if self.info.is_omitted {
+            return Err("is ignored, because its namespace has too many Services; delete some".to_owned());
+        }
+        let (from, is_udp) = (&rule["from"], rule["to"]["protocol"] == "udp");
+        let outside_key = OUTSIDE_ONLY.into_iter().find(|key| rule.pointer(key).is_some());
+        let mut rules = if is_udp || outside_key.is_some() { Vec::new() } else { self.workload_rules(rule, own)? };
+        let is_own_caller = !(from["workload"].is_null() && from["labels"].is_null())
+            && ["namespace", "tenant"].iter().all(|key| from[*key].as_str().is_none_or(|name| name == own));
+        if is_own_caller && (self.info.backends.is_empty() || self.info.has_other_pods) {
+            rules.push(self.outside_rule(rule)?);
+        }
+        match outside_key.and_then(|key| key.rsplit('/').next()) {
+            _ if !rules.is_empty() => Ok(rules),
+            _ if self.info.backends.is_empty() => Err("selects no nova pod; set runtimeClassName on its pods".into()),
+            _ if is_udp => Err("selects nova pods, which accept only TCP; remove `protocol`".to_owned()),
+            Some(key) => Err(format!("selects nova pods, to which `{key}` does not apply; remove it")),
+            None => Err("has a targetPort that none of its pods declares; add the containerPort".to_owned()),
+        }
+    }
+
+    fn workload_rules(&self, rule: &Value, own: &str) -> Result<Vec<Value>, String> {
+        let (declared, backends) = (self.declared_port(&rule["to"]), &self.info.backends);
+        let mut targets = BTreeSet::new();
+        for backend in backends {
+            let port = match declared {
+                Some(declared) => backend.ports.get(&declared.port.to_string()).copied(),
+                None => Some(self.direct_port(&rule["to"])?),
+            };
+            targets.extend(port.map(|port| (&backend.workload, port)));
+        }
+        if targets.len() > MAX_TARGETS {
+            return Err(format!("has over {MAX_TARGETS} combinations of ServiceAccount and port; use to.labels"));
+        }
+        let to_rule = |(workload, port)| {
+            let namespace = (self.namespace != own).then_some(self.namespace);
+            let protocol = rule["to"].get("protocol").filter(|protocol| *protocol != "tcp");
+            with_destination(
+                rule,
+                &json!({"workload": workload, "namespace": namespace, "port": port, "protocol": protocol}),
+            )
+        };
+        Ok(targets.into_iter().map(to_rule).collect())
+    }
+
+    fn outside_rule(&self, rule: &Value) -> Result<Value, String> {
+        let ServiceInfo { cluster_ips, external_name, .. } = self.info;
+        let is_headless = cluster_ips.is_empty() && external_name.is_none();
+        let port = match self.declared_port(&rule["to"]) {
+            Some(ServicePort { target_port: Some(IntOrString::Int(target)), .. }) if is_headless => *target,
+            Some(declared) => declared.port,
+            None => self.direct_port(&rule["to"])?,
+        };
+        let host = external_name.clone().unwrap_or_else(|| format!("{}.{}.svc", self.name, self.namespace));
+        let mut rule = with_destination(rule, &json!({"external": host.trim_end_matches('.'), "port": port}));
+        if external_name.is_none() && rule["to"].get("addresses").is_none() {
+            let exact = cluster_ips.iter().filter_map(|ip| ip.parse::<IpAddr>().ok());
+            let exact: Vec<_> = exact.map(|ip| format!("{ip}/{}", if ip.is_ipv4() { 32 } else { 128 })).collect();
+            rule["to"]["addresses"] = if is_headless { json!(PRIVATE_RANGES) } else { exact.into() };
+        }
+        // For an external host, the default is to add TLS. Most Services speak plain HTTP.
+        let has = |key| rule.pointer(key).is_some();
+        if (has("/http") || has("/grpc")) && port != 443 && !["/tls", "/credential", "/to/ca"].into_iter().any(has) {
+            rule["tls"] = "none".into();
+        }
+        Ok(rule)
+    }
+
+    /// Returns the Service's port that has the rule's protocol, and its port's number or name.
+    fn declared_port(&self, to: &Value) -> Option<&'a ServicePort> {
+        let protocol = if to["protocol"] == "udp" { "UDP" } else { "TCP" };
+        let mut ports = self.info.ports.iter().filter(|port| port.protocol.as_deref().unwrap_or("TCP") == protocol);
+        ports.find(|port| {
+            Some(port.port) == port_number(to) || port.name.as_ref().is_some_and(|name| to["port"] == **name)
+        })
+    }
+
+    /// Returns the rule's port if callers can dial it although the Service does not declare it.
+    fn direct_port(&self, to: &Value) -> Result<i32, String> {
+        let mut targets = self.info.backends.iter().flat_map(|backend| backend.ports.values());
+        let number = port_number(to).filter(|port| self.info.cluster_ips.is_empty() || targets.any(|own| own == port));
+        number.ok_or_else(|| {
+            let describe = |port: &ServicePort| format!("{}/{}", port.port, port.protocol.as_deref().unwrap_or("TCP"));
+            let known: Vec<_> = self.info.ports.iter().take(8).map(describe).collect();
+            let cause = to.get("port").map_or("needs a port".to_owned(), |port| format!("has no port {port}"));
+            format!("{cause}; set to.port to one of [{}]", known.join(", "))
+        })
+    }
+}
+
+impl std::fmt::Display for Target<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Service {}/{}", self.namespace, self.name)
+    }
+}
+
+/// Replaces the Service in a rule. Other keys are kept, so that the parser reports unknown ones.
+fn with_destination(rule: &Value, destination: &Value) -> Value {
+    let mut rule = rule.clone();
+    json_patch::merge(&mut rule["to"], &json!({"service": null, "namespace": null}));
+    json_patch::merge(&mut rule["to"], destination);
+    rule
+}
+
+fn port_number(to: &Value) -> Option<i32> {
+    let port = &to["port"];
+    port.as_u64().or_else(|| port.as_str()?.parse().ok()).and_then(|port| u16::try_from(port).ok()).map(i32::from)
+}
+
+/// Returns the namespace and name in `NAME.NAMESPACE.svc.DOMAIN`.
+fn parse_cluster_name(host: &str) -> Option<(&str, &str)> {
+    let mut labels = host.split('.');
+    let (name, namespace) = (labels.next()?, labels.next()?);
+    (labels.next() == Some("svc")).then_some((namespace, name))
+}

@@ -1,0 +1,158 @@
+//! Rewrites Policies as rules files, so that `nova_policy` remains the only parser of rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use kube::ResourceExt;
+use nova_daemon::report::Diagnostic;
+use nova_kube_api::names::{self, PORTS_ANNOTATION};
+use nova_kube_api::policy::Policy;
+use serde_json::{Map, Value};
+
+use crate::pods::{label_text, numbered_port_name};
+
+/// Maximum size of a rule before a Service expands it.
+const MAX_RULE_LEN: usize = 64 << 10;
+/// Maximum size of a namespace's expanded rules that is kept in memory. The gate has a lower limit.
+const MAX_EXPANDED_LEN: usize = 4 << 20;
+
+/// The rules files of a namespace.
+#[derive(Default, PartialEq)]
+pub(crate) struct Sources {
+    /// The file of each Policy, by [`file_name`].
+    pub(super) policies: BTreeMap<String, Source>,
+    /// The external CAs and the namespace's credentials, by file name.
+    pub(super) definitions: Vec<(String, String)>,
+}
+
+#[derive(PartialEq)]
+pub(super) struct Source {
+    /// The file's text, or an error that precedes parsing.
+    pub(super) text: Result<String, String>,
+    /// The reasons why rules were omitted.
+    pub(super) warnings: Vec<String>,
+}
+
+/// Replaces a rule by any number of rules, or returns the reason why it grants nothing.
+type Expander<'a> = &'a dyn Fn(Value) -> Result<Vec<Value>, String>;
+
+impl Sources {
+    pub(crate) fn new(policies: &[&Arc<Policy>], definitions: Vec<(String, String)>, expand: Expander<'_>) -> Self {
+        let mut budget = MAX_EXPANDED_LEN;
+        let mut source = |policy: &Policy| {
+            let mut warnings = Vec::new();
+            let text = rules_file(policy, expand, budget, &mut warnings);
+            budget = budget.saturating_sub(text.as_ref().map_or(0, String::len));
+            Source { text, warnings }
+        };
+        Self { policies: policies.iter().map(|policy| (file_name(policy), source(policy))).collect(), definitions }
+    }
+}
+
+/// Returns the namespaces of the Services that `policies` name.
+pub(crate) fn service_namespaces<'a>(policies: &[&'a Arc<Policy>], own: &'a str) -> BTreeSet<&'a str> {
+    let destinations = policies.iter().flat_map(|policy| &policy.spec.rules).map(|rule| &rule["to"]);
+    destinations.filter(|to| !to["service"].is_null()).map(|to| to["namespace"].as_str().unwrap_or(own)).collect()
+}
+
+/// Formats a diagnostic of the parser or compiler for the author of a Policy.
+pub(crate) fn describe(Diagnostic { subject, message, remedy, .. }: &Diagnostic) -> String {
+    // The compiler knows only the workloads that have pods.
+    if let Some((side, rest)) = message.split_once("unknown workload ") {
+        let account = rest.replace("in tenant", "in namespace");
+        return format!("{subject}: {side}ServiceAccount {account} has no nova pods now; check the name if it should");
+    }
+    let remedy = match remedy.as_str() {
+        "declare it under credentials" => "ask an administrator to bind a Credential to this namespace".to_owned(),
+        "add it under external_cas" => "ask an administrator to add it to the chart's externalCAs".to_owned(),
+        _ if remedy.contains("port's protocol") => {
+            format!("{remedy}; a Service's appProtocol or a port name such as http sets the protocol")
+        }
+        _ if remedy.contains("port's mode") => format!("{remedy}; the pod annotation {PORTS_ANNOTATION} sets the mode"),
+        _ if message.contains("exactly one kind") => format!("{remedy}; `workload` names a ServiceAccount"),
+        _ if message.contains("has no port") => format!("add a containerPort or a Service for it; {remedy}"),
+        _ => remedy.clone(),
+    };
+    format!("{subject}{}{message}; {remedy}", if subject.is_empty() { "" } else { ": " })
+}
+
+/// Includes part of the UID, so that a Policy which is deleted and created again inherits no approved form.
+pub(super) fn file_name(policy: &Policy) -> String {
+    format!("{}#{:.8}", policy.name_any(), policy.metadata.uid.as_deref().unwrap_or_default())
+}
+
+fn rules_file(
+    policy: &Policy,
+    expand: Expander<'_>,
+    mut budget: usize,
+    warnings: &mut Vec<String>,
+) -> Result<String, String> {
+    if let Some(key) = policy.spec.unknown.keys().next() {
+        return Err(format!("unknown field spec.{key}; check its spelling and indentation"));
+    }
+    let (name, namespace) = (policy.name_any(), policy.namespace().unwrap_or_default());
+    let mut lines = Vec::new();
+    for (index, rule) in policy.spec.rules.iter().enumerate() {
+        let invalid = |cause: &str| format!("spec.rules[{index}]: {cause}");
+        if rule.to_string().len() > MAX_RULE_LEN {
+            return Err(invalid("the rule exceeds 64 KiB; split it"));
+        }
+        let mut rule = rule.as_object().cloned().ok_or_else(|| invalid("expected an object"))?;
+        let id = rule.get("id").and_then(Value::as_str).map_or_else(|| index.to_string(), str::to_owned);
+        rule.insert("id".to_owned(), id.as_str().into());
+        if rule.insert("tenant".to_owned(), namespace.as_str().into()).is_some_and(|own| own != *namespace) {
+            return Err(invalid("a rule belongs to the namespace of its Policy; remove `tenant`"));
+        }
+        let expanded = expand(rule.into()).unwrap_or_else(|reason| {
+            warnings.push(format!("rule {}: {reason}", rule_id(&name, &id)));
+            Vec::new()
+        });
+        let rules = expanded.into_iter().map(|rule| translate(rule, &name).map_err(invalid));
+        let line: String = rules.collect::<Result<_, _>>()?;
+        budget = budget.checked_sub(line.len()).ok_or("the rules of this namespace are too large; remove some")?;
+        lines.push(line);
+    }
+    Ok(format!("[{}]", lines.join("\n")))
+}
+
+/// Returns a rule in the syntax of rules files, followed by a comma.
+fn translate(mut rule: Value, policy: &str) -> Result<String, &'static str> {
+    rule["id"] = rule_id(policy, rule["id"].as_str().unwrap_or_default()).into();
+    for side in ["from", "to"] {
+        rule.get_mut(side).and_then(Value::as_object_mut).map_or(Ok(()), translate_side)?;
+    }
+    Ok(format!("{rule},"))
+}
+
+fn translate_side(side: &mut Map<String, Value>) -> Result<(), &'static str> {
+    if let Some(namespace) = side.remove("namespace")
+        && side.insert("tenant".to_owned(), namespace).is_some()
+    {
+        return Err("`tenant` is the same as `namespace`; remove it");
+    }
+    let mut selects_pods = false;
+    if let Some(Value::String(workload)) = side.get_mut("workload") {
+        (*workload, selects_pods) = (names::workload_id(workload), true);
+    }
+    if let Some(Value::Object(labels)) = side.get_mut("labels") {
+        let text = |value: Value| value.as_str().map(label_text).map_or(value, Value::from);
+        *labels = std::mem::take(labels).into_iter().map(|(key, value)| (label_text(&key), text(value))).collect();
+        selects_pods = true;
+    }
+    if let Some(port) = side.get_mut("port").filter(|_| selects_pods)
+        && let Some(number) = port.as_u64().or_else(|| port.as_str()?.parse().ok())
+    {
+        *port = numbered_port_name(number).into();
+    }
+    Ok(())
+}
+
+/// Returns `POLICY--ID`. A part that has other characters than a rule ID, or is too long, ends in a digest.
+fn rule_id(policy: &str, id: &str) -> String {
+    let fit = |text: &str, max_len| match nova_model::is_plain_name(text) && text.len() <= max_len {
+        true => text.to_owned(),
+        false => names::hashed_label(text, max_len),
+    };
+    let policy = fit(policy, 45);
+    format!("{policy}--{}", fit(id, 61 - policy.len()))
+}

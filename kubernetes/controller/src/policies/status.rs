@@ -1,0 +1,144 @@
+//! The statuses of Policies and Approvals.
+
+use std::collections::{BTreeMap, HashMap};
+
+use kube::ResourceExt;
+use nova_kube_api::approval::{Approval, ApprovalStatus};
+use nova_kube_api::policy::{Policy, PolicyStatus};
+use nova_policy::review::Held;
+use nova_policy::rules::Rule;
+use serde_json::Value;
+
+use super::gate::{Findings, Reviewed};
+use super::select::{Half, Selector, peer_namespace};
+use super::source::file_name;
+use crate::profiles::Verdicts;
+use crate::writes::{Write, ready_condition, shorten};
+
+/// Maximum number of errors, and of warnings, in a status.
+const MAX_MESSAGES: usize = 16;
+/// Maximum size of the held changes in a status. The others appear once these are approved.
+const MAX_HELD_BYTES: usize = 256 << 10;
+
+/// The warnings that depend on pods, by the file name of the Policy.
+#[derive(Default)]
+pub(crate) struct Warnings(BTreeMap<String, Vec<String>>);
+
+impl Warnings {
+    /// Combines the compiler's `problems`, by rule ID, with checks that are specific to Kubernetes. `peers` are the
+    /// rules of other namespaces that name this one.
+    pub(crate) fn new<'a>(
+        rules: &[Rule],
+        problems: &BTreeMap<String, Vec<String>>,
+        peers: impl Iterator<Item = &'a Rule>,
+        selector: &Selector<'_>,
+    ) -> Self {
+        let mut halves: HashMap<_, Half> = HashMap::new();
+        for rule in peers {
+            selector.add_half(halves.entry((rule.caller_tenant(), rule.callee_tenant())).or_default(), rule);
+        }
+        let mut warnings = Self::default();
+        for rule in rules {
+            let (id, own) = (&rule.entry.id, warnings.0.entry(rule.file.to_string()).or_default());
+            let half = halves.get(&(rule.caller_tenant(), rule.callee_tenant()));
+            // The compiler's problems name the peer's workloads, which only a namespace that it admits may learn.
+            if peer_namespace(rule).is_none() || half.is_some() {
+                own.extend(problems.get(id).into_iter().flatten().cloned());
+            }
+            if let Some(peer) = peer_namespace(rule).filter(|_| !half.is_some_and(|half| selector.overlaps(half, rule)))
+            {
+                own.push(format!(
+                    "rule {id}: no rule in namespace {peer} allows this call between running pods; both namespaces \
+                     need one, so add a Policy there that names namespace {}",
+                    rule.tenant
+                ));
+            }
+            own.extend(selector.shared_account(rule).map(|account| {
+                format!(
+                    "rule {id}: the labels select ServiceAccount {account}, so the rule also applies to its pods that \
+                     lack them; give each app its own ServiceAccount"
+                )
+            }));
+        }
+        warnings
+    }
+}
+
+/// Returns the state of `policy`, and the write that brings its status up to date. `outages` are the reasons why nodes
+/// omit the namespace's rules.
+pub(crate) fn policy_update(
+    policy: &Policy,
+    reviewed: &Reviewed,
+    warnings: &Warnings,
+    outages: &[String],
+) -> (&'static str, Option<Write>) {
+    let (file, none, unset) = (file_name(policy), Findings::default(), PolicyStatus::default());
+    let (findings, previous) =
+        (reviewed.policies.get(&file).unwrap_or(&none), policy.status.as_ref().unwrap_or(&unset));
+    let warnings = outages.iter().chain(&findings.warnings).chain(warnings.0.get(&file).into_iter().flatten());
+    let warnings: Vec<_> = warnings.take(MAX_MESSAGES).map(|text| shorten(text)).collect();
+    let (state, message) = match (findings.errors.first(), findings.held.first(), warnings.first()) {
+        (Some(error), ..) => ("Invalid", error.clone()),
+        (_, Some(held), _) => ("Held", describe_held(held)),
+        (.., Some(outage)) if !outages.is_empty() => ("Degraded", outage.clone()),
+        (.., Some(warning)) => ("Active", format!("warning: {warning}")),
+        _ => ("Active", "all rules are in force".to_owned()),
+    };
+    let ready = ready_condition(&policy.metadata, &previous.conditions, state == "Active", (state, &message));
+    let needs_approval = findings.held.iter().any(|held| !held.risks.is_empty());
+    let status = PolicyStatus {
+        state: state.to_owned(),
+        message: ready.message.clone(),
+        observed_generation: policy.metadata.generation.unwrap_or_default(),
+        conditions: vec![ready.clone()],
+        rules_in_force: findings.rules_in_force,
+        errors: findings.errors.iter().take(MAX_MESSAGES).map(|text| shorten(text)).collect(),
+        warnings,
+        held: held_changes(&findings.held),
+        approve_with: if needs_approval { approval_commands(policy) } else { Vec::new() },
+    };
+    (state, (status != *previous).then(|| Write::status(policy, &status, &ready, &previous.conditions)))
+}
+
+/// Returns the write that brings the status of `approval` up to date. An accepted one stays so, although it is spent.
+pub(crate) fn approval_update(approval: &Approval, reviewed: &Reviewed, profiles: &Verdicts) -> Option<Write> {
+    let previous = approval.status.clone().unwrap_or_default();
+    let generation = approval.metadata.generation.unwrap_or_default();
+    let uid = approval.uid()?;
+    let (state, message) = match reviewed.verdicts.get(&uid).or(profiles.get(&uid)) {
+        _ if previous.state == "Accepted" && previous.observed_generation == generation => return None,
+        Some(Ok(key_id)) => ("Accepted", format!("signed with key {key_id}")),
+        Some(Err(reason)) => ("Refused", reason.clone()),
+        None => ("Unused", "no such change is held in this namespace".to_owned()),
+    };
+    let ready = ready_condition(&approval.metadata, &previous.conditions, state == "Accepted", (state, &message));
+    let (state, message, conditions) = (state.to_owned(), ready.message.clone(), vec![ready.clone()]);
+    let status = ApprovalStatus { state, message, observed_generation: generation, conditions };
+    (status != previous).then(|| Write::status(approval, &status, &ready, &previous.conditions))
+}
+
+fn describe_held(Held { object, risks, waits_for, .. }: &Held) -> String {
+    let risks: Vec<_> = risks.iter().map(|risk| format!("{} ({})", risk.detail, risk.kind)).collect();
+    match waits_for {
+        Some(other) if risks.is_empty() => format!("{object} waits for {other}"),
+        _ => format!("{object} needs approval: {}; see status.approveWith", risks.join(", ")),
+    }
+}
+
+fn held_changes(held: &[Held]) -> Vec<Value> {
+    let mut size = 0;
+    let fits = |change: &Value| {
+        size += change.to_string().len();
+        size <= MAX_HELD_BYTES
+    };
+    held.iter().filter_map(|held| serde_json::to_value(held).ok()).take_while(fits).collect()
+}
+
+fn approval_commands(policy: &Policy) -> Vec<String> {
+    let (namespace, name) = (policy.namespace().unwrap_or_default(), policy.name_any());
+    vec![
+        format!("kubectl -n {namespace} get policies.nova.io {name} -o jsonpath='{{.status}}' > held.json"),
+        "nova-policy approve --held held.json --key \"$KEY\" --key-id \"$KEY_ID\" --kubernetes -o approval.json".into(),
+        format!("kubectl -n {namespace} create -f approval.json"),
+    ]
+}

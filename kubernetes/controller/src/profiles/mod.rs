@@ -1,0 +1,98 @@
+//! SyscallProfiles: their review and signing, and the containers that they apply to.
+//!
+//! ```text
+//! spec, Approvals --review--> status.signed --containers--> NodeConfig
+//! ```
+//!
+//! Nodes receive only what the status already holds. Serials therefore keep rising across failovers, and the last
+//! approved form needs no other store. Admission lets only the controller write that status.
+
+mod containers;
+mod review;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use kube::ResourceExt;
+use nova_bundle::VerifyKeys;
+use nova_kube_api::names::workload_id;
+use nova_kube_api::syscall_profile::{SyscallProfile, SyscallProfileStatus};
+
+pub(crate) use self::containers::ProfileIndex;
+pub(crate) use self::review::Verdicts;
+use self::review::{Review, Reviewer};
+use crate::cache::in_namespace;
+use crate::cluster::Cluster;
+use crate::keys::Keys;
+use crate::memo::{Memo, input};
+use crate::writes::{Write, ready_condition};
+
+/// The last review of each SyscallProfile, by UID.
+#[derive(Default)]
+pub(crate) struct ProfileReviews(BTreeMap<String, Memo<Review>>);
+
+impl ProfileReviews {
+    /// Reviews the profiles that have changed, and adds the status updates to `writes`.
+    pub(crate) fn update(
+        &mut self,
+        cluster: &Cluster,
+        (keys, approvers): (&Keys, Option<&VerifyKeys>),
+        now_ms: u64,
+        writes: &mut Vec<Write>,
+    ) -> Verdicts {
+        let (index, warnings) = (ProfileIndex::new(&cluster.profiles), published_warnings(cluster));
+        let (mut last, mut verdicts) = (std::mem::take(&mut self.0), Verdicts::new());
+        for ((namespace, _), profile) in cluster.profiles.iter() {
+            let (uid, spec) = (profile.uid().unwrap_or_default(), &profile.spec);
+            let oldest = index.get(namespace, &spec.service_account, &spec.image).unwrap_or(profile);
+            let approvals: Vec<_> = in_namespace(&cluster.approvals, namespace).collect();
+            let inputs = [input(profile), input(oldest)].into_iter().chain(approvals.iter().copied().map(input));
+            let reviewer = Reviewer { keys, approvers, approvals: &approvals, now_ms };
+            let mut memo = last.remove(&uid).unwrap_or_default();
+            let review = memo.update(inputs.collect(), |_| Arc::new(reviewer.review(profile, oldest)));
+            verdicts.extend(review.verdicts.clone());
+            let warning = warnings.get(&(namespace.as_str(), workload_id(&spec.service_account).as_str())).cloned();
+            writes.extend(status_update(profile, &review.status, warning));
+            self.0.insert(uid, memo);
+        }
+        verdicts
+    }
+}
+
+/// Returns one warning about an unconfined container for each tenant and workload that has any.
+fn published_warnings(cluster: &Cluster) -> HashMap<(&str, &str), String> {
+    let mut warnings = HashMap::new();
+    for pod in cluster.node_configs.values().flat_map(|config| config.spec.pods.values()) {
+        if let Some(warning) = pod.containers.values().find_map(|container| container.warning.as_ref()) {
+            let workload = (pod.endpoint.tenant.as_str(), pod.endpoint.workload_id.as_str());
+            warnings.entry(workload).or_insert_with(|| format!("pod {}: {warning}", pod.name));
+        }
+    }
+    warnings
+}
+
+fn status_update(profile: &SyscallProfile, reviewed: &SyscallProfileStatus, warning: Option<String>) -> Option<Write> {
+    let unset = SyscallProfileStatus::default();
+    let previous = profile.status.as_ref().unwrap_or(&unset);
+    let condition = |name: &str, holds, text| {
+        let last: Vec<_> = previous.conditions.iter().filter(|last| last.type_ == name).cloned().collect();
+        Condition { type_: name.to_owned(), ..ready_condition(&profile.metadata, &last, holds, text) }
+    };
+    let is_active = reviewed.state == "Active";
+    let ready = condition("Ready", is_active, (&reviewed.state, &reviewed.message));
+    let covered = match &warning {
+        Some(warning) => condition("Covered", false, ("Unconfined", warning)),
+        None => condition("Covered", true, ("Confined", "no container of the ServiceAccount runs unconfined")),
+    };
+    let is_warning = is_active && warning.is_some();
+    let status = SyscallProfileStatus {
+        message: if is_warning { format!("warning: {}", covered.message) } else { ready.message.clone() },
+        observed_generation: profile.metadata.generation.unwrap_or_default(),
+        conditions: vec![ready.clone(), covered],
+        ..reviewed.clone()
+    };
+    (status != *previous).then(|| Write::status(profile, &status, &ready, &previous.conditions))
+}

@@ -1,0 +1,153 @@
+//! Validates a SyscallProfile, holds it if it needs approval, and signs it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use kube::ResourceExt;
+use nova_bundle::VerifyKeys;
+use nova_kube_api::approval::{Approval, SignedChange};
+use nova_kube_api::names::workload_id;
+use nova_kube_api::syscall_profile::{SyscallProfile, SyscallProfileStatus};
+use nova_policy::review::{self, BundleSigner, Held, Risk, RiskKind};
+use nova_profile::{Change, Profile};
+use serde_json::{Value, json};
+
+use crate::keys::Keys;
+
+/// Maximum size of a profile as JSON, enough for about 500 programs. A NodeConfig has 1 MiB for all namespaces.
+const MAX_PROFILE_BYTES: usize = 64 << 10;
+/// Maximum number of signatures that one review verifies.
+const MAX_SIGNATURES: usize = 32;
+
+/// The approver's key ID or the reason for the refusal, by UID of each Approval that names a held profile.
+pub(crate) type Verdicts = BTreeMap<String, Result<String, String>>;
+
+/// The inputs that the reviews in one namespace share.
+pub(super) struct Reviewer<'a> {
+    pub(super) keys: &'a Keys,
+    /// `None` turns approvals off.
+    pub(super) approvers: Option<&'a VerifyKeys>,
+    pub(super) approvals: &'a [&'a Arc<Approval>],
+    pub(super) now_ms: u64,
+}
+
+/// The result of a review.
+#[derive(Default)]
+pub(super) struct Review {
+    /// The status, without conditions.
+    pub(super) status: SyscallProfileStatus,
+    pub(super) verdicts: Verdicts,
+}
+
+impl Reviewer<'_> {
+    /// Reviews `object`. `oldest` is the profile that applies to its ServiceAccount and image.
+    pub(super) fn review(&self, object: &SyscallProfile, oldest: &SyscallProfile) -> Review {
+        let mut review = Review::default();
+        let (state, message) = if oldest.name_any() == object.name_any() {
+            self.update(object, &mut review).unwrap_or_else(|error| ("Invalid", error.replace('\n', "; ")))
+        } else {
+            (
+                "Invalid",
+                format!("SyscallProfile {} has the same ServiceAccount and image; delete one", oldest.name_any()),
+            )
+        };
+        (review.status.state, review.status.message) = (state.to_owned(), message);
+        review
+    }
+
+    /// Puts the form in force into `review`, even on error, and returns the state and its message.
+    fn update(&self, object: &SyscallProfile, review: &mut Review) -> Result<(&'static str, String), String> {
+        let stored = object.status.as_ref().and_then(|status| Some((status.signed.as_ref()?, &status.key_id)));
+        let verified = stored.and_then(|(text, _)| nova_profile::verify(text.as_bytes(), &self.keys.verify_keys).ok());
+        let live = verified.map(|verified| verified.profile);
+        // A recreated object has no status, so only the clock keeps its serial above those that nodes have seen.
+        let serial = live.as_ref().map_or(0, |live| live.serial.saturating_add(1)).max(self.now_ms);
+        let live = live.map(|live| Profile { serial, ..live });
+        review.status.key_id.clone_from(&self.keys.key_id);
+        review.status.signed = match (&live, stored) {
+            (Some(_), Some((text, key_id))) if *key_id == self.keys.key_id => Some(text.clone()),
+            (live, _) => live.as_ref().map(|live| self.sign(live)).transpose()?,
+        };
+        let next = parse(object, serial)?;
+        if live.as_ref() != Some(&next) {
+            let signed = self.sign(&next)?;
+            if let Some(held) = self.hold(object, live.as_ref(), &next, &mut review.verdicts) {
+                review.status.held = vec![json!(held)];
+                let added = held.risks.iter().map(|risk| risk.detail.as_str()).collect::<Vec<_>>().join("; ");
+                return Ok((
+                    "Held",
+                    format!("pass this status to `nova-policy approve --kubernetes` to allow: {added}"),
+                ));
+            }
+            review.status.signed = Some(signed);
+        }
+        Ok(("Active", "the profile is in force".to_owned()))
+    }
+
+    /// Returns the held change if `next` allows more than `live` and lacks an approval.
+    fn hold(
+        &self,
+        object: &SyscallProfile,
+        live: Option<&Profile>,
+        next: &Profile,
+        verdicts: &mut Verdicts,
+    ) -> Option<Held> {
+        let (approvers, held) = (self.approvers?, describe_change(object, live, next)?);
+        let mut approvals = self.approvals.to_vec();
+        approvals.sort_by_key(|approval| std::cmp::Reverse(approval.creation_timestamp()));
+        let names_object = |change: &&SignedChange| change.object == held.object;
+        let changes =
+            approvals.iter().filter_map(|own| Some((own.uid()?, own.spec.approvals.iter().find(names_object)?)));
+        for (uid, change) in changes.take(MAX_SIGNATURES) {
+            let SignedChange { object, sha256, jws } = change.clone();
+            let signer = BundleSigner::Keys(&self.keys.verify_keys);
+            let verdict = held.check(&review::Approval { object, sha256, jws }, approvers, signer);
+            verdicts.insert(uid, verdict.map_err(|error| error.to_string()));
+        }
+        (!verdicts.values().any(Result::is_ok)).then_some(held)
+    }
+
+    /// Returns the signed file without its indentation, which would triple its size.
+    fn sign(&self, profile: &Profile) -> Result<String, String> {
+        let signed = nova_profile::sign_without_approvals(profile, &self.keys.signing, &self.keys.key_id);
+        Ok(signed.map_err(|error| error.to_string())?.lines().map(str::trim_start).collect())
+    }
+}
+
+fn parse(object: &SyscallProfile, serial: u64) -> Result<Profile, String> {
+    let spec = &object.spec;
+    let profile: Value = json!({
+        "version": nova_profile::VERSION, "tenant": object.namespace(), "workload": workload_id(&spec.service_account),
+        "image": spec.image, "serial": serial, "seccomp": spec.seccomp, "nova": spec.nova,
+    });
+    let text = profile.to_string();
+    if text.len() > MAX_PROFILE_BYTES {
+        return Err(format!("the profile is larger than {} KiB; list fewer programs", MAX_PROFILE_BYTES >> 10));
+    }
+    Profile::parse(text.as_bytes()).map_err(|error| error.to_string())
+}
+
+/// Describes what `next` allows beyond `live`, or returns `None` if that is nothing.
+fn describe_change(object: &SyscallProfile, live: Option<&Profile>, next: &Profile) -> Option<Held> {
+    let added = nova_profile::compare(live, next).into_iter().filter(|change| change.added);
+    let (plain, risky): (Vec<Change>, Vec<Change>) = added.partition(|change| change.risk.is_empty());
+    let plain: Vec<_> = plain.into_iter().map(|change| change.description).collect();
+    let risky = risky.into_iter().map(|change| format!("{} ({})", change.description, change.risk));
+    let details = risky.chain((!plain.is_empty()).then(|| plain.join(", ")));
+    let risks: Vec<_> = details.map(|detail| Risk { kind: RiskKind::NewAccess, detail }).collect();
+    // The serial is left out, because it changes while the profile waits.
+    let describe = |profile: &Profile| {
+        let sha256 = Profile { serial: 0, ..profile.clone() }.sha256();
+        format!("ServiceAccount {}, image {}, profile {sha256}", object.spec.service_account, profile.image)
+    };
+    (!risks.is_empty()).then(|| Held {
+        object: format!("profile/{}/{}", next.tenant, object.name_any()),
+        nonce: format!("{}/{}", object.uid().unwrap_or_default(), object.metadata.generation.unwrap_or_default()),
+        before: live.map(describe),
+        after: describe(next),
+        credential: None,
+        risks,
+        waits_for: None,
+        refused: None,
+    })
+}

@@ -1,0 +1,275 @@
+//! Tests of whole reconciliations, by the decisions of the resulting bundles.
+
+use kube::ResourceExt;
+use kube::api::ObjectMeta;
+use nova_engine::input::{Input, Peer};
+use nova_engine::reference;
+use nova_kube_api::names::REQUIRE_PROFILES_LABEL;
+use nova_kube_api::node_config::{NodeConfigSpec, NodeConfigStatus};
+use nova_kube_api::policy::Policy;
+use nova_kube_api::sealed::{SealContext, SealingKey};
+use nova_proto::ids::SpiffeId;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::cache::{Objects, by_name};
+use crate::credentials::StoredSecret;
+
+/// A cluster with the namespaces `shop` and `bank` and the nodes `n1` and `n2`, whose writes all succeed.
+struct World {
+    cluster: Cluster,
+    reconciler: Reconciler,
+    now_ms: u64,
+}
+
+impl World {
+    fn new() -> Self {
+        let mut cluster = Cluster::default();
+        for (objects, names) in [(&mut cluster.nodes, ["n1", "n2"]), (&mut cluster.namespaces, ["shop", "bank"])] {
+            for name in names {
+                put(objects, "", name, ObjectMeta { name: Some(name.to_owned()), ..ObjectMeta::default() });
+            }
+        }
+        let settings = Settings::new("example.org".to_owned(), None, "[]").unwrap();
+        let reconciler = Reconciler::new(settings.into(), Keys::for_tests().into(), Arc::default());
+        Self { cluster, reconciler, now_ms: 1_800_000_000_000 }
+    }
+
+    fn pod(&mut self, name: &str, patch: Value) {
+        let pod = crate::pods::tests::pod(name, &patch).unwrap();
+        put(&mut self.cluster.pods, &pod.namespace.clone(), name, pod);
+    }
+
+    fn policy(&mut self, namespace: &str, uid: &str, rules: Value) {
+        let metadata = json!({"name": "p", "namespace": namespace, "uid": uid});
+        let policy: Policy = serde_json::from_value(json!({"metadata": metadata, "spec": {"rules": rules}})).unwrap();
+        put(&mut self.cluster.policies, namespace, "p", policy);
+    }
+
+    /// Reconciles, and returns the nodes whose NodeConfig changed.
+    fn reconcile(&mut self) -> Vec<String> {
+        let (plan, mut nodes) = (self.reconciler.reconcile(&self.cluster, self.now_ms), Vec::new());
+        for write in plan.gates.into_iter().chain(plan.nodes) {
+            match write {
+                Write::PolicyState(state) => put(&mut self.cluster.policy_states, "", &state.name_any(), *state),
+                Write::NodeConfig(mut config) => {
+                    let live = by_name(&self.cluster.node_configs, &config.name_any());
+                    config.status = live.and_then(|live| live.status.clone());
+                    nodes.push(config.name_any());
+                    put(&mut self.cluster.node_configs, "", &config.name_any(), *config);
+                }
+                _ => {}
+            }
+        }
+        nodes.sort();
+        nodes
+    }
+
+    fn fail_over(&mut self) {
+        let Reconciler { settings, keys, .. } = &self.reconciler;
+        self.reconciler = Reconciler::new(Arc::clone(settings), Arc::clone(keys), Arc::default());
+    }
+
+    fn spec(&self) -> &NodeConfigSpec {
+        &by_name(&self.cluster.node_configs, "n1").unwrap().spec
+    }
+
+    /// Reconciles, and returns whether `n1` lets `caller` connect to a port of `callee`. Both are `TENANT/NAME`.
+    fn admits(&mut self, caller: &str, callee: &str, port: &str) -> bool {
+        self.reconcile();
+        let id = SpiffeId::new(format!("spiffe://example.org/t/{}", caller.replace('/', "/w/"))).unwrap();
+        let input = Input::ingress_connect(callee, port, &Peer::Local(id), [10, 0, 0, 1].into());
+        let data = data(&self.spec().bundle.as_ref().unwrap().0);
+        reference::decide(&reference::candidates(&data, &input), &input).allow
+    }
+}
+
+fn put<T>(objects: &mut Objects<T>, namespace: &str, name: &str, object: T) {
+    Arc::make_mut(objects).insert((namespace.to_owned(), name.to_owned()), Arc::new(object));
+}
+
+fn data(bundle: &[u8]) -> nova_engine::data::NodeData {
+    let mut json: Value =
+        serde_json::from_str(&nova_engine::dangerous_unverified(bundle).unwrap().data_json()).unwrap();
+    serde_json::from_value(json["nova"].take()).unwrap()
+}
+
+fn rule(from: &str, to: &str, port: Value) -> Value {
+    json!({"from": {"workload": from}, "to": {"workload": to, "port": port}})
+}
+
+/// Returns a world in which `web` may call `api`.
+fn shop() -> World {
+    let mut world = World::new();
+    ["web", "api"].into_iter().for_each(|name| world.pod(name, json!({})));
+    world.policy("shop", "1", json!([rule("web", "api", json!("http"))]));
+    assert!(world.admits("shop/web", "shop/api", "http-8080"));
+    world
+}
+
+#[test]
+fn port_name_stands_for_each_workloads_own_number() {
+    let mut world = shop();
+    let ports = json!([{"name": "http", "containerPort": 80}, {"name": "http-admin", "containerPort": 8080}]);
+    world.pod("api", json!({"metadata": {"labels": {"tier": "x"}}}));
+    world.pod(
+        "db",
+        json!({"metadata": {"labels": {"tier": "x"}}, "spec": {"containers": [{"name": "a", "ports": ports}]}}),
+    );
+    world.policy("shop", "1", json!([{"from": {"workload": "web"}, "to": {"labels": {"tier": "x"}, "port": "http"}}]));
+    assert!(world.admits("shop/web", "shop/api", "http-8080") && world.admits("shop/web", "shop/db", "http-80"));
+    assert!(!world.admits("shop/web", "shop/db", "http-8080"));
+    world.policy("shop", "1", json!([rule("web", "db", json!(8080))]));
+    assert!(world.admits("shop/web", "shop/db", "http-8080") && !world.admits("shop/web", "shop/db", "http-80"));
+}
+
+#[test]
+fn apps_of_one_account_can_share_a_port_name() {
+    let mut world = shop();
+    let annotations = json!({"nova.io/ports": r#"[{"port": 8080, "mode": "tcp"}]"#});
+    world.pod("public", json!({"metadata": {"annotations": annotations}, "spec": {"serviceAccountName": "api"}}));
+    assert!(world.admits("shop/web", "shop/api", "http-8080"));
+    assert!(!world.admits("shop/web", "shop/api", "http-8080-plain"));
+}
+
+#[test]
+fn namespace_cannot_grant_itself_anothers_workload() {
+    let mut world = shop();
+    world.pod("thief", json!({"metadata": {"namespace": "bank"}}));
+    let to = json!({"workload": "api", "namespace": "shop", "port": 8080});
+    let half = json!({"from": {"workload": "thief", "namespace": "bank"}, "to": to});
+    let mut forged = half.clone();
+    forged["tenant"] = json!("shop");
+    for rule in [&forged, &half] {
+        world.policy("bank", "2", json!([rule]));
+        assert!(!world.admits("bank/thief", "shop/api", "http-8080"));
+    }
+    world.policy("shop", "1", json!([half]));
+    assert!(world.admits("bank/thief", "shop/api", "http-8080"));
+}
+
+#[test]
+fn invalid_policy_keeps_its_form_until_deleted() {
+    let mut world = shop();
+    let broken = json!([rule("api", "web", json!("http")), {"from": {"workload": "web"}, "too": {}}]);
+    world.policy("shop", "1", broken.clone());
+    for _ in 0..2 {
+        assert!(
+            world.admits("shop/web", "shop/api", "http-8080") && !world.admits("shop/api", "shop/web", "http-8080")
+        );
+        world.fail_over();
+    }
+    world.policy("shop", "recreated", broken);
+    assert!(!world.admits("shop/web", "shop/api", "http-8080"));
+}
+
+#[test]
+fn signs_only_changed_nodes() {
+    let mut world = shop();
+    let serial = world.spec().signing.serial;
+    world.pod("web-2", json!({"spec": {"serviceAccountName": "web", "nodeName": "n2"}}));
+    assert_eq!(world.reconcile(), ["n2"]);
+    world.fail_over();
+    world.now_ms -= 60_000;
+    assert!(world.reconcile().is_empty());
+    world.policy("shop", "1", json!([]));
+    assert_eq!(world.reconcile(), ["n1", "n2"]);
+    assert!(world.spec().signing.serial > serial);
+    world.now_ms += 12 * 3_600_000;
+    assert_eq!(world.reconcile(), ["n1", "n2"]);
+}
+
+#[test]
+fn dedicated_bundle_has_one_workload() {
+    let mut world = shop();
+    world.pod("api", json!({"metadata": {"annotations": {"nova.io/isolation": "dedicated"}}}));
+    world.reconcile();
+    assert_eq!(Vec::from_iter(data(&world.spec().dedicated_bundles["shop/api"].0).workloads.into_keys()), ["shop/api"]);
+}
+
+#[test]
+fn oversized_namespace_cannot_block_revocations() {
+    let mut world = shop();
+    let ports: Vec<_> = (1..=256).map(|number| json!({"containerPort": number})).collect();
+    let spec = json!({"serviceAccountName": "big", "containers": [{"name": "a", "ports": ports}]});
+    (0..20)
+        .for_each(|index| world.pod(&format!("big-{index}"), json!({"metadata": {"namespace": "bank"}, "spec": spec})));
+    assert!(world.admits("shop/web", "shop/api", "http-8080"));
+    assert_eq!((world.spec().pods.len(), world.spec().rejected_pods.len()), (2, 20));
+    assert!(world.reconcile().is_empty());
+    world.policy("shop", "1", json!([]));
+    assert!(!world.admits("shop/web", "shop/api", "http-8080"));
+}
+
+#[test]
+fn policy_schema_has_every_key_of_the_parser() {
+    let crd = serde_json::to_value(<Policy as kube::CustomResourceExt>::crd()).unwrap();
+    let rule = crd.pointer("/spec/versions/0/schema/openAPIV3Schema/properties/spec/properties/rules/items").unwrap();
+    let parser = nova_policy::rules::schema().unwrap();
+    for name in ["rule", "from", "to", "http", "grpc"] {
+        let own = if name == "rule" { rule } else { &rule["properties"][name] };
+        assert_eq!(own["x-kubernetes-preserve-unknown-fields"], true);
+        for key in parser["$defs"][name]["properties"].as_object().unwrap().keys().filter(|key| *key != "tenant") {
+            assert!(own["properties"][key]["description"].is_string(), "{name}.{key}");
+        }
+    }
+}
+
+#[test]
+fn credential_is_sealed_for_bound_workloads_only() {
+    let mut world = shop();
+    world.pod("thief", json!({"metadata": {"namespace": "bank"}, "spec": {"serviceAccountName": "web"}}));
+    world.reconcile();
+    let (key, mut config) =
+        (SealingKey::generate().unwrap(), by_name(&world.cluster.node_configs, "n1").unwrap().clone());
+    config.status = Some(NodeConfigStatus { sealing_key: Some(key.public_key()), ..Default::default() });
+    put(&mut world.cluster.node_configs, "", "n1", config);
+    let secret = json!({"metadata": {"resourceVersion": "1"}, "data": {"value": "czNjcmV0"}});
+    let secret = StoredSecret::from_secret(serde_json::from_value(secret).unwrap()).unwrap();
+    put(&mut world.cluster.secrets, "nova", "key", secret);
+    let mut bind = |hosts: &str| {
+        let workloads = json!({"namespace": "shop", "serviceAccounts": ["web"]});
+        let spec =
+            json!({"form": "bearer", "hosts": [hosts], "workloads": workloads, "source": {"secret": {"name": "key"}}});
+        let credential = serde_json::from_value(json!({"metadata": {"name": "key"}, "spec": spec})).unwrap();
+        put(&mut world.cluster.credentials, "", "key", credential);
+        world.reconcile();
+        assert!(world.reconcile().is_empty());
+        world.spec().clone()
+    };
+    let spec = bind("api.test");
+    let holders = spec.pods.iter().filter(|(_, pod)| !pod.endpoint.credentials.is_empty());
+    assert_eq!(Vec::from_iter(holders.map(|(uid, _)| uid)), ["web"]);
+    let context = SealContext { node: "n1", namespace: "shop", name: "key" };
+    assert_eq!(*context.open(&key, &spec.credentials["key"].data).unwrap(), b"s3cret");
+    assert!(bind("*.test").credentials.is_empty());
+}
+
+#[test]
+fn size_limit_counts_escapes_of_the_api_server() {
+    let mut world = shop();
+    let labels = [(REQUIRE_PROFILES_LABEL.to_owned(), "true".to_owned())].into();
+    put(&mut world.cluster.namespaces, "", "bank", ObjectMeta { labels: Some(labels), ..ObjectMeta::default() });
+    let containers = json!([{"name": "a", "image": "<".repeat(280_000)}]);
+    world.pod("big", json!({"metadata": {"namespace": "bank"}, "spec": {"containers": containers}}));
+    assert!(world.admits("shop/web", "shop/api", "http-8080"));
+    assert_eq!(Vec::from_iter(world.spec().rejected_pods.keys()), ["big"]);
+}
+
+#[test]
+fn credential_chooses_its_ca() {
+    let mut world = shop();
+    let workloads = json!({"namespace": "shop", "serviceAccounts": ["web"]});
+    let spec =
+        json!({"form": "bearer", "hosts": ["a.test"], "workloads": workloads, "source": {"secret": {"name": "a"}}});
+    let mut credential = json!({"metadata": {"name": "key"}, "spec": spec});
+    let to = json!({"external": "a.test", "port": 443});
+    let http = json!({"methods": ["GET"], "paths": ["/"]});
+    world.policy("shop", "1", json!([{"from": {"workload": "web"}, "to": to, "http": http, "credential": "key"}]));
+    for (ca, expected) in [(Value::Null, 1), (json!("private"), 0)] {
+        credential["spec"]["ca"] = ca;
+        put(&mut world.cluster.credentials, "", "key", serde_json::from_value(credential.clone()).unwrap());
+        world.reconcile();
+        assert_eq!(data(&world.spec().bundle.as_ref().unwrap().0).credentials.len(), expected);
+    }
+}

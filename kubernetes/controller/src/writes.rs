@@ -1,0 +1,184 @@
+//! The requests that a reconciliation results in. Each replacement is conditional on the cached resource version.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::{FutureExt, StreamExt, stream};
+use k8s_openapi::api::core::v1::{Node, ObjectReference};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, OwnerReference, Time};
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{ApiResource, DynamicObject, ObjectMeta, Patch, PatchParams, PostParams};
+use kube::runtime::events::{Event, EventType, Recorder};
+use kube::{Api, Client, Resource, ResourceExt};
+use nova_kube_api::guard::Guarded;
+use nova_kube_api::node_config::NodeConfig;
+use nova_kube_api::policy::PolicyState;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::metrics::Metrics;
+
+const MAX_CONCURRENT_WRITES: usize = 16;
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum length in bytes of a status message. It is also the note of an Event, which may have 1,024.
+const MAX_MESSAGE_LEN: usize = 1000;
+
+/// A change to one object.
+pub(crate) enum Write {
+    NodeConfig(Box<NodeConfig>),
+    PolicyState(Box<PolicyState>),
+    NodeLabels { node: String, labels: Value },
+    Status(Box<StatusUpdate>),
+}
+
+/// A new status for an object.
+pub(crate) struct StatusUpdate {
+    resource: ApiResource,
+    object: ObjectReference,
+    patch: Value,
+    /// The condition to report as an Event once the status is written.
+    event: Option<Condition>,
+}
+
+/// Performs [`Write`]s.
+pub(crate) struct Writer<'a> {
+    pub(crate) client: &'a Client,
+    pub(crate) metrics: &'a Metrics,
+}
+
+impl Write {
+    /// Replaces the fields of `status`, whose `Ready` condition is `ready` and was in `previous`.
+    pub(crate) fn status<K: Resource<DynamicType = ()>>(
+        object: &K,
+        status: &impl Serialize,
+        ready: &Condition,
+        previous: &[Condition],
+    ) -> Self {
+        Self::Status(Box::new(StatusUpdate {
+            resource: ApiResource::erase::<K>(&()),
+            object: object.object_ref(&()),
+            patch: json!({"metadata": {"resourceVersion": object.resource_version()}, "status": status}),
+            event: (!previous.contains(ready)).then(|| ready.clone()),
+        }))
+    }
+
+    fn describe(&self) -> String {
+        match self {
+            Self::NodeConfig(config) => format!("NodeConfig {}", config.name_any()),
+            Self::PolicyState(state) => format!("PolicyState {}", state.name_any()),
+            Self::NodeLabels { node, .. } => format!("the labels of Node {node}"),
+            Self::Status(update) => {
+                let (namespace, name) = update.key();
+                format!("the status of {} {namespace}/{name}", update.resource.kind)
+            }
+        }
+    }
+}
+
+impl StatusUpdate {
+    fn key(&self) -> (&str, &str) {
+        (self.object.namespace.as_deref().unwrap_or_default(), self.object.name.as_deref().unwrap_or_default())
+    }
+}
+
+impl Writer<'_> {
+    /// Performs all writes, and returns whether they all succeeded.
+    pub(crate) async fn write_all(&self, writes: &[Write]) -> bool {
+        let attempts: Vec<_> = writes.iter().map(|write| self.attempt(write).boxed()).collect();
+        let results = stream::iter(attempts).buffer_unordered(MAX_CONCURRENT_WRITES);
+        results.fold(true, |all, is_done| async move { all && is_done }).await
+    }
+
+    async fn attempt(&self, write: &Write) -> bool {
+        let error = match tokio::time::timeout(WRITE_TIMEOUT, self.write(write)).await {
+            Ok(Ok(())) => return true,
+            // The cache was behind.
+            Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409) => return false,
+            Ok(Err(error)) => error.to_string(),
+            Err(error) => error.to_string(),
+        };
+        tracing::warn!("failed to write {}, retrying: {error}", write.describe());
+        self.metrics.errors.fetch_add(1, Ordering::Relaxed);
+        false
+    }
+
+    async fn write(&self, write: &Write) -> kube::Result<()> {
+        match write {
+            Write::NodeConfig(config) => self.put(&**config).await,
+            Write::PolicyState(state) => self.put(&**state).await,
+            Write::NodeLabels { node, labels } => {
+                let patch = Patch::Merge(json!({"metadata": {"labels": labels}}));
+                let nodes = Api::<Node>::all(self.client.clone());
+                nodes.patch_metadata(node, &PatchParams::default(), &patch).await.map(drop)
+            }
+            Write::Status(update) => self.patch_status(update).await,
+        }
+    }
+
+    async fn put<K>(&self, object: &K) -> kube::Result<()>
+    where
+        K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + Serialize + DeserializeOwned,
+    {
+        let (api, params) = (Api::<K>::all(self.client.clone()), PostParams::default());
+        match object.meta().resource_version {
+            Some(_) => api.replace(&object.name_any(), &params, object).await.map(drop),
+            None => api.create(&params, object).await.map(drop),
+        }
+    }
+
+    async fn patch_status(&self, update: &StatusUpdate) -> kube::Result<()> {
+        let (namespace, name) = update.key();
+        let api: Api<Guarded<DynamicObject>> = match namespace {
+            "" => Api::all_with(self.client.clone(), &update.resource),
+            _ => Api::namespaced_with(self.client.clone(), namespace, &update.resource),
+        };
+        api.patch_status(name, &PatchParams::default(), &Patch::Merge(&update.patch)).await?;
+        let Some(Condition { status, reason, message, .. }) = update.event.clone() else { return Ok(()) };
+        let type_ = if status == "True" { EventType::Normal } else { EventType::Warning };
+        let event = Event { type_, reason, note: Some(message), action: "Reconcile".to_owned(), secondary: None };
+        // A shared recorder would merge Events that have the same reason, and keep only the first message.
+        if let Err(error) =
+            Recorder::new(self.client.clone(), "nova.io/controller".into()).publish(&event, &update.object).await
+        {
+            tracing::debug!(namespace, name, "failed to record an Event: {error}");
+        }
+        Ok(())
+    }
+}
+
+/// Returns the `Ready` condition of `object`, which keeps the transition time in `previous` if its status is the same.
+pub(crate) fn ready_condition(
+    object: &ObjectMeta,
+    previous: &[Condition],
+    is_ready: bool,
+    (reason, message): (&str, &str),
+) -> Condition {
+    let status = if is_ready { "True" } else { "False" }.to_owned();
+    let since = previous.iter().find(|last| last.status == status).map(|last| last.last_transition_time.clone());
+    Condition {
+        type_: "Ready".to_owned(),
+        status,
+        reason: reason.to_owned(),
+        message: shorten(message),
+        observed_generation: object.generation,
+        last_transition_time: since.unwrap_or_else(|| Time(Timestamp::now())),
+    }
+}
+
+/// Truncates a message that may quote user input.
+pub(crate) fn shorten(message: &str) -> String {
+    let end = message.floor_char_boundary(MAX_MESSAGE_LEN);
+    format!("{}{}", &message[..end], if end < message.len() { "..." } else { "" })
+}
+
+/// Returns the metadata of an object that has the name of `owner` and is deleted with it.
+pub(crate) fn owned_by(kind: &str, owner: &ObjectMeta, live: Option<&ObjectMeta>) -> ObjectMeta {
+    let (name, uid) = (owner.name.clone().unwrap_or_default(), owner.uid.clone().unwrap_or_default());
+    let reference = OwnerReference { api_version: "v1".into(), kind: kind.into(), name, uid, ..Default::default() };
+    ObjectMeta {
+        name: owner.name.clone(),
+        owner_references: Some(vec![reference]),
+        ..live.cloned().unwrap_or_default()
+    }
+}
