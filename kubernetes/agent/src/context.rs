@@ -1,0 +1,111 @@
+//! The options and state that the agent's tasks share.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use nova_kube_api::node_config::{NodeConfigSpec, NodeConfigStatus};
+use tokio::sync::watch;
+
+/// Options of `nova-kube-agent run`.
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct Options {
+    /// Name of this node
+    #[arg(long)]
+    pub(crate) node: String,
+    /// Namespace that nova is installed in
+    #[arg(long)]
+    pub(crate) namespace: String,
+    /// Trust domain of the workloads' identities
+    #[arg(long, value_name = "DOMAIN", value_parser = nova_model::parse_trust_domain)]
+    pub(crate) trust_domain: String,
+    /// Accept Kata guests, which connect over AF_VSOCK
+    #[arg(long)]
+    pub(crate) kata: bool,
+    /// Accept pods with hostPID or hostIPC
+    #[arg(long)]
+    pub(crate) allow_host_namespaces: bool,
+    /// Fetch SVIDs from the SPIRE agent with this admin socket
+    #[arg(long, value_name = "PATH")]
+    pub(crate) spire_socket: Option<PathBuf>,
+    /// TOML to merge into the supervisors' configuration
+    #[arg(long, value_name = "TOML", default_value = "", hide_default_value = true)]
+    pub(crate) extra_config: toml::Table,
+    /// Address for /healthz, /readyz and /metrics
+    #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:9464")]
+    pub(crate) listen: SocketAddr,
+}
+
+/// The state that the agent's tasks share.
+#[derive(Clone)]
+pub(crate) struct Context {
+    pub(crate) options: Options,
+    pub(crate) dns: ClusterDns,
+    pub(crate) client: kube::Client,
+    /// The last known NodeConfig. It starts as the cached copy, and is kept if the object is deleted.
+    pub(crate) config: watch::Receiver<Arc<NodeConfigSpec>>,
+    /// The status to report. `ready` and `message` are derived from `health`.
+    pub(crate) status: watch::Sender<NodeConfigStatus>,
+    pub(crate) health: Health,
+}
+
+/// The cluster's DNS settings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ClusterDns {
+    pub(crate) servers: Vec<IpAddr>,
+    /// The cluster domain, such as `cluster.local`.
+    pub(crate) domain: String,
+}
+
+/// The problems that keep the node from starting pods, by component.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Health(watch::Sender<BTreeMap<&'static str, String>>);
+
+impl ClusterDns {
+    /// Parses the `resolv.conf` that the kubelet writes for the agent's own pod.
+    pub(crate) fn parse(resolv_conf: &str) -> anyhow::Result<Self> {
+        let values = |key| {
+            let lines = resolv_conf.lines().map(str::split_whitespace);
+            lines.filter_map(move |mut words| (words.next() == Some(key)).then_some(words)).flatten()
+        };
+        // The search list starts with `<namespace>.svc.<domain>` and `svc.<domain>`.
+        let domain = values("search").nth(1).and_then(|suffix| suffix.strip_prefix("svc."));
+        let domain = domain.context("no cluster domain in /etc/resolv.conf: set clusterDomain for the kubelet")?;
+        let servers = values("nameserver").filter_map(|address| address.parse().ok()).collect();
+        Ok(Self { servers, domain: domain.trim_end_matches('.').to_owned() })
+    }
+}
+
+impl Health {
+    /// Sets or clears a component's problem. The text should include a remedy.
+    pub(crate) fn set(&self, component: &'static str, problem: Option<String>) {
+        self.0.send_modify(|problems| match problem {
+            Some(problem) if problems.get(component) == Some(&problem) => {}
+            Some(problem) => {
+                tracing::warn!(component, "{problem}");
+                problems.insert(component, problem);
+            }
+            None => drop(problems.remove(component)),
+        });
+    }
+
+    /// Returns the first problem, if there is any.
+    pub(crate) fn problem(&self) -> Option<String> {
+        self.0.borrow().values().next().cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_cluster_dns_from_resolv_conf() {
+        let text = "search svc.svc.k8s.example svc.k8s.example k8s.example\nnameserver 10.96.0.10\noptions ndots:5\n";
+        let expected = ClusterDns { servers: vec![[10, 96, 0, 10].into()], domain: "k8s.example".to_owned() };
+        assert_eq!(ClusterDns::parse(text).unwrap(), expected);
+        assert!(ClusterDns::parse("nameserver 192.0.2.1\nsearch example.com\n").is_err());
+    }
+}

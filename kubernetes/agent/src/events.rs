@@ -1,0 +1,253 @@
+//! Reports denied and failed calls as Events of the pod, where its owners can read them under their own RBAC.
+//!
+//! Each Event carries the audit record in an annotation, for `nova observe`, `nova why` and `nova allow`. Pods choose
+//! their calls, so Events are rate limited, and the audit logs remain the complete record.
+
+use std::collections::{BTreeMap, HashMap};
+use std::convert::Infallible;
+use std::fs;
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::api::events::v1::Event;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
+use k8s_openapi::jiff::Timestamp;
+use kube::Api;
+use kube::api::{ObjectMeta, PostParams};
+use nova_daemon::audit::RECORD_ANNOTATION;
+use serde::Deserialize;
+use tokio::time::Instant;
+
+use crate::context::Context;
+use crate::logs::Tail;
+use crate::paths::{self, INSTANCES};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Period of [`LIMITS`].
+const WINDOW: Duration = Duration::from_secs(300);
+/// Maximum number of Events per window for identical calls of a pod, for a pod, for a namespace and for the node.
+const LIMITS: [u32; 4] = [5, 40, 200, 600];
+/// Maximum length in characters of each value that a pod chose, in an Event's note.
+const MAX_VALUE_LEN: usize = 200;
+/// Bytes at the end of each log that `nova-kube-agent audit` prints.
+const HISTORY_LEN: u64 = 4 << 20;
+/// Reasons that mean only that a connection ended or went unused.
+const ROUTINE_REASONS: [&str; 6] = ["aborted", "bad_hello", "done", "draining", "idle_timeout", "reset"];
+
+/// The fields of a network or syscall audit record that an Event needs.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Record {
+    #[serde(alias = "id")]
+    decision_id: String,
+    pod_uid: String,
+    tenant: String,
+    kind: String,
+    direction: String,
+    verdict: String,
+    reason: String,
+    peer: String,
+    src: String,
+    dest_dialed: Option<String>,
+    dest_host: String,
+    dest_port: u16,
+    method: String,
+    path: String,
+    call: String,
+    program: String,
+}
+
+/// Counts the Events of the current window.
+#[derive(Default)]
+struct Budget(HashMap<String, u32>);
+
+/// Publishes the records that are written from now on.
+pub(crate) async fn run(context: Context) -> Infallible {
+    let mut tails: BTreeMap<_, _> = audit_logs().map(|path| (path.clone(), Tail::from_end(&path, 0))).collect();
+    let (mut budget, mut window_end) = (Budget::default(), Instant::now() + WINDOW);
+    // The previous window's pods are kept too, because a Job's last call is read after its pod has finished.
+    let (mut pods, mut earlier_pods) = (HashMap::new(), HashMap::new());
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if Instant::now() >= window_end {
+            (budget, window_end, earlier_pods) =
+                (Budget::default(), Instant::now() + WINDOW, std::mem::take(&mut pods));
+        }
+        for (uid, pod) in &context.config.borrow().pods {
+            pods.entry(uid.clone()).or_insert_with(|| (pod.endpoint.tenant.clone(), pod.name.clone()));
+        }
+        tails = audit_logs().map(|path| (path.clone(), tails.remove(&path).unwrap_or_default())).collect();
+        for (path, tail) in &mut tails {
+            while let Some(lines) = tail.read(path).ok().filter(|lines| !lines.is_empty()) {
+                for (line, record) in lines.lines().filter_map(|line| Some((line, Record::parse_failure(line)?))) {
+                    let pod = pods.get(&record.pod_uid).or_else(|| earlier_pods.get(&record.pod_uid));
+                    let Some((_, name)) = pod.filter(|(namespace, _)| *namespace == record.tenant) else { continue };
+                    if budget.take(&record) {
+                        tokio::spawn(publish(context.client.clone(), record.event(line, name, &context.options.node)));
+                    }
+                }
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+}
+
+/// Builds a warning about the pod with this namespace, name and UID.
+pub(crate) fn pod_warning(node: &str, [namespace, name, uid]: [&str; 3], reason: &str, note: String) -> Event {
+    let namespace = Some(namespace.to_owned());
+    Event {
+        metadata: ObjectMeta {
+            generate_name: Some("nova-".to_owned()),
+            namespace: namespace.clone(),
+            ..ObjectMeta::default()
+        },
+        regarding: Some(ObjectReference {
+            api_version: Some("v1".to_owned()),
+            kind: Some("Pod".to_owned()),
+            namespace,
+            name: Some(name.to_owned()),
+            uid: Some(uid.to_owned()),
+            ..ObjectReference::default()
+        }),
+        event_time: Some(MicroTime(Timestamp::now())),
+        type_: Some("Warning".to_owned()),
+        action: Some("Authorize".to_owned()),
+        reason: Some(reason.to_owned()),
+        note: Some(note),
+        reporting_controller: Some("nova.io/agent".to_owned()),
+        reporting_instance: Some(node.to_owned()),
+        ..Event::default()
+    }
+}
+
+pub(crate) async fn publish(client: kube::Client, event: Event) {
+    let events = Api::namespaced(client, event.metadata.namespace.as_deref().unwrap_or_default());
+    match tokio::time::timeout(REQUEST_TIMEOUT, events.create(&PostParams::default(), &event)).await {
+        Ok(Ok(_)) => {}
+        Ok(Err(error)) => tracing::info!(%error, "failed to create an Event"),
+        Err(_) => tracing::info!("timed out creating an Event"),
+    }
+}
+
+/// `nova-kube-agent audit`: prints the latest records of all supervisors, optionally only those of one namespace.
+pub(crate) fn print_history(namespace: Option<&str>) -> anyhow::Result<()> {
+    let mut stdout = io::BufWriter::new(io::stdout().lock());
+    let is_selected = |record: Record| namespace.is_none_or(|namespace| record.tenant == namespace);
+    for path in audit_logs().filter(|path| path.exists()) {
+        let mut tail = Tail::from_end(&path, HISTORY_LEN);
+        while let Some(lines) = Some(tail.read(&path)?).filter(|lines| !lines.is_empty()) {
+            // This also drops the partial first line.
+            for line in lines.lines().filter(|line| serde_json::from_str(line).is_ok_and(is_selected)) {
+                writeln!(stdout, "{line}")?;
+            }
+        }
+    }
+    Ok(stdout.flush()?)
+}
+
+fn audit_logs() -> impl Iterator<Item = PathBuf> {
+    let dedicated = fs::read_dir(paths::DEDICATED_STATE).into_iter().flatten().flatten();
+    let dedicated = dedicated.map(|entry| paths::dedicated_state(&entry.file_name().to_string_lossy()));
+    let dirs = INSTANCES.into_iter().map(paths::instance_state).chain(dedicated);
+    dirs.map(|dir| dir.join("audit.jsonl")).chain([paths::syscall_audit_file()])
+}
+
+impl Record {
+    /// Parses a line if it reports a call that was denied or that failed.
+    fn parse_failure(line: &str) -> Option<Self> {
+        // Most lines are allowed calls. Quotes within values are escaped, so a pod cannot forge this.
+        let record: Self = serde_json::from_str(Some(line).filter(|it| !it.contains(r#""verdict":"allow""#))?).ok()?;
+        // The guest's own services connect while it starts and stops.
+        let is_startup =
+            (&*record.reason, &*record.kind, &*record.direction) == ("endpoint_not_ready", "connection", "egress");
+        let is_routine = is_startup || ROUTINE_REASONS.contains(&&*record.reason) || record.decision_id.is_empty();
+        (matches!(&*record.verdict, "deny" | "would_deny" | "error") && !is_routine).then_some(record)
+    }
+
+    fn describe_call(&self) -> String {
+        let [peer, host, method, path, program] =
+            [&self.peer, self.dest_dialed.as_ref().unwrap_or(&self.dest_host), &self.method, &self.path, &self.program]
+                .map(|value| value.escape_default().take(MAX_VALUE_LEN).collect::<String>());
+        let request = if path.starts_with('/') { format!(" ({method} {path})") } else { String::new() };
+        match &*self.direction {
+            "ingress" => {
+                let address = self.src.rsplit_once(':').map_or("", |(address, _)| address);
+                format!(
+                    "call from {} to port {}{request}",
+                    if peer.is_empty() { address } else { &peer },
+                    self.dest_port
+                )
+            }
+            "egress" if self.dest_dialed.is_some() || self.dest_port == 0 => format!("call to {host}{request}"),
+            "egress" => format!("call to {host}:{}{request}", self.dest_port),
+            _ if program.is_empty() => format!("syscall {}", self.call),
+            _ => format!("exec of {program}"),
+        }
+    }
+
+    fn event(&self, line: &str, pod: &str, node: &str) -> Event {
+        let Self { tenant, reason, decision_id, .. } = self;
+        let (event_reason, summary) = match &*self.verdict {
+            "deny" => ("CallDenied", "Denied"),
+            "would_deny" => ("CallWouldBeDenied", "Would deny"),
+            _ => ("CallFailed", "Failed"),
+        };
+        let call = self.describe_call();
+        let note = format!("{summary} {call}: {reason}; see `nova why --namespace={tenant} {decision_id}`");
+        let mut event = pod_warning(node, [tenant, pod, &self.pod_uid], event_reason, note);
+        event.metadata.annotations = Some([(RECORD_ANNOTATION.to_owned(), line.to_owned())].into());
+        event
+    }
+}
+
+impl Budget {
+    /// Counts an Event for `record`, unless that would exceed a limit. The limits also bound the size of the map.
+    fn take(&mut self, record: &Record) -> bool {
+        let Record { pod_uid, tenant, reason, .. } = record;
+        let call = format!("{pod_uid} {reason} {}", record.describe_call());
+        let keys = [call, format!("pod {pod_uid}"), format!("namespace {tenant}"), String::new()];
+        let has_room = keys.iter().zip(LIMITS).all(|(key, limit)| self.0.get(key).is_none_or(|count| *count < limit));
+        for key in keys.into_iter().filter(|_| has_room) {
+            *self.0.entry(key).or_default() += 1;
+        }
+        has_room
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn denial(pod: &str, verdict: &str, path: &str) -> Option<Record> {
+        let record = json!({
+            "decision_id": "abc-1", "pod_uid": pod, "tenant": "shop", "direction": "egress", "verdict": verdict,
+            "reason": "no_grant", "dest_host": "a.test", "dest_port": 80, "method": "GET", "path": path,
+        });
+        Record::parse_failure(&record.to_string())
+    }
+
+    #[test]
+    fn event_note_is_escaped_and_bounded() {
+        assert!(denial("a", "allow", "/").is_none());
+        let note = |path: &str| denial("a", "deny", path).unwrap().event("", "web", "node").note.unwrap();
+        let expected = "Denied call to a.test:80 (GET /\\u{1b}): no_grant; see `nova why --namespace=shop abc-1`";
+        assert_eq!(note("/\x1b"), expected);
+        assert!(note(&format!("/{}", r#""verdict":"allow""#.repeat(400))).len() < 1024);
+    }
+
+    #[test]
+    fn flooding_pod_leaves_events_for_others() {
+        let mut budget = Budget::default();
+        let mut reported = |pod, path: fn(u32) -> String| {
+            (0..1000).filter(|index| budget.take(&denial(pod, "deny", &path(*index)).unwrap())).count()
+        };
+        assert_eq!(reported("a", |_| "/same".to_owned()), 5);
+        assert_eq!(reported("a", |index| format!("/{index}")), 35);
+        assert_eq!(reported("b", |index| format!("/{index}")), 40);
+    }
+}

@@ -1,0 +1,43 @@
+//! Files and directories with an exact mode and owner, whatever the umask.
+
+use std::fs::{self, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{PermissionsExt, chown, fchown};
+use std::path::Path;
+
+use anyhow::Context;
+use nova_daemon::files::parent_dir;
+
+/// Replaces a file atomically, creating its directory if needed. Returns `false` if it already has this content.
+pub(crate) fn write(path: &Path, bytes: &[u8], mode: u32, owner: Option<u32>) -> anyhow::Result<bool> {
+    if fs::read(path).map(zeroize::Zeroizing::new).is_ok_and(|current| *current == bytes) {
+        return Ok(false);
+    }
+    let replace = || {
+        create_missing(parent_dir(path))?;
+        let mut file = tempfile::NamedTempFile::new_in(parent_dir(path))?;
+        file.write_all(bytes)?;
+        fchown(&file, owner, owner)?;
+        file.as_file().set_permissions(Permissions::from_mode(mode))?;
+        file.persist(path).map(|_| true).map_err(io::Error::from)
+    };
+    replace().with_context(|| format!("failed to write {}", path.display()))
+}
+
+/// Creates a directory, or corrects its mode and owner.
+pub(crate) fn create_dir(path: &Path, mode: u32, owner: Option<u32>) -> anyhow::Result<()> {
+    create_missing(path)
+        .and_then(|()| chown(path, owner, owner))
+        .and_then(|()| fs::set_permissions(path, Permissions::from_mode(mode)))
+        .with_context(|| format!("failed to create {}", path.display()))
+}
+
+/// Creates missing directories with mode 0755, since supervisors must traverse them.
+fn create_missing(dir: &Path) -> io::Result<()> {
+    if dir.exists() {
+        return Ok(());
+    }
+    create_missing(parent_dir(dir))?;
+    fs::create_dir_all(dir)?;
+    fs::set_permissions(dir, Permissions::from_mode(0o755))
+}

@@ -1,0 +1,79 @@
+//! The socket on which `nova-cni` waits until a pod may start.
+//!
+//! The client sends the pod's UID and a newline. The response is one line: `ok`, or the reason for the pod's Event.
+//! CNI ADD may block, unlike NRI, so everything that does not need the sandbox is awaited here.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nova_agent::Agent;
+use nova_daemon::unix::{UnixListener, UnixStream};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::context::Context;
+use crate::secrets::Secrets;
+use crate::supervisors::bundles::RequiredBundle;
+
+/// Well below the kubelet's timeout for creating a sandbox, so that the reason reaches the user.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_REQUEST_LEN: u64 = 256;
+
+/// Decides when a pod may start.
+pub(crate) struct StartGate {
+    pub(crate) context: Context,
+    pub(crate) agent: Arc<Agent>,
+    pub(crate) secrets: Secrets,
+}
+
+impl StartGate {
+    /// Serves `listener`, to which only root can connect. The kubelet's limit on pods bounds the clients.
+    pub(crate) async fn serve(self, listener: UnixListener) -> Infallible {
+        let (gate, mut clients) = (Arc::new(self), JoinSet::new());
+        loop {
+            match listener.accept().await {
+                Ok(stream) => drop(clients.spawn(Arc::clone(&gate).respond(stream))),
+                Err(_) => sleep(POLL_INTERVAL).await,
+            }
+            while clients.try_join_next().is_some() {}
+        }
+    }
+
+    async fn respond(self: Arc<Self>, mut stream: UnixStream) -> std::io::Result<()> {
+        let mut uid = String::new();
+        timeout(REQUEST_TIMEOUT, BufReader::new((&mut stream).take(MAX_REQUEST_LEN)).read_line(&mut uid)).await??;
+        let response = self.wait(uid.trim()).await.map_or_else(|reason| reason.replace('\n', " "), |()| "ok".into());
+        stream.write_all(format!("{response}\n").as_bytes()).await
+    }
+
+    async fn wait(&self, uid: &str) -> Result<(), String> {
+        let (deadline, mut bundle) = (Instant::now() + WAIT_TIMEOUT, None);
+        loop {
+            if let Some(reason) = self.context.config.borrow().rejected_pods.get(uid) {
+                return Err(reason.clone());
+            }
+            match self.check(uid, &mut bundle).await {
+                Err(_) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+                result => return result,
+            }
+        }
+    }
+
+    /// `bundle` keeps the first bundle that includes the pod, so that a busy node's later ones cannot delay it.
+    async fn check(&self, uid: &str, bundle: &mut Option<RequiredBundle>) -> Result<(), String> {
+        self.context.health.problem().map_or(Ok(()), Err)?;
+        let (config, node) = (Arc::clone(&self.context.config.borrow()), &self.context.options.node);
+        let pod = config.pods.get(uid);
+        let pod = pod.ok_or_else(|| format!("the pod is not in NodeConfig {node}; check that nova-controller runs"))?;
+        let bundle = match bundle {
+            Some(bundle) => bundle,
+            None => bundle.insert(RequiredBundle::new(&config, pod)?),
+        };
+        self.secrets.check(pod)?;
+        bundle.check_active(&self.agent).await
+    }
+}

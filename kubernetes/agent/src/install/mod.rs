@@ -1,0 +1,134 @@
+//! Prepares a node for nova pods, and undoes that. Both run in the DaemonSet's init container and can be repeated.
+//!
+//! ```text
+//! /var/lib/nova/releases/HASH/       the image's binaries; `current` links to the newest      release
+//! /var/lib/nova/kata/                Kata's configuration with our drop-in                    kata
+//! /etc/cni/nova.d/, CNI_BIN/nova-cni the network of nova's handlers
+//! /etc/containerd/conf.d/nova.toml   the handlers and NRI                                     containerd, drop_in
+//! /etc/containerd/config.toml        one entry in `imports`, if needed                        imports
+//! ```
+
+mod containerd;
+mod drop_in;
+mod fs;
+mod imports;
+mod kata;
+mod release;
+
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use nova_kata::cni::SUPERVISOR_NETNS;
+use rustix::mount::{UnmountFlags, unmount};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::json;
+
+use self::containerd::Containerd;
+use self::drop_in::{CNI_CONF_DIR, EffectiveConfig};
+use self::kata::KataOptions;
+pub(crate) use self::kata::kata_problem;
+use self::release::Release;
+use crate::{host, paths};
+
+/// Everything that `install` and the agent keep in [`paths::STATE`]. The `nova` command keeps root's own secrets and
+/// workloads there too, and those must survive.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const STATE_ENTRIES: [&str; 10] =
+    ["a", "b", "cache", "dedicated", "syscalls", "kata", "current", "previous", "releases", "install"];
+
+/// Options of both `install` and `uninstall`.
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    containerd: Containerd,
+    /// Add the handler nova-runc
+    #[arg(long)]
+    runc: bool,
+    #[command(flatten)]
+    kata: Option<KataOptions>,
+}
+
+/// Installs the running image's binaries on the host and configures containerd.
+pub(crate) fn install(options: &Options) -> anyhow::Result<()> {
+    nova_daemon::logging::init()?;
+    let release = Release::open(std::env::current_exe()?.parent().context("the executable has no directory")?)?;
+    host::run(|| {
+        options.containerd.check_version()?;
+        let config = options.containerd.effective_config()?;
+        release.install(Path::new(paths::STATE))?;
+        // Before the handlers, because containerd gives their pods the default network if it has no other.
+        install_cni(&config)?;
+        let kata = kata::configure(options.kata.as_ref())?;
+        options.containerd.configure(&config.drop_in(options.runc, kata))?;
+        release::prune(Path::new(paths::STATE), &release::references()?)
+    })?
+}
+
+/// Removes everything that [`install`] and the agent have left on the host.
+pub(crate) fn uninstall(options: &Options) -> anyhow::Result<()> {
+    nova_daemon::logging::init()?;
+    host::run(|| {
+        stop_children()?;
+        // First, because containerd exits if a handler's CNI directory disappears.
+        options.containerd.restore()?;
+        // A node whose containerd is unsupported never got this far.
+        if Path::new(CNI_CONF_DIR).exists() {
+            fs::remove(&cni_plugin(&options.containerd.effective_config()?)?)?;
+        }
+        fs::remove(Path::new(CNI_CONF_DIR))?;
+        remove_network_namespaces()?;
+        fs::remove(Path::new(paths::RUN))?;
+        STATE_ENTRIES.iter().try_for_each(|name| fs::remove(&Path::new(paths::STATE).join(name)))?;
+        fs::remove_if_empty(Path::new(paths::STATE))
+    })?
+}
+
+fn install_cni(config: &EffectiveConfig) -> anyhow::Result<()> {
+    let network = json!({"cniVersion": "1.0.0", "name": "nova", "plugins": [{
+        "type": "nova-cni",
+        "delegate": {"confDir": config.cni_conf_dir()?},
+        "capabilities": {"portMappings": true, "bandwidth": true, "dns": true, "io.kubernetes.cri.pod-annotations": true},
+    }]});
+    let target = Path::new(paths::CURRENT_RELEASE).join("nova-cni");
+    fs::write(&Path::new(CNI_CONF_DIR).join("10-nova.conflist"), Some(&format!("{network:#}\n")))?;
+    fs::replace(&cni_plugin(config)?, |temporary| symlink(&target, temporary))
+}
+
+fn cni_plugin(config: &EffectiveConfig) -> anyhow::Result<PathBuf> {
+    Ok(Path::new(config.cni_bin_dir()?).join("nova-cni"))
+}
+
+/// Kills the supervisors and the agent's other children, which no longer serve any pod, and removes their cgroup.
+fn stop_children() -> anyhow::Result<()> {
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    for cgroup in host::children_cgroups()? {
+        while let Some(pids) = fs::read(&cgroup.join("cgroup.procs"))? {
+            for pid in pids.lines().filter_map(|pid| Pid::from_raw(pid.parse().ok()?)) {
+                // It may have exited. If not, the removal fails.
+                let _ = kill_process(pid, Signal::KILL);
+            }
+            if let Err(error) = std::fs::remove_dir(&cgroup) {
+                ensure!(Instant::now() < deadline, "failed to remove the cgroup {}: {error}", cgroup.display());
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Removes the supervisors' namespace, and any outer namespaces of pods that were never torn down.
+fn remove_network_namespaces() -> anyhow::Result<()> {
+    let outer_prefix = format!("{SUPERVISOR_NETNS}-");
+    for path in fs::list(Path::new("/run/netns"))? {
+        if path == Path::new(SUPERVISOR_NETNS) || path.to_string_lossy().starts_with(&outer_prefix) {
+            // If it stays mounted, the removal reports that.
+            let _ = unmount(&path, UnmountFlags::DETACH);
+            fs::remove(&path)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,233 @@
+//! The Kata step, from NRI requests to a real supervisor. A QEMU microVM with `nova-init` in service mode stands in for
+//! Kata's VM, and a thread for its shim.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use clap::{Args, FromArgMatches};
+use nova_agent::cli::RunOptions;
+use nova_images::{ImageSpec, Machine};
+use nova_kube_api::node_config::{NodeConfigSpec, NodePod};
+use nova_testkit::bundles::Signer;
+use nova_testkit::namespaces::{enter_own_host, ip};
+use nova_testkit::programs::KillOnDrop;
+use nova_testkit::{TIMEOUT, profile_dir, supervisor_binary, wait_until, wait_until_within};
+use serde_json::{Value, json};
+use tokio::task::{JoinSet, spawn_blocking};
+
+use super::*;
+use crate::context::{ClusterDns, Health, Options};
+
+const POD_IP: &str = "10.64.3.21";
+const UID: &str = "pod-1";
+const BOOT_TIMEOUT: Duration = Duration::from_secs(300);
+const RULES: &str = "rules:
+  - {id: in, tenant: t, from: {cidr: 10.64.3.0/24}, to: {workload: app, port: late}}
+  - {id: out, tenant: t, from: {workload: app}, to: {external: api.example.com, port: 443},
+     http: {methods: [GET], paths: [/]}, tls: intercept}
+";
+/// Does the work of Kata's init and agent. The "container" calls out by name whenever a client connects to it.
+const BOOT_SCRIPT: &str = "#!/bin/sh
+mount -t proc proc /proc; mount -t devtmpfs dev /dev
+for module in MODULES; do insmod $module; done
+echo nameserver 10.96.0.10 >/etc/resolv.conf; echo hosts: dns >/etc/nsswitch.conf
+nc -ll -p 3128 -e sh -c 'wget -O- http://denied.example.com/ 2>&1' &
+exec /init --config vsock:15079
+";
+
+#[test]
+#[ignore = "microvm: needs root and QEMU"]
+fn microvm_serves_as_kata_pod() {
+    if !enter_own_host(&microvm_serves_as_kata_pod) {
+        return;
+    }
+    let temp_dir = tempfile::tempdir().unwrap();
+    let dir = temp_dir.path();
+    ip("link set lo up");
+    ip(&format!("address add {POD_IP} dev lo"));
+    let (vm, _helpers) = (boot_vm(dir), start_supervisor(dir));
+    let (config_tx, config) = watch::channel(node_config(&[]));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let plugin = start_agent(dir, config).await;
+        tokio::select! {
+            never = plugin.reap() => match never {},
+            () = Box::pin(run_pod(&plugin, dir, vm[0].0.id(), &config_tx)) => {}
+        }
+    });
+    nix::mount::umount(&dir.join("netns")).unwrap();
+}
+
+async fn run_pod(plugin: &Plugin, dir: &Path, vmm_pid: u32, config: &watch::Sender<Arc<NodeConfigSpec>>) {
+    let (pod, host_pod) = (sandbox(dir, "one", vmm_pid), api::PodSandbox::default());
+    assert_eq!(create_container(plugin, &host_pod).await.unwrap(), api::ContainerAdjustment::default());
+    let event = api::StateChangeEvent { event: api::RUN_POD_SANDBOX, pod: pod.clone() };
+    call(plugin, "StateChange", event).await.unwrap();
+    let adjustment = create_container(plugin, &pod).await.unwrap();
+
+    let bundle = adjustment.env.iter().find(|variable| variable.key == "SSL_CERT_FILE").expect("no CA was delivered");
+    let bundle = bundle.value.replace(&adjustment.mounts[0].destination, &adjustment.mounts[0].source);
+    let ca = fs::read_to_string(Path::new(&bundle).with_file_name("ca.pem")).unwrap();
+    assert!(ca.contains("CERTIFICATE") && fs::read_to_string(bundle).unwrap().contains(&ca));
+
+    // A Service adds a port after the guest has been configured.
+    config.send_replace(node_config(&[3128]));
+    let response = spawn_blocking(|| {
+        let mut stream = nova_testkit::wait_for("the new port is open", || TcpStream::connect((POD_IP, 3128)).ok());
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).map(|_| response)
+    });
+    let (response, audit) = (response.await.unwrap().unwrap(), dir.join("audit.jsonl"));
+    assert!(response.contains("(198.1"), "the name did not resolve to a synthetic address: {response}");
+    wait_until("the call is audited", || fs::read_to_string(&audit).unwrap().contains("denied.example.com"));
+    assert_eq!(plugin.check_running(UID, "one").unwrap().generation, 1);
+
+    // The second sandbox leads to the same VM, which then refuses the push.
+    let pod = sandbox(dir, "two", vmm_pid);
+    let request = api::SynchronizeRequest { pods: vec![pod.clone(), host_pod], more: true };
+    assert!(api::SynchronizeResponse::decode(&*call(plugin, "Synchronize", request).await.unwrap()).unwrap().more);
+    assert_eq!(plugin.sandboxes.borrow()[UID].sandbox.id, "two");
+    let error = create_container(plugin, &pod).await.unwrap_err();
+    assert!(matches!(error, RequestError::Failed(_) | RequestError::Sandbox(SandboxError::Stopped)), "{error}");
+    let mut sandboxes = plugin.sandboxes.subscribe();
+    let is_destroyed = tokio::time::timeout(TIMEOUT, sandboxes.wait_for(Sandboxes::is_empty)).await.is_ok();
+    assert!(is_destroyed && nova_agent::host::start_time(vmm_pid).is_none());
+}
+
+/// Retries as the kubelet does.
+async fn create_container(plugin: &Plugin, pod: &api::PodSandbox) -> Result<api::ContainerAdjustment, RequestError> {
+    let sysfs = api::Mount { kind: "sysfs".into(), options: vec!["ro".into()], ..api::Mount::default() };
+    let container = api::Container { mounts: vec![sysfs], ..api::Container::default() }.encode_to_vec();
+    let (request, deadline) = (api::CreateContainerRequest { pod: pod.clone(), container }, Instant::now() + TIMEOUT);
+    loop {
+        match call(plugin, "CreateContainer", request.clone()).await {
+            Err(RequestError::NotReady(_)) if Instant::now() < deadline => {}
+            result => return Ok(api::CreateContainerResponse::decode(&*result?)?.adjust),
+        }
+    }
+}
+
+async fn call(plugin: &Plugin, method: &str, request: impl Message) -> Result<Vec<u8>, RequestError> {
+    let (method, payload) = (method.to_owned(), request.encode_to_vec());
+    plugin.handle(api::Request { service: String::new(), method, payload, timeout_nano: 2_000_000_000 }).await
+}
+
+/// Describes a sandbox, and starts its shim.
+fn sandbox(dir: &Path, id: &str, pid: u32) -> api::PodSandbox {
+    fs::create_dir_all(dir.join("shims").join(id)).unwrap();
+    let listener = UnixListener::bind(dir.join("shims").join(id).join("shim-monitor.sock")).unwrap();
+    let response = format!("HTTP/1.0 200 OK\r\n\r\nhvsock://{}/vm.sock:1024", dir.display());
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let _ = stream.read(&mut [0; 1024]).and_then(|_| stream.write_all(response.as_bytes()));
+        }
+    });
+    let path = dir.join("netns").display().to_string();
+    let namespaces =
+        ["network", "pid", "ipc"].map(|kind| api::LinuxNamespace { kind: kind.into(), path: path.clone() });
+    api::PodSandbox {
+        id: id.into(),
+        uid: UID.into(),
+        runtime_handler: nova_kube_api::names::KATA_CLASS.into(),
+        linux: api::LinuxPodSandbox { namespaces: namespaces.into(), ..Default::default() },
+        pid,
+        ips: vec![POD_IP.into()],
+        ..Default::default()
+    }
+}
+
+fn endpoint(ports: &[u16]) -> Value {
+    let port =
+        |port| json!({"name": "late", "port": port, "mode": "tcp", "protocol": "tcp", "health": {"disabled": true}});
+    let ports: Vec<Value> = ports.iter().map(port).collect();
+    json!({"workload_id": "app", "tenant": "t", "pod_uid": UID, "workload_ip": POD_IP, "ports": ports})
+}
+
+fn node_config(ports: &[u16]) -> Arc<NodeConfigSpec> {
+    let pod = NodePod { endpoint: serde_json::from_value(endpoint(ports)).unwrap(), ..NodePod::default() };
+    Arc::new(NodeConfigSpec { pods: [(UID.to_owned(), pod)].into(), ..NodeConfigSpec::default() })
+}
+
+async fn start_agent(dir: &Path, config: watch::Receiver<Arc<NodeConfigSpec>>) -> Plugin {
+    fs::write(dir.join("settings.json"), r#"{"ready_timeout_s": 120}"#).unwrap();
+    let args = "--guests=kata --ip-cooldown-ms=0 --run-dir=DIR/run --control-socket=DIR/control.sock \
+                --guest-root=DIR/guests --kata-shims=DIR/shims --kata-settings=DIR/settings.json";
+    let args = args.replace("DIR", &dir.display().to_string());
+    let agent_options = RunOptions::parse_embedded(&args.split(' ').collect::<Vec<_>>()).unwrap();
+    let (started, agent) = tokio::sync::oneshot::channel();
+    tokio::spawn(nova_agent::app::run_with(agent_options, async move |agent| {
+        started.send(Arc::clone(agent)).unwrap();
+        Ok(JoinSet::new())
+    }));
+    let args = ["run", "--node=node-1", "--namespace=nova", "--trust-domain=dev.invalid"];
+    let options = Options::from_arg_matches(&Options::augment_args(clap::Command::new("run")).get_matches_from(args));
+    let context = Context {
+        options: options.unwrap(),
+        dns: ClusterDns { servers: Vec::new(), domain: "cluster.local".into() },
+        // The plugin never calls the API server.
+        client: kube::Config::new("http://127.0.0.1:1".parse().unwrap()).try_into().unwrap(),
+        config,
+        status: watch::Sender::default(),
+        health: Health::default(),
+    };
+    let plugin = Plugin { context, agent: agent.await.unwrap(), sandboxes: watch::Sender::default() };
+    tokio::spawn(crate::placements::run(
+        plugin.context.clone(),
+        Arc::clone(&plugin.agent),
+        plugin.sandboxes.subscribe(),
+    ));
+    plugin
+}
+
+fn start_supervisor(dir: &Path) -> KillOnDrop {
+    let signer = Signer::new("test");
+    let bundle = signer.bundle(1, RULES, &json!({"endpoints": [endpoint(&[3128])]}).to_string());
+    fs::write(dir.join("bundle.tar.gz"), bundle).unwrap();
+    fs::write(dir.join("keys.json"), signer.public.to_json()).unwrap();
+    fs::create_dir(dir.join("guests")).unwrap();
+    let config = "node = {id = 'node-1', mode = 'dev', workers = 1}\nendpoints.control = 'control.sock'\n\
+                  policy = {bundle = 'bundle.tar.gz', keys = 'keys.json', store = 'store'}\nidentity.source = 'dev'\n\
+                  guests.root = 'guests'\nroutes.mode = 'none'\naudit.file = 'audit.jsonl'\nadmin.socket = 'admin.sock'";
+    fs::write(dir.join("supervisor.toml"), config).unwrap();
+    spawn(Command::new(supervisor_binary()).args(["run", "--config"]).arg(dir.join("supervisor.toml")))
+}
+
+/// Boots the VM in the network namespace `netns`. Returns QEMU and its muxer.
+fn boot_vm(dir: &Path) -> [KillOnDrop; 2] {
+    let stage = std::env::var("NOVA_STAGE").expect("run this test with `cargo xtask test --ci`");
+    let stage: Value = serde_json::from_str(&stage).unwrap();
+    let tool = |name: &str| PathBuf::from(stage[name].as_str().unwrap());
+    let (bin_dir, modules, busybox) = (profile_dir(), tool("modules"), nova_testkit::programs::installed("busybox"));
+    let image = ImageSpec { bin_dir, busybox, modules, machine: Machine::Q35, ..ImageSpec::default() };
+    let image = image.build(&dir.join("initrd")).unwrap();
+    let mut script = nova_images::cpio::Archive::default();
+    script.file("boot", 0o755, BOOT_SCRIPT.replace("MODULES", &image.modules.join(" ")));
+    script.write(&mut fs::File::options().append(true).open(&image.file).unwrap()).unwrap();
+    fs::write(dir.join("netns"), "").unwrap();
+
+    let args = ["--guest-cid=3", "--socket=vhost.sock", &format!("--uds-path={}/vm.sock", dir.display())];
+    let muxer = spawn(Command::new(tool("vhost_device_vsock")).args(args).current_dir(dir));
+    wait_until("the muxer listens", || dir.join("vhost.sock").exists());
+    let args = "-nodefaults -display none -no-reboot -accel tcg -m 256 -machine q35,memory-backend=mem -initrd initrd \
+                -object memory-backend-memfd,id=mem,size=256M,share=on -serial file:console \
+                -chardev socket,id=vsock,path=vhost.sock -device vhost-user-vsock-pci,chardev=vsock -append";
+    let mut qemu = Command::new("unshare");
+    qemu.arg("--net=netns").arg(tool("qemu")).arg("-kernel").arg(tool("kernel")).args(args.split(' '));
+    let qemu =
+        spawn(qemu.arg("console=ttyS0 quiet panic=-1 mitigations=off no_timer_check rdinit=/boot").current_dir(dir));
+    let console = || fs::read_to_string(dir.join("console")).unwrap_or_default();
+    wait_until_within(BOOT_TIMEOUT, "the VM boots", || {
+        console().contains("waiting for") || console().contains("panic")
+    });
+    assert!(console().contains("waiting for"), "{}", console());
+    [qemu, muxer]
+}
+
+fn spawn(command: &mut Command) -> KillOnDrop {
+    KillOnDrop(command.stdin(Stdio::null()).spawn().unwrap())
+}

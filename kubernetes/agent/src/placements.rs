@@ -1,0 +1,121 @@
+//! Joins the NodeConfig's pods with the sandboxes that containerd reports, and hands the result to the pod lifecycle.
+//!
+//! Only the end of its sandbox removes a pod. If the NodeConfig lacks it, or is invalid for it, the pod keeps its last
+//! placement.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use nova_agent::{Agent, Placement};
+use nova_kube_api::node_config::NodeConfigSpec;
+use nova_model::spec::{PodSpec, SpecError, Validator};
+use tokio::sync::watch;
+
+use crate::context::Context;
+use crate::nri::{PodSandbox, Sandboxes};
+
+pub(crate) async fn run(
+    mut context: Context,
+    agent: Arc<Agent>,
+    mut sandboxes: watch::Receiver<Sandboxes>,
+) -> Infallible {
+    loop {
+        let (config, current) = (Arc::clone(&context.config.borrow_and_update()), agent.pods().placements());
+        let (placements, errors) =
+            join(&config, &sandboxes.borrow_and_update(), &current, &context.options.trust_domain);
+        errors.iter().for_each(|error| tracing::warn!("{error}"));
+        agent.set_diagnostics(errors);
+        agent.pods().reconcile(placements);
+        tokio::select! {
+            Ok(()) = context.config.changed() => {}
+            Ok(()) = sandboxes.changed() => {}
+            else => std::future::pending().await,
+        }
+    }
+}
+
+/// Returns the placements for all sandboxes, and the errors of the pods that are invalid.
+fn join(
+    config: &NodeConfigSpec,
+    sandboxes: &Sandboxes,
+    current: &[Placement],
+    trust_domain: &str,
+) -> (Vec<Placement>, Vec<String>) {
+    let (mut placements, mut errors) = (Vec::new(), Vec::new());
+    for (uid, sandbox) in sandboxes {
+        let is_same = |old: &&Placement| old.pod_uid() == uid && old.sandbox.as_ref() == Some(&sandbox.sandbox);
+        let running = current.iter().find(is_same);
+        let placed = config.pods.get(uid).and_then(|pod| {
+            let placed = place(pod.endpoint.clone(), sandbox, running, trust_domain);
+            placed
+                .map_err(|error| errors.push(format!("invalid pod {}/{}: {error}", pod.endpoint.tenant, pod.name)))
+                .ok()
+        });
+        placements.extend(placed.or_else(|| running.cloned()));
+    }
+    (placements, errors)
+}
+
+fn place(
+    mut spec: PodSpec,
+    pod: &PodSandbox,
+    running: Option<&Placement>,
+    trust_domain: &str,
+) -> Result<Placement, SpecError> {
+    spec.workload_ip = pod.ip.to_string();
+    let mut validator = Validator::new(trust_domain);
+    if let Some(running) = running {
+        // These settings would restart the guest, which cuts off a running pod. They apply to new sandboxes.
+        spec.isolation = Some(if running.dedicated { "dedicated" } else { "shared" }.to_owned());
+        validator = Validator::new(running.endpoint.workload.spiffe_id.trust_domain());
+    }
+    let mut placement = Placement::new(&mut validator, spec)?;
+    placement.sandbox = Some(pod.sandbox.clone());
+    Ok(placement)
+}
+
+#[cfg(test)]
+mod tests {
+    use nova_agent::guest::{Sandbox, SandboxKind};
+    use nova_kube_api::node_config::NodePod;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn sandboxes(id: &str) -> Sandboxes {
+        let sandbox = Sandbox::new(id.to_owned(), SandboxKind::Kata, std::process::id()).unwrap();
+        Sandboxes::from([("pod-a".to_owned(), PodSandbox { ip: [10, 244, 1, 7].into(), sandbox })])
+    }
+
+    fn config(isolation: &str, ports: Value) -> NodeConfigSpec {
+        let spec =
+            json!({"workload_id": "web", "tenant": "shop", "pod_uid": "pod-a", "isolation": isolation, "ports": ports});
+        let pod = NodePod { endpoint: serde_json::from_value(spec).unwrap(), ..NodePod::default() };
+        NodeConfigSpec { pods: [("pod-a".to_owned(), pod)].into(), ..NodeConfigSpec::default() }
+    }
+
+    fn running() -> Vec<Placement> {
+        let (placements, errors) = join(&config("shared", json!([])), &sandboxes("first"), &[], "prod.example");
+        assert_eq!((placements.len(), errors), (1, Vec::new()));
+        placements
+    }
+
+    #[test]
+    fn only_the_end_of_its_sandbox_removes_a_pod() {
+        let (running, empty) = (running(), NodeConfigSpec::default());
+        assert_eq!(join(&empty, &sandboxes("first"), &running, "prod.example").0, running);
+        let (kept, errors) =
+            join(&config("shared", json!([{"port": 0}])), &sandboxes("first"), &running, "prod.example");
+        assert_eq!((&kept, errors.len()), (&running, 1));
+        assert_eq!(join(&empty, &sandboxes("second"), &running, "prod.example").0, []);
+        assert_eq!(join(&config("shared", json!([])), &Sandboxes::new(), &running, "prod.example").0, []);
+    }
+
+    #[test]
+    fn running_pod_changes_ports_but_not_its_supervisor() {
+        let next = config("dedicated", json!([{"name": "tcp-80", "port": 80, "mode": "mtls", "protocol": "tcp"}]));
+        let (same, errors) = join(&next, &sandboxes("first"), &running(), "prod.example");
+        assert_eq!((same[0].endpoint.workload.ports.len(), same[0].dedicated, errors), (1, false, Vec::new()));
+        assert!(join(&next, &sandboxes("second"), &running(), "prod.example").0[0].dedicated);
+    }
+}

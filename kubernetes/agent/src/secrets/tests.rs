@@ -1,0 +1,88 @@
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use nova_kube_api::sealed::SealedCredential;
+
+use super::*;
+
+fn open(dir: &Path) -> Secrets {
+    Secrets::open(SecretsConfig {
+        dir: dir.to_owned(),
+        node: "n1".to_owned(),
+        namespace: "nova-system".to_owned(),
+        trust_domain: "cluster.test".to_owned(),
+        supervisor_uid: nix::unistd::geteuid().as_raw(),
+        spire: Some(dir.join("spire.sock")),
+    })
+    .unwrap()
+}
+
+fn tmpfs() -> tempfile::TempDir {
+    tempfile::tempdir_in("/dev/shm").unwrap()
+}
+
+/// Returns one pod that lists `key`, and a value that is sealed for the namespace `shop`.
+fn spec(secrets: &Secrets, tenant: &str, isolation: &str) -> NodeConfigSpec {
+    let mut pod = NodePod::default();
+    (pod.endpoint.tenant, pod.endpoint.workload_id) = (tenant.to_owned(), "web".to_owned());
+    (pod.endpoint.credentials, pod.endpoint.isolation) = (vec!["key".to_owned()], Some(isolation.to_owned()));
+    let data =
+        SealContext { node: "n1", namespace: "shop", name: "key" }.seal(&secrets.sealing_key.public_key(), b"s3cret");
+    let credentials = [("key".to_owned(), SealedCredential { data: data.unwrap(), ..Default::default() })].into();
+    NodeConfigSpec { pods: [("uid".to_owned(), pod)].into(), credentials, ..Default::default() }
+}
+
+fn is_empty(dir: &Path) -> bool {
+    fs::read_dir(dir).unwrap().next().is_none()
+}
+
+#[test]
+fn credential_survives_restart_and_leaves_with_pod() {
+    let dir = tmpfs();
+    let spec = spec(&open(dir.path()), "shop", "shared");
+    let (secrets, file) = (open(dir.path()), dir.path().join("credentials/shop/key"));
+    assert!(secrets.check(&spec.pods["uid"]).unwrap_err().contains("kubectl describe credential key"));
+    secrets.apply(&spec);
+    secrets.check(&spec.pods["uid"]).unwrap();
+    assert_eq!((fs::read(&file).unwrap(), file.metadata().unwrap().mode() & 0o777), (b"s3cret".to_vec(), 0o600));
+    secrets.apply(&NodeConfigSpec { pods: Default::default(), ..spec });
+    assert!(is_empty(&dir.path().join("credentials")));
+}
+
+#[test]
+fn shared_supervisors_get_no_dedicated_credential() {
+    let dir = tmpfs();
+    let secrets = open(dir.path());
+    secrets.apply(&spec(&secrets, "shop", "dedicated"));
+    assert!(dir.path().join("dedicated/shop/web/key").exists() && is_empty(&dir.path().join("credentials")));
+    assert_eq!(dir.path().join("dedicated").metadata().unwrap().mode() & 0o777, 0o700);
+}
+
+#[test]
+fn other_namespace_cannot_open_credential() {
+    let dir = tmpfs();
+    let secrets = open(dir.path());
+    secrets.apply(&spec(&secrets, "bank", "shared"));
+    assert!(is_empty(&dir.path().join("credentials")));
+}
+
+#[test]
+fn renews_before_half_life_or_after_new_roots() {
+    let dir = tmpfs();
+    let secrets = open(dir.path());
+    let (svids, holder) = (&secrets.svids, Holder { workload: "shop/web".parse().unwrap(), is_dedicated: false });
+    let (now, key, mut params) =
+        (SystemTime::now(), rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+    params.not_after = (now + Duration::from_secs(1000)).into();
+    let pem = key.serialize_pem() + &params.self_signed(&key).unwrap().pem();
+    let write = |path: &Path, text: &str, time| {
+        files::write(path, text.as_bytes(), 0o600, None).unwrap();
+        fs::File::open(path).unwrap().set_modified(time).unwrap();
+    };
+    write(&svids.layout.svid(&holder), &pem, now);
+    write(&svids.layout.roots(), "old", now);
+    let delay = svids.validity(&holder).unwrap().renew_at.duration_since(now).unwrap();
+    assert!((399..=500).contains(&delay.as_secs()), "{delay:?}");
+    write(&svids.layout.roots(), "new", now + Duration::from_secs(1));
+    assert!(svids.validity(&holder).unwrap().renew_at < now);
+}

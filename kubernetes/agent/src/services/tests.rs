@@ -1,0 +1,103 @@
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::runtime::watcher::Event;
+use nova_kube_api::node_config::ServiceBackend;
+use serde_json::{Value, from_value, json};
+
+use super::join::Join;
+
+fn service(name: &str, cluster_ip: &str) -> Service {
+    let spec = json!({"clusterIPs": [cluster_ip], "selector": {"app": name}});
+    from_value(json!({"metadata": {"namespace": "shop", "name": name}, "spec": spec})).unwrap()
+}
+
+/// Builds a slice in which pod `pN` has the address `10.0.0.N`.
+fn slice(service: &str, pods: &[(u8, Value)]) -> EndpointSlice {
+    let endpoint = |(n, conditions): &(u8, Value)| {
+        let pod = json!({"kind": "Pod", "name": format!("p{n}")});
+        json!({"addresses": [format!("10.0.0.{n}")], "conditions": conditions, "targetRef": pod})
+    };
+    let metadata = json!({"namespace": "shop", "name": "slice", "labels": {"kubernetes.io/service-name": service}});
+    let endpoints: Vec<_> = pods.iter().map(endpoint).collect();
+    from_value(json!({"metadata": metadata, "addressType": "IPv4", "endpoints": endpoints})).unwrap()
+}
+
+fn backend(workload: &str, pods: Option<&[&str]>) -> ServiceBackend {
+    let pods = pods.map(|pods| pods.iter().map(ToString::to_string).collect());
+    ServiceBackend { workload: workload.to_owned(), ports: [("80".to_owned(), 8080)].into(), pods }
+}
+
+fn synced(cluster_ip: &str, backends: Vec<ServiceBackend>) -> Join {
+    let mut join = Join::default();
+    join.set_backends(&[("shop/web".to_owned(), backends)].into());
+    join.apply_service(Event::InitApply(service("web", cluster_ip)));
+    join.apply_service(Event::InitDone);
+    assert_eq!(join.take_changes(), None, "nothing may be published before both kinds are listed");
+    join.apply_slice(Event::InitDone);
+    join
+}
+
+/// Describes each backend of the changed Services as `service workload ready-addresses`.
+fn changes(join: &mut Join) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (name, service) in join.take_changes().unwrap() {
+        lines.extend(service.is_none().then(|| format!("{name} deleted")));
+        for backend in service.into_iter().flat_map(|service| service.backends) {
+            let ready = backend.addresses.iter().filter(|address| address.ready).map(|address| address.ip.as_str());
+            lines.push(format!("{name} {} {}", backend.workload_id, ready.collect::<Vec<_>>().join(",")));
+        }
+    }
+    lines
+}
+
+#[test]
+fn uses_terminating_pods_only_without_ready_ones() {
+    let mut join = synced("10.96.0.5", vec![backend("web", None)]);
+    let (terminating, starting) = (json!({"ready": false, "serving": true}), json!({"ready": false}));
+    join.apply_slice(Event::Apply(slice("web", &[(1, terminating.clone()), (2, starting)])));
+    assert_eq!(changes(&mut join), ["shop/web web 10.0.0.1"]);
+    join.apply_slice(Event::Apply(slice("web", &[(1, terminating), (2, json!({}))])));
+    assert_eq!(changes(&mut join), ["shop/web web 10.0.0.2"]);
+    assert_eq!(changes(&mut join), [""; 0]);
+}
+
+#[test]
+fn assigns_addresses_to_backends_by_pod() {
+    let mut join = synced("None", vec![backend("a", Some(&["p1"])), backend("b", Some(&["p2"]))]);
+    join.apply_slice(Event::Apply(slice("web", &[1, 2, 3].map(|n| (n, json!({}))))));
+    assert_eq!(changes(&mut join), ["shop/web a 10.0.0.1", "shop/web b 10.0.0.2", "shop/web  10.0.0.3"]);
+}
+
+#[test]
+fn follows_relabeled_slice() {
+    let mut join = synced("10.96.0.5", vec![backend("web", None)]);
+    join.apply_slice(Event::Apply(slice("web", &[(1, json!({}))])));
+    changes(&mut join);
+    join.apply_slice(Event::Apply(slice("other", &[(1, json!({}))])));
+    assert_eq!(changes(&mut join), ["shop/other deleted", "shop/web web "]);
+}
+
+#[test]
+fn removes_services_only_when_relist_is_complete() {
+    let mut join = synced("10.96.0.5", Vec::new());
+    changes(&mut join);
+    join.apply_service(Event::Init);
+    assert_eq!(changes(&mut join), [""; 0]);
+    join.apply_service(Event::InitDone);
+    assert_eq!(changes(&mut join), ["shop/web deleted"]);
+}
+
+#[test]
+fn limits_each_namespace_separately() {
+    let mut join = synced("10.96.0.5", Vec::new());
+    changes(&mut join);
+    let mut is_published = |namespace: &str, name: &str| {
+        let spec = json!({"type": "ExternalName", "externalName": "x".repeat(1_200_000)});
+        let service = json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec});
+        join.apply_service(Event::Apply(from_value(service).unwrap()));
+        join.take_changes().unwrap()[0].1.is_some()
+    };
+    assert!(is_published("shop", "a") && is_published("shop", "a"));
+    assert!(!is_published("shop", "b"));
+    assert!(is_published("other", "b"));
+}

@@ -1,0 +1,147 @@
+//! Replaces supervisors that were adopted with another release or configuration. See `docs/upgrade.md`.
+//!
+//! A shared supervisor is stopped only while the other one can do everything that it can. If a new instance does not
+//! work, the second is therefore never stopped. The procedure keeps no state, so a restarted agent continues it.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nova_agent::table::SlotKey;
+use nova_agent::{Agent, SYSCALL_SUPERVISOR, shared_name};
+use serde::Deserialize;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::admin::{self, EndpointView};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for guests to start using a new instance. Relays retry an unavailable one at least every two seconds.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+
+/// The state of one supervisor.
+#[derive(Debug, Default)]
+struct Abilities {
+    serving: BTreeSet<String>,
+    /// Failed readiness checks, and missing prerequisites for outbound calls.
+    problems: BTreeSet<String>,
+}
+
+#[derive(Deserialize)]
+struct ReadyView {
+    checks: Vec<CheckView>,
+}
+
+#[derive(Deserialize)]
+struct CheckView {
+    name: String,
+    ok: bool,
+}
+
+/// Replaces outdated supervisors. `pending` describes the current step, and is `None` once both instances are up to
+/// date and equally able to serve.
+pub(crate) async fn run(agent: Arc<Agent>, pending: watch::Sender<Option<String>>) -> Infallible {
+    while let Err(step) = advance(&agent).await {
+        if pending.send_replace(Some(step.clone())).as_ref() != Some(&step) {
+            tracing::info!("{step}");
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    if is_outdated(&agent, SYSCALL_SUPERVISOR) {
+        replace(&agent, SYSCALL_SUPERVISOR).await;
+    }
+    tracing::info!("both supervisors are up to date");
+    pending.send_replace(None);
+    std::future::pending().await
+}
+
+/// Replaces the instances that can be replaced now, or explains what the upgrade is waiting for.
+async fn advance(agent: &Agent) -> Result<(), String> {
+    if !agent.node().table.has_services() {
+        return Err("waiting for the cluster's Services, which a new supervisor needs".to_owned());
+    }
+    let mut result = Ok(());
+    for (slot, other) in [(0, 1), (1, 0)] {
+        let takeover = check_takeover(agent, other, slot).await;
+        if takeover.is_ok() && is_outdated(agent, &shared_name(slot)) {
+            sleep(SETTLE_TIME).await;
+            check_takeover(agent, other, slot).await?;
+            replace(agent, &shared_name(slot)).await;
+            return Err(format!("replaced supervisor {}", shared_name(slot)));
+        }
+        result =
+            result.and(takeover.map_err(|cause| format!("waiting for supervisor {}: {cause}", shared_name(other))));
+    }
+    result
+}
+
+fn is_outdated(agent: &Agent, name: &str) -> bool {
+    agent.node().supervisors.status().iter().any(|status| status.name == name && status.is_outdated)
+}
+
+async fn replace(agent: &Agent, name: &str) {
+    tracing::info!("replacing supervisor {name}, whose release or configuration has changed");
+    while is_outdated(agent, name) {
+        agent.node().supervisors.replace(name);
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Checks that stopping the supervisor in slot `from` would lose nothing, because the one in slot `to` takes over.
+async fn check_takeover(agent: &Agent, to: u32, from: u32) -> Result<(), String> {
+    let key = |slot| SlotKey { dedicated: String::new(), slot };
+    if !agent.node().table.slots().get(&key(to)).is_some_and(|info| info.live && info.applied > 0) {
+        return Err("it has not connected; see its lines in the log of the nova-node pod".to_owned());
+    }
+    // An instance that does not respond has no problem that could excuse one of the other instance.
+    let current = Abilities::query(&key(from)).await.unwrap_or_default();
+    Abilities::query(&key(to)).await?.check_covers(&current)
+}
+
+impl Abilities {
+    async fn query(key: &SlotKey) -> Result<Self, String> {
+        let socket = admin::socket(key).unwrap_or_default();
+        let ready: ReadyView = admin::query(&socket, "ready").await?;
+        Ok(Self::new(&ready.checks, &admin::query::<Vec<EndpointView>>(&socket, "endpoints").await?))
+    }
+
+    fn new(checks: &[CheckView], endpoints: &[EndpointView]) -> Self {
+        let failed = checks.iter().filter(|check| !check.ok).map(|check| format!("its {} check fails", check.name));
+        let lacks = |view: &EndpointView| -> Vec<String> {
+            view.lacks.iter().map(|need| format!("it lacks the {need} of pod {}", view.pod_uid)).collect()
+        };
+        let serving = endpoints.iter().filter(|view| view.phase == "SERVING").map(|view| view.pod_uid.clone());
+        Self { serving: serving.collect(), problems: failed.chain(endpoints.iter().flat_map(lacks)).collect() }
+    }
+
+    /// Problems that both instances have are ignored, so that one broken pod cannot block an upgrade.
+    fn check_covers(&self, other: &Self) -> Result<(), String> {
+        let unserved = other.serving.difference(&self.serving).map(|pod| format!("it does not serve pod {pod}"));
+        let gap = self.problems.difference(&other.problems).cloned().chain(unserved).next();
+        gap.map_or(Ok(()), |gap| Err(format!("{gap}; run `nova-supervisor ready` in the nova-node pod")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn instance(is_ready: bool, phase: &str, lacks: &[&str]) -> Abilities {
+        let lacks = lacks.iter().map(ToString::to_string).collect();
+        let pod = EndpointView { pod_uid: "pod-a".into(), phase: phase.into(), lacks, ..EndpointView::default() };
+        Abilities::new(&[CheckView { name: "policy".into(), ok: is_ready }], &[pod])
+    }
+
+    #[test]
+    fn takeover_must_lose_nothing() {
+        let healthy = instance(true, "SERVING", &[]);
+        for worse in
+            [instance(false, "SERVING", &[]), instance(true, "WAITING", &[]), instance(true, "SERVING", &["guest"])]
+        {
+            assert!(worse.check_covers(&healthy).is_err(), "{worse:?}");
+            assert_eq!(healthy.check_covers(&worse), Ok(()));
+            assert_eq!(worse.check_covers(&worse), Ok(()), "a problem of both must not block an upgrade");
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! Configures the node's syscall supervisor, and gives it the signed profiles of the NodeConfig.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use nova_agent::Agent;
+use nova_agent::cli::RunOptions;
+use nova_kube_api::node_config::NodeConfigSpec;
+use toml::toml;
+
+use crate::context::{Context, Options};
+use crate::paths::{self, SUPERVISOR_UID};
+use crate::{events, files};
+
+/// The daemon has its own user, so that it cannot read keys. It shares the supervisors' group to reach the guest root.
+const UID: u32 = SUPERVISOR_UID + 1;
+/// The files that it can only read.
+const INPUTS: &str = "/run/nova/syscall-inputs";
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Writes the configuration, and makes the embedded agent run the daemon.
+pub(crate) fn prepare(options: &Options, agent: &mut RunOptions) -> anyhow::Result<()> {
+    let (run, state) = (Path::new(paths::RUN).join(paths::SYSCALLS), paths::instance_state(paths::SYSCALLS));
+    files::create_dir(&run, 0o700, Some(UID))?;
+    files::create_dir(&state, 0o700, Some(UID))?;
+    files::create_dir(&Path::new(INPUTS).join("profiles"), 0o755, None)?;
+    let text = |path: PathBuf| path.display().to_string();
+    let config = toml! {
+        node = { id = (options.node.as_str()), uid = (UID), gid = (SUPERVISOR_UID) }
+        endpoints = { file = (format!("{INPUTS}/endpoints.yaml")) }
+        guests = { root = (paths::GUESTS), vsock = (options.kata) }
+        audit = { file = (text(paths::syscall_audit_file())) }
+        admin = { socket = (text(run.join("syscalls.sock"))) }
+
+        [profiles]
+        dir = (format!("{INPUTS}/profiles"))
+        keys = (format!("{}/keys.json", paths::SECRETS))
+        serials = (text(state.join("serials.json")))
+    };
+    let path = Path::new(paths::CONFIG).join("syscalls.toml");
+    files::write(&path, config.to_string().as_bytes(), 0o644, None)?;
+    (agent.syscalls, agent.syscalls_optional) = (Some(path.clone()), true);
+    agent.supervisors.syscall_supervisor = Some(path);
+    Ok(())
+}
+
+/// Keeps the profile directory equal to the NodeConfig.
+pub(crate) async fn deliver(Context { mut config, .. }: Context, agent: Arc<Agent>) -> Infallible {
+    loop {
+        let spec = Arc::clone(&config.borrow_and_update());
+        let result = write_profiles(&Path::new(INPUTS).join("profiles"), &spec);
+        if let Some(syscalls) = agent.node().syscalls.as_ref().filter(|_| !matches!(result, Ok(false))) {
+            syscalls.reload().await;
+        }
+        if let Err(error) = &result {
+            tracing::warn!("failed to update the syscall profiles: {error:#}");
+        }
+        if result.is_err() || config.changed().await.is_err() {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+/// Creates an Event for each pod that has an unconfined container although its ServiceAccount has profiles.
+pub(crate) async fn report_unconfined(Context { mut config, client, options, .. }: Context) -> Infallible {
+    let mut reported = BTreeSet::new();
+    loop {
+        let spec = Arc::clone(&config.borrow_and_update());
+        reported.retain(|uid| spec.pods.contains_key(uid));
+        for (uid, pod) in &spec.pods {
+            let warning = pod.containers.values().find_map(|container| container.warning.clone());
+            if let Some(note) = warning.filter(|_| reported.insert(uid.clone())) {
+                let pod = [&pod.endpoint.tenant, &pod.name, uid].map(String::as_str);
+                events::publish(client.clone(), events::pod_warning(&options.node, pod, "Unconfined", note)).await;
+            }
+        }
+        if config.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
+
+/// Returns whether anything has changed. Removals come first, since they work on a full disk too.
+fn write_profiles(dir: &Path, spec: &NodeConfigSpec) -> anyhow::Result<bool> {
+    let mut has_changed = false;
+    for path in fs::read_dir(dir)?.flatten().map(|entry| entry.path()) {
+        if !spec.syscall_profiles.contains_key(&*path.file_stem().unwrap_or_default().to_string_lossy()) {
+            fs::remove_file(path)?;
+            has_changed = true;
+        }
+    }
+    for (name, signed) in spec.syscall_profiles.iter().filter(|(name, _)| !name.contains('/')) {
+        has_changed |= files::write(&dir.join(format!("{name}.json")), signed.as_bytes(), 0o644, None)?;
+    }
+    Ok(has_changed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removes_profiles_that_left_the_node_config() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |names: &[&str]| {
+            let syscall_profiles = names.iter().map(|name| (name.to_string(), "{}".to_owned())).collect();
+            let has_changed = write_profiles(dir.path(), &NodeConfigSpec { syscall_profiles, ..Default::default() });
+            (has_changed.unwrap(), fs::read_dir(dir.path()).unwrap().count())
+        };
+        assert_eq!(write(&["shop.web.1", "shop.web.2"]), (true, 2));
+        assert_eq!(write(&["shop.web.1", "shop.web.2"]), (false, 2));
+        assert_eq!(write(&["shop.web.2"]), (true, 1));
+        assert!(dir.path().join("shop.web.2.json").exists());
+    }
+}

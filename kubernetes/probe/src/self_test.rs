@@ -1,0 +1,73 @@
+//! The client and server of `helm test`, so that it needs no image besides nova's own.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use clap::Subcommand;
+use http::{Request, StatusCode};
+use http_body_util::Empty;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{Instant, sleep};
+
+use crate::target::Target;
+use crate::web;
+
+/// Time for the server's pod to start, which may include an image pull and a VM boot.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(90);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Subcommand)]
+pub(crate) enum Role {
+    /// Respond to every request with 200
+    Server { port: u16 },
+    /// Expect no network interface, 200 for /allowed and 403 for /denied
+    Client(Target),
+    /// Expect no network interface
+    Interfaces,
+}
+
+pub(crate) async fn run(role: Role) -> anyhow::Result<()> {
+    match role {
+        Role::Server { port } => {
+            let listener = TcpListener::bind(("0.0.0.0", port)).await?;
+            loop {
+                tokio::spawn(respond(listener.accept().await?.0));
+            }
+        }
+        Role::Client(target) => {
+            check_interfaces()?;
+            let deadline = Instant::now() + SERVER_TIMEOUT;
+            while let Err(error) = expect(&target, "/allowed", StatusCode::OK).await {
+                ensure!(Instant::now() < deadline, error.context("the allowed request failed"));
+                sleep(RETRY_INTERVAL).await;
+            }
+            expect(&target, "/denied", StatusCode::FORBIDDEN).await.context("the policy is not enforced")
+        }
+        Role::Interfaces => check_interfaces(),
+    }
+}
+
+/// Checks for routes rather than devices, because loaded tunnel modules add unusable devices to every namespace.
+fn check_interfaces() -> anyhow::Result<()> {
+    let routes = std::fs::read_to_string("/proc/net/route")?;
+    // The relay captures traffic with a TUN device.
+    let is_local = |name: &str| name == "lo" || Path::new(&format!("/sys/class/net/{name}/tun_flags")).exists();
+    let interface = routes.lines().skip(1).filter_map(|route| route.split('\t').next()).find(|name| !is_local(name));
+    ensure!(interface.is_none(), "the pod has the network interface {}", interface.unwrap_or_default());
+    Ok(())
+}
+
+async fn expect(target: &Target, path: &str, expected: StatusCode) -> anyhow::Result<()> {
+    let (stream, authority) = target.connect().await?;
+    let status = web::send(stream, Request::get(path).header("host", authority).body(Empty::new())?).await?.status();
+    ensure!(status == expected, "GET {path} returned {status}");
+    Ok(())
+}
+
+async fn respond(mut stream: TcpStream) -> std::io::Result<()> {
+    let mut lines = BufReader::new(&mut stream).lines();
+    while lines.next_line().await?.is_some_and(|line| !line.is_empty()) {}
+    stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").await
+}
