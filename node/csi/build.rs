@@ -1,5 +1,10 @@
 //! Compiles the CSI and kubelet plugin registration protocols without `protoc`.
+
+#[path = "../../common/static_link.rs"]
+mod static_link;
+
 fn main() {
+    static_link::main().expect("failed to set up static linking");
     println!("cargo:rerun-if-changed=proto");
     let files = protox::compile(["csi.proto", "pluginregistration.proto"], ["proto"])
         .expect("failed to compile the protocol definitions");

@@ -47,6 +47,8 @@ enum Benchmark {
     Start,
     /// Cost of a rule change and a pod move, for up to 10,000 workloads
     Policy,
+    /// The Kubernetes controller with 500 nodes and 10,000 pods (needs root)
+    Kubernetes,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
@@ -55,6 +57,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Benchmark::Failover => failover(args),
         Benchmark::Start => start(args),
         Benchmark::Policy => policy(args),
+        Benchmark::Kubernetes => kubernetes(args),
         Benchmark::Ingress | Benchmark::Egress | Benchmark::Syscalls => lab(args),
     }
 }
@@ -104,8 +107,11 @@ fn start(args: &Args) -> anyhow::Result<ExitCode> {
     ensure!(args.case.is_none(), "`start` has no cases");
     ensure!(nix::unistd::geteuid().is_root(), "`start` needs root");
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Microvm, ToolSet::Nova])?;
-    let build = ["build", "--release", "--workspace", "--bins", "--example", "bench_start"];
-    report::command("building a release (takes minutes the first time)", paths::cargo().args(build))?;
+    let build = ["build", "--release", "--bins", "--example", "bench_start"];
+    report::command(
+        "building a release (takes minutes the first time)",
+        paths::cargo().args(build).args(paths::WITHOUT_KUBERNETES),
+    )?;
     let mut bench = Command::new(paths::target_dir()?.join("release/examples/bench_start"));
     bench.args(["--seconds", &args.seconds.to_string(), "--rounds", &args.rounds.to_string()]);
     record("start", bench.envs(Stage::default().env()?), args)
@@ -121,6 +127,21 @@ fn policy(args: &Args) -> anyhow::Result<ExitCode> {
     report::command("building a release (takes minutes the first time)", paths::cargo().args(build))?;
     let mut bench = Command::new(paths::target_dir()?.join("release/examples/bench_policy"));
     record("policy", bench.args(args.case.iter().flat_map(|sizes| ["--sizes", sizes])), args)
+}
+
+/// Runs `nova-lab bench-kubernetes`, and updates the report. A case is a number of nodes.
+fn kubernetes(args: &Args) -> anyhow::Result<ExitCode> {
+    ensure!(
+        (args.seconds, args.rounds) == (DEFAULT_SECONDS, DEFAULT_ROUNDS),
+        "`kubernetes` supports only --case and --json"
+    );
+    ensure!(nix::unistd::geteuid().is_root(), "`kubernetes` needs root");
+    setup::install(&[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Kubernetes])?;
+    let build = ["build", "--release", "--workspace", "--bin", "nova-controller", "--bin", "nova-lab"];
+    report::command("building a release (takes minutes the first time)", paths::cargo().args(build))?;
+    let mut bench = Command::new(paths::target_dir()?.join("release/nova-lab"));
+    bench.arg("bench-kubernetes").args(args.case.iter().flat_map(|nodes| ["--nodes", nodes]));
+    record("kubernetes", bench.envs(Stage::default().env()?), args)
 }
 
 /// Runs `bench` and prints its output. After a complete run, that also replaces the section `name` of the report.

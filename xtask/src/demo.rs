@@ -15,8 +15,7 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
         "the demo needs root to simulate the internet; `nova` itself does not, see `cargo xtask install`"
     );
     setup::install(&[Namespaces, Lab, Microvm, Nova, Registry])?;
-    // The whole workspace resolves to the same features as the tests, so they reuse this build.
-    let build = ["build", "--workspace", "--bins", "--example", "demo"];
-    report::command("building the workspace", paths::cargo().args(build))?;
+    let build = ["build", "--bins", "--example", "demo"];
+    report::command("building the workspace", paths::cargo().args(build).args(paths::WITHOUT_KUBERNETES))?;
     Err(Command::new(paths::target_dir()?.join("debug/examples/demo")).envs(Stage::default().env()?).exec().into())
 }

@@ -47,8 +47,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         // Last, so that other missing tools are reported before this long build.
         setup::install(&[ToolSet::Spire])?;
     }
-    // The whole workspace resolves to the same features as the tests, so they reuse this build.
-    report::command("building the workspace", paths::cargo().args(["build", "--workspace", "--bins"]))?;
+    let build = ["build", "--bins"];
+    report::command("building the workspace", paths::cargo().args(build).args(paths::WITHOUT_KUBERNETES))?;
     let mut demo = Command::new(paths::target_dir()?.join("debug/nova-lab"));
     demo.args(["demo", "--guest", guest]).envs(Stage::default().env()?);
     demo.args(args.spire.then_some("--spire")).args(args.json.then_some("--json")).args(args.keep.then_some("--keep"));

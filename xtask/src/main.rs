@@ -5,6 +5,7 @@ mod bench;
 mod cache;
 mod demo;
 mod fuzz;
+mod images;
 mod install;
 mod lab;
 mod lint;
@@ -39,6 +40,8 @@ enum Command {
     Lab(lab::Args),
     /// Install the nova command with everything that it needs
     Install(install::Args),
+    /// Build the container images for Kubernetes
+    Images(images::Args),
     /// Run the tests and print a one-line summary
     Test(test::Args),
     /// Compare real clients and servers with and without the supervisor
@@ -60,6 +63,7 @@ fn main() -> ExitCode {
         Command::Demo => demo::run(),
         Command::Lab(args) => lab::run(&args),
         Command::Install(args) => install::run(&args),
+        Command::Images(args) => images::run(&args),
         Command::Test(args) => test::run(&args),
         Command::Transparency(args) => transparency::run(&args),
         Command::Bench(args) => bench::run(&args),

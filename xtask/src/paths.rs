@@ -12,6 +12,10 @@ use crate::report;
 pub(crate) const GO_ENV: [(&str, &str); 2] =
     [("GOFLAGS", "-trimpath -buildvcs=false -gcflags=all=-dwarf=false -ldflags=-s"), ("CGO_CFLAGS", "-O0")];
 
+/// Selects every package except those in `kubernetes/`, whose dependencies take minutes to build.
+pub(crate) const WITHOUT_KUBERNETES: [&str; 4] =
+    ["--workspace", "--exclude=nova-kube-*", "--exclude=nova-controller", "--exclude=nova-probe"];
+
 /// Prepares a `cargo` command that runs in the workspace root.
 pub(crate) fn cargo() -> Command {
     let mut command = Command::new(std::env::var("CARGO").as_deref().unwrap_or("cargo"));

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use crate::pinned::{KUBERNETES, SPIRE, VHOST};
+use crate::pinned::{CONTAINERD, COREDNS, HELM, KUBECTL, KUBERNETES, Pinned, SPIRE, VHOST};
 use crate::tools::{TOOLS, Tool};
 use crate::{apt, paths};
 
@@ -17,20 +17,26 @@ pub(crate) struct Stage {
     pub(crate) previous: Option<PathBuf>,
     /// Directory of optimized binaries.
     pub(crate) optimized: Option<PathBuf>,
+    /// Directory of the container images.
+    pub(crate) images: Option<PathBuf>,
 }
 
 impl Stage {
     /// Returns the environment variables. `NOVA_STAGE` holds the tool paths as JSON, which the lab deserializes.
     pub(crate) fn env(&self) -> anyhow::Result<Vec<(&'static str, OsString)>> {
         let (kernel, modules) = apt::kernel().unzip();
-        let kubernetes = KUBERNETES.find().zip(apt::node_dir());
+        let kubernetes = apt::node_dir().map(|packages| {
+            let programs = [KUBERNETES, KUBECTL, HELM].iter().flat_map(Pinned::paths).collect::<Vec<_>>();
+            let cluster = [CONTAINERD, COREDNS].iter().flat_map(Pinned::paths).collect::<Vec<_>>();
+            json!({"programs": programs, "cluster_programs": cluster, "packages": packages, "images": self.images})
+        });
         let stage = json!({
             "qemu": paths::find("qemu-system-x86_64"),
             "kernel": kernel,
             "modules": modules,
             "vhost_device_vsock": VHOST.find().map(|dir| dir.join(VHOST.name)),
             "spire": SPIRE.find(),
-            "kubernetes": kubernetes.map(|(programs, packages)| json!({"programs": programs, "packages": packages})),
+            "kubernetes": kubernetes,
             "previous": self.previous,
             "optimized": self.optimized,
         });

@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use anyhow::Context;
 
 use self::Tool::{Cached, GoClients, Kernel, NodePackages, Package};
-use self::ToolSet::{Bench, Images, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch};
+use self::ToolSet::{
+    Bench, Cluster, Images, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch,
+};
 use crate::pinned::{self, Pinned};
 use crate::{apt, paths, report};
 
@@ -30,8 +32,10 @@ pub(crate) enum ToolSet {
     Interop,
     /// The SPIRE server and agent
     Spire,
-    /// A Kubernetes node
+    /// A Kubernetes node, kubectl and helm
     Kubernetes,
+    /// The rest of a Kubernetes cluster, and the tools that build its images
+    Cluster,
     /// Open vSwitch
     Switch,
 }
@@ -110,6 +114,12 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Spire], Cached(&pinned::SPIRE)),
     (&[Kubernetes], NodePackages),
     (&[Kubernetes], Cached(&pinned::KUBERNETES)),
+    (&[Kubernetes], Cached(&pinned::KUBECTL)),
+    (&[Kubernetes], Cached(&pinned::HELM)),
+    (&[Cluster], Cached(&pinned::CONTAINERD)),
+    (&[Cluster], Cached(&pinned::COREDNS)),
+    (&[Cluster], Package("iptables", "iptables")),
+    (&[Cluster], Package("strip", "binutils")),
 ];
 
 impl Tool {

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use self::HostRequirement::{InitialNetwork, Linux, Root, UserNamespaces};
 use crate::report;
 use crate::tools::ToolSet::{
-    self, Images, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch,
+    self, Cluster, Images, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch,
 };
 
 /// How much of the suite runs. Each tier includes the previous one.
@@ -53,10 +53,11 @@ pub(super) const GROUPS: &[Group] = &[
     Group { name: "system",      tier: Tier::Ci,  host: &[UserNamespaces], tools: &[Namespaces, Lab, Spire, Switch] },
     Group { name: "microvm",     tier: Tier::Ci,  host: &[Root], tools: &[Namespaces, Lab, Microvm] },
     Group { name: "nova",        tier: Tier::Ci,  host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Microvm, Nova, Registry] },
-    Group { name: "kubernetes",  tier: Tier::Ci,  host: &[Root], tools: &[Namespaces, Lab, Kubernetes] },
+    Group { name: "kubernetes",  tier: Tier::Ci,  host: &[Root], tools: &[Namespaces, Lab, Interop, Kubernetes] },
     Group { name: "long",        tier: Tier::All, host: &[UserNamespaces], tools: &[Namespaces, Lab, Interop] },
     Group { name: "images",      tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm, Nova, Registry, Images] },
     Group { name: "node-vm",     tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm] },
+    Group { name: "two-nodes",   tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Interop, Spire, Kubernetes, Cluster] },
     Group { name: "mutations",   tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Interop, Microvm, Nova] },
 ];
 

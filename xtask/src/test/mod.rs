@@ -18,7 +18,7 @@ use self::summary::Summary;
 use crate::pinned::NEXTEST;
 use crate::stage::Stage;
 use crate::tools::ToolSet;
-use crate::{fuzz, lint, paths, previous, report, setup};
+use crate::{fuzz, images, lint, paths, previous, report, setup};
 
 /// Duration of each fuzz target in `--all`.
 const FUZZ_SECONDS: u64 = 10;
@@ -81,8 +81,11 @@ fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
     });
     ensure!(!selected.is_empty(), "no test to run; check the filter, or add --ci or --all");
 
-    let stage =
-        if tier == Tier::All { summary.phase("other builds", |_| other_builds(&selected))? } else { Stage::default() };
+    let stage = if tier == Tier::All {
+        summary.phase("other builds", |_| other_builds(&selected, cargo_args))?
+    } else {
+        Stage::default()
+    };
     let mut runner = Runner { all: &all, cargo_args, env: stage.env()? };
     if tier < Tier::All && std::env::var_os("PROPTEST_RNG_SEED").is_none() {
         // Fix the seed so that an unrelated counterexample cannot block a change. `--all` uses random seeds.
@@ -154,17 +157,22 @@ fn status(required: Tier, requested: Tier) -> &'static str {
     }
 }
 
-fn other_builds(selected: &[&Test]) -> anyhow::Result<Stage> {
+fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage> {
     let has = |group| selected.iter().any(|test| test.group.name == group);
     let mut stage = Stage::default();
     if has("long") {
         stage.previous = previous::build()?;
     }
+    if has("two-nodes") {
+        // With `--tests`, the features are those of the first build, so only the missing programs are compiled.
+        report::command("building the programs", paths::cargo().args(["build", "--bins", "--tests"]).args(cargo_args))?;
+        stage.images = Some(images::pack("debug", "test")?);
+    }
     if has("node-vm") {
         // Debug builds are too slow under nested emulation.
         report::command(
             "building with --release",
-            paths::cargo().args(["build", "--workspace", "--bins", "--release"]),
+            paths::cargo().args(["build", "--bins", "--release"]).args(paths::WITHOUT_KUBERNETES),
         )?;
         stage.optimized = Some(paths::target_dir()?.join("release"));
     }
@@ -191,7 +199,7 @@ mod tests {
     #[test]
     fn ci_installs_every_test_tool() {
         for (needs, tool) in TOOLS {
-            let is_outside_ci = matches!(**needs, [ToolSet::Bench | ToolSet::Images]);
+            let is_outside_ci = matches!(**needs, [ToolSet::Bench | ToolSet::Images | ToolSet::Cluster]);
             assert!(is_needed(needs, Tier::Ci) || is_outside_ci, "no group needs {}", tool.name());
         }
     }

@@ -5,6 +5,5 @@ mod egress;
 mod errors;
 mod fixture;
 mod lifecycle;
-mod manifests;
 mod mounts;
 mod sanity;

@@ -1,0 +1,64 @@
+{{/* The enabled RuntimeClasses, separated by spaces. Empty in an installation of only the CSI driver. */}}
+{{- define "nova.classes" -}}
+{{ list (ternary "nova" "" .Values.kata.enabled) (ternary "nova-runc" "" .Values.runc.enabled) | compact | join " " }}
+{{- end }}
+
+{{/* A container's image. Takes the root context and the image name. */}}
+{{- define "nova.image" -}}
+{{- $root := first . -}}
+image: {{ $root.Values.image.registry }}/{{ last . }}:{{ $root.Values.image.tag | default $root.Chart.AppVersion }}
+imagePullPolicy: {{ $root.Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+{{- end }}
+
+{{/* Pod settings of all components. Takes the root context and the component's values. */}}
+{{- define "nova.pod" -}}
+enableServiceLinks: false
+nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (last .).nodeSelector | toJson }}
+tolerations: {{ toJson (last .).tolerations }}
+{{- with (first .).Values.image.pullSecrets }}
+imagePullSecrets: [{{ range . }}{name: {{ quote . }}}, {{ end }}]
+{{- end }}
+{{- end }}
+
+{{/* A container security context that meets the "restricted" Pod Security Standard. */}}
+{{- define "nova.restricted" -}}
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+  seccompProfile: {type: RuntimeDefault}
+{{- end }}
+
+{{/* A ServiceAccount, bound to the ClusterRole and Role of its name. Takes the root context, name and annotations. */}}
+{{- define "nova.account" -}}
+{{- $namespace := (first .).Release.Namespace }}
+{{- $name := index . 1 -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: {{ $name }}, namespace: {{ $namespace }}, annotations: {{ toJson (last .) }}}
+{{- range $kind := list "ClusterRole" "Role" }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: {{ $kind }}Binding
+metadata: {name: {{ $name }}, {{ if eq $kind "Role" }}namespace: {{ $namespace }}, {{ end }}annotations: {{ toJson (last $) }}}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ $kind }}, name: {{ $name }}}
+subjects: [{kind: ServiceAccount, name: {{ $name }}, namespace: {{ $namespace }}}]
+{{- end }}
+{{- end }}
+
+{{/* The head of a ValidatingAdmissionPolicy, after its binding. Takes the name. */}}
+{{- define "nova.admissionPolicy" -}}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: {{ . }}}
+spec: {policyName: {{ . }}, validationActions: [Deny]}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: {{ . }}}
+{{- end }}

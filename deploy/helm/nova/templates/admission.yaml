@@ -1,0 +1,161 @@
+{{- if include "nova.classes" . }}
+{{ include "nova.admissionPolicy" "nova-pods" }}
+spec:
+  matchConstraints:
+    # Other updates cannot change these fields, and must keep working for pods that predate a stricter setting.
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE]}
+      - {apiGroups: [""], apiVersions: [v1], resources: [pods/ephemeralcontainers], operations: [UPDATE]}
+  matchConditions:
+    - {name: nova-class, expression: "object.spec.?runtimeClassName.orValue('') in ['nova', 'nova-runc']"}
+  variables:
+    - name: contexts
+      expression: >-
+        (object.spec.containers + object.spec.?initContainers.orValue([]) + object.spec.?ephemeralContainers.orValue([]))
+        .filter(c, has(c.securityContext)).map(c, c.securityContext)
+    - {name: annotations, expression: "object.metadata.?annotations.orValue({})"}
+    - {name: volumes, expression: "object.spec.?volumes.orValue([])"}
+  validations:
+    - expression: request.namespace != '{{ .Release.Namespace }}'
+      message: nova pods cannot run in nova's own namespace, which holds its keys; use another namespace
+    - expression: "!object.spec.?hostNetwork.orValue(false)"
+      message: hostNetwork would bypass the supervisor; remove it
+    - expression: "!variables.contexts.exists(c, c.?privileged.orValue(false))"
+      message: a privileged container could bypass the supervisor; remove securityContext.privileged
+    {{- range $field := list "PID" "IPC" }}
+    {{- if not (get $.Values.admission (print "allowHost" $field)) }}
+    - expression: "!object.spec.?host{{ $field }}.orValue(false)"
+      message: host{{ $field }} could bypass the supervisor; remove it, or set the chart's admission.allowHost{{ $field }}
+    {{- end }}
+    {{- end }}
+    {{- if not .Values.admission.allowHostPath }}
+    - expression: "!variables.volumes.exists(v, has(v.hostPath))"
+      message: a hostPath volume could bypass the supervisor; remove it, or set the chart's admission.allowHostPath
+    {{- end }}
+    - expression: >-
+        variables.volumes.all(v, has(v.configMap) || has(v.secret) || has(v.projected) || has(v.downwardAPI) ||
+        has(v.emptyDir) || has(v.persistentVolumeClaim) || has(v.ephemeral) || has(v.csi) || has(v.image) || has(v.hostPath))
+      message: an inline network volume, such as nfs, would bypass the supervisor; use a PersistentVolumeClaim
+    # The capabilities of the "baseline" Pod Security Standard. In a VM, others affect only the pod's own kernel.
+    - expression: >-
+        object.spec.runtimeClassName == 'nova' || variables.contexts.all(c, c.?procMount.orValue('') != 'Unmasked' &&
+        c.?capabilities.?add.orValue([]).all(name, name in ['AUDIT_WRITE', 'CHOWN', 'DAC_OVERRIDE', 'FOWNER', 'FSETID',
+        'KILL', 'MKNOD', 'NET_BIND_SERVICE', 'SETFCAP', 'SETGID', 'SETPCAP', 'SETUID', 'SYS_CHROOT']))
+      message: >-
+        under nova-runc, an unmasked /proc or capabilities beyond the baseline Pod Security Standard could bypass the
+        supervisor; remove them, or use the class nova
+    - expression: >-
+        variables.annotations[?'required-plugins.noderesource.dev/pod'].orValue('')
+        .matches(r'^\[("?[\w.-]+"?, ?)*"?nova"?(, ?"?[\w.-]+"?)*\]$')
+      message: the annotation required-plugins.noderesource.dev/pod must list nova; remove it, and nova's webhook adds it
+{{ include "nova.admissionPolicy" "nova-pod-annotations" }}
+spec:
+  matchConstraints:
+    # A status update can also change annotations.
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], resources: [pods, pods/status], operations: [CREATE, UPDATE]}
+  matchConditions:
+    - {name: nova-class, expression: "object.spec.?runtimeClassName.orValue('') in ['nova', 'nova-runc']"}
+  variables:
+    - {name: new, expression: "object.metadata.?annotations.orValue({})"}
+    - {name: old, expression: "oldObject == null ? {} : oldObject.metadata.?annotations.orValue({})"}
+    - name: changed
+      expression: >-
+        variables.new.filter(key, !(key in variables.old) || variables.old[key] != variables.new[key]) +
+        variables.old.filter(key, !(key in variables.new))
+    # Overrides of NRI's required plugins, requests to its device injector, Kata's configuration, and Multus networks.
+    - name: forbidden
+      expression: >-
+        variables.changed.filter(key, key != 'required-plugins.noderesource.dev/pod' &&
+        (key.matches(r'^[^/]*\.noderesource\.dev(/|$)|^(devices|mounts)\.nri\.io(/|$)|^io\.katacontainers\.') ||
+        key in ['k8s.v1.cni.cncf.io/networks', 'v1.multus-cni.io/default-network']))
+    - name: immutable
+      expression: >-
+        variables.changed.filter(key, key == 'required-plugins.noderesource.dev/pod' || key.matches(r'^([^/]*\.)?nova\.io/'))
+  validations:
+    - expression: size(variables.forbidden) == 0
+      messageExpression: "'the annotation ' + variables.forbidden[0] + ' could bypass the supervisor; remove it'"
+    - expression: oldObject == null || size(variables.immutable) == 0
+      messageExpression: "'the annotation ' + variables.immutable[0] + ' is immutable; replace the pod to change it'"
+{{ include "nova.admissionPolicy" "nova-required-class" }}
+spec:
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: {nova.io/require-runtime-class: "true"}
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE]}
+  validations:
+    - expression: object.spec.?runtimeClassName.orValue('') in ['nova', 'nova-runc']
+      message: this namespace requires nova; set runtimeClassName to {{ include "nova.classes" . | replace " " " or " }}
+{{ include "nova.admissionPolicy" "nova-required-profiles" }}
+spec:
+  matchConstraints:
+    namespaceSelector:
+      matchLabels: {nova.io/require-syscall-profiles: "true"}
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE]}
+      - {apiGroups: [""], apiVersions: [v1], resources: [pods/exec], operations: [CONNECT]}
+  validations:
+    - expression: request.operation != 'CONNECT'
+      message: >-
+        this namespace requires syscall profiles, which exec would bypass; use kubectl debug with an image that has a
+        SyscallProfile
+      reason: Forbidden
+    - expression: request.operation != 'CREATE' || dyn(object).spec.?runtimeClassName.orValue('') in ['nova', 'nova-runc']
+      message: this namespace requires syscall profiles; set runtimeClassName to {{ include "nova.classes" . | replace " " " or " }}
+{{ include "nova.admissionPolicy" "nova-profile-status" }}
+spec:
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [nova.io], apiVersions: ["*"], resources: [syscallprofiles/status], operations: [UPDATE]}
+  validations:
+    - expression: request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:nova-controller'
+      message: only nova's controller may write this status, which holds the approved profile
+      reason: Forbidden
+{{ include "nova.admissionPolicy" "nova-namespace-labels" }}
+spec:
+  matchConstraints:
+    # A RoleBinding can let the users of a namespace update the Namespace object itself.
+    resourceRules:
+      - {apiGroups: [""], apiVersions: [v1], resources: [namespaces, namespaces/status, namespaces/finalize], operations: [UPDATE]}
+  validations:
+    - expression: >-
+        oldObject.metadata.?labels.orValue({}).all(key, !key.startsWith('nova.io/') ||
+        object.metadata.?labels[?key].orValue('') == oldObject.metadata.labels[key]) ||
+        authorizer.group('node.k8s.io').resource('runtimeclasses').name('nova').check('update').allowed()
+      message: changing a namespace's nova.io labels requires permission to update the RuntimeClass nova
+      reason: Forbidden
+{{ include "nova.admissionPolicy" "nova-runtime-classes" }}
+spec:
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [node.k8s.io], apiVersions: [v1], resources: [runtimeclasses], operations: [CREATE]}
+  validations:
+    - expression: >-
+        object.metadata.name == object.handler || ![object.metadata.name, object.handler].exists(n, n in ['nova', 'nova-runc'])
+      message: admission recognizes nova pods by class name, so nova's handlers and classes must have the same name
+{{ include "nova.admissionPolicy" "nova-agents" }}
+spec:
+  matchConstraints:
+    resourceRules:
+      - {apiGroups: [nova.io], apiVersions: ["*"], resources: [nodeconfigs/status], operations: [UPDATE]}
+      - {apiGroups: [events.k8s.io], apiVersions: [v1], resources: [events], operations: [CREATE]}
+      - {apiGroups: [certificates.k8s.io], apiVersions: [v1], resources: [certificatesigningrequests], operations: [CREATE]}
+  matchConditions:
+    - {name: agent, expression: "request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:nova-node'"}
+  variables:
+    # The API server takes this from the pod that the token is bound to.
+    - {name: node, expression: "request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([''])[0]"}
+  validations:
+    - expression: request.resource.resource != 'nodeconfigs' || request.name == variables.node
+      message: an agent may write only the status of its own node
+    - expression: >-
+        request.resource.resource != 'events' || dyn(object).reportingController == 'nova.io/agent' &&
+        dyn(object).reportingInstance == variables.node && (dyn(object).regarding.kind == 'Pod' ||
+        dyn(object).regarding.kind in ['Node', 'NodeConfig'] && dyn(object).regarding.name == variables.node)
+      message: an agent may report only under its own name, and only about pods and its own node
+    - expression: request.resource.resource != 'certificatesigningrequests' || dyn(object).spec.signerName == 'nova.io/svid'
+      message: an agent may request certificates only from nova.io/svid
+    - expression: request.operation != 'CREATE' || !has(object.metadata.finalizers)
+      message: an agent may not set finalizers
+{{- end }}

@@ -1,0 +1,69 @@
+{{- /* Upgrades keep the certificate, so that old and new replicas are both trusted. */}}
+{{- $tls := (lookup "v1" "Secret" .Release.Namespace "nova-webhook").data }}
+{{- if not $tls }}
+{{- $host := printf "nova-webhook.%s.svc" .Release.Namespace }}
+{{- $ca := genCA "nova-webhook-ca" 3650 }}
+{{- $leaf := genSignedCert $host nil (list $host) 3650 $ca }}
+{{- $tls = dict "ca.crt" (b64enc $ca.Cert) "tls.crt" (b64enc $leaf.Cert) "tls.key" (b64enc $leaf.Key) }}
+{{- end }}
+apiVersion: v1
+kind: Secret
+metadata: {name: nova-webhook, namespace: {{ .Release.Namespace }}}
+type: kubernetes.io/tls
+data: {{ toJson $tls }}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: nova-webhook, namespace: {{ .Release.Namespace }}}
+spec:
+  selector: {app.kubernetes.io/name: nova-controller}
+  ports:
+    - {name: https, port: 443, targetPort: https}
+{{- if include "nova.classes" . }}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: MutatingWebhookConfiguration
+metadata: {name: nova}
+webhooks:
+  - name: pods.nova.io
+    rules:
+      - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE], scope: Namespaced}
+    # Other pods, including the controller's own, do not depend on the webhook.
+    matchConditions:
+      - {name: nova-class, expression: "object.spec.?runtimeClassName.orValue('') in ['nova', 'nova-runc']"}
+    clientConfig:
+      service: {namespace: {{ .Release.Namespace }}, name: nova-webhook, path: /mutate}
+      caBundle: {{ get $tls "ca.crt" }}
+    failurePolicy: Fail
+    # Other webhooks may add containers that have probes.
+    reinvocationPolicy: IfNeeded
+    sideEffects: None
+    admissionReviewVersions: [v1]
+{{- end }}
+{{- if .Values.csi.enabled }}
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata: {name: nova}
+webhooks:
+  {{- range $kind := list "pods" "policies" }}
+  - name: {{ $kind }}.admission.aether.io
+    {{- if eq $kind "pods" }}
+    objectSelector:
+      matchLabels: {aether.io/managed: "true"}
+    rules:
+      - {apiGroups: [""], apiVersions: [v1], resources: [pods], operations: [CREATE], scope: Namespaced}
+    {{- else }}
+    rules:
+      - {apiGroups: [config.aether.io], apiVersions: [v1], resources: [endpointpolicies], operations: [CREATE, UPDATE]}
+    {{- end }}
+    clientConfig:
+      service: {namespace: {{ $.Release.Namespace }}, name: nova-webhook, path: /validate}
+      caBundle: {{ get $tls "ca.crt" }}
+    # Admit objects while the webhook is down. The node validates them again.
+    failurePolicy: Ignore
+    timeoutSeconds: 5
+    sideEffects: None
+    admissionReviewVersions: [v1]
+  {{- end }}
+{{- end }}

@@ -1,0 +1,124 @@
+# See docs/guides/kubernetes.md. Object names are fixed, so a cluster can have only one release.
+
+# The images nova-node, nova-controller and nova-uds-csi, which `cargo xtask images` builds.
+image:
+  # The registry and path that you pushed them to, such as registry.example.com/nova.
+  registry: localhost
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  # Names of Secrets in the release's namespace.
+  pullSecrets: []
+
+# The SPIFFE trust domain of all workloads. Do not change it after installation.
+trustDomain: cluster.local
+
+identity:
+  # Lifetime of the workloads' certificates, which are renewed after about half of it. It is also the longest that a
+  # connection between workloads lasts.
+  lifetime: 24h
+  # Obtains the certificates from SPIRE instead of the controller. See docs/reference/kubernetes.md.
+  spire:
+    enabled: false
+    # The SPIRE agent's admin_socket_path on the node.
+    adminSocket: /run/spire/agent-admin/admin.sock
+    # Creates ClusterSPIFFEIDs, which requires the SPIRE controller manager.
+    register: true
+    className: ""
+
+# Lets Credentials refer to Vault or OpenBao. Set `address`, and either `role` or `tokenSecret`.
+vault:
+  address: ""
+  # PEM certificates of Vault's CA. Defaults to the public roots.
+  ca: ""
+  # The controller logs in to this role with a token of its ServiceAccount.
+  role: ""
+  authMount: kubernetes
+  audience: vault
+  # A Secret in the release's namespace with a Vault token under the key `token`.
+  tokenSecret: ""
+  refresh: 30s
+  # How long values stay in use while Vault is unreachable.
+  maxStale: 1h
+
+# Public keys that can approve held changes, as KEY_ID: [ALGORITHM, PEM]. See docs/reference/kubernetes.md.
+approvers: {}
+
+# Certificate authorities that rules can name for external hosts, as {name, pem} or {name, federated}.
+externalCAs: []
+
+# RuntimeClass `nova`: each pod runs in a Kata Containers VM. The paths are on the node, and default to those of
+# kata-deploy. A node that lacks one of the files gets no pods of this class.
+kata:
+  enabled: true
+  shim: /opt/kata/bin/containerd-shim-kata-v2
+  config: /opt/kata/share/defaults/kata-containers/configuration-qemu.toml
+  # Kata's guest image plus the nova binaries. See docs/kata.md.
+  guestImage: /opt/kata/share/kata-containers/nova.img
+  # Added to each pod's resource requests.
+  overhead: {cpu: 250m, memory: 320Mi}
+
+# RuntimeClass `nova-runc`: pods share the node's kernel, so a kernel exploit bypasses the supervisor.
+runc:
+  enabled: false
+  overhead: {memory: 20Mi}
+
+# Each of these lets the author of a nova pod reach the node, and so bypass the supervisor.
+admission:
+  allowHostPath: false
+  allowHostPID: false
+  allowHostIPC: false
+
+# The DaemonSet with the node agent.
+node:
+  # Uninstall before you change these paths, or the old files remain.
+  containerd:
+    # containerd 2.2 or later, as a path or a name in the node's standard directories.
+    binary: containerd
+    config: /etc/containerd/config.toml
+    # The file that nova writes. It is added to `imports` in the main file unless a pattern there matches it.
+    dropIn: /etc/containerd/conf.d/nova.toml
+    # Runs on the node, only if the configuration has changed. Running containers are not affected.
+    restartCommand: [systemctl, restart, containerd]
+  # The agent's port in the node's network namespace, for probes and metrics.
+  port: 9464
+  # TOML that is merged into the supervisors' configuration. See docs/reference/configuration.md.
+  extraConfig: ""
+  # Number or percentage of nodes that upgrade at the same time.
+  maxUnavailable: 1
+  nodeSelector: {}
+  tolerations: [{operator: Exists}]
+  # For the agent only. The supervisors run outside its pod, so reserve memory for them in the kubelet.
+  resources:
+    requests: {cpu: 50m, memory: 64Mi}
+
+controller:
+  replicas: 2
+  # Lets the controller start on a kernel without Landlock. See docs/reference/sandbox.md.
+  allowNoLandlock: false
+  # Root on a replica's node can obtain all keys and credentials, so choose nodes without tenant pods.
+  nodeSelector: {}
+  tolerations: []
+  resources:
+    requests: {cpu: 50m, memory: 128Mi}
+
+# The CSI driver for Unix sockets, and the EndpointPolicy resource. See docs/sockets.md. To install nothing else, also
+# set kata.enabled=false.
+csi:
+  enabled: false
+  kubeletRoot: /var/lib/kubelet
+  # Further options of nova-uds-csi, such as those of the socket broker.
+  extraArgs: []
+
+# Serves the metrics of the agents and controllers on their pod addresses, without authentication, and adds the
+# prometheus.io annotations.
+metrics:
+  enabled: false
+
+# The pods of `helm test`.
+test:
+  tolerations: []
+
+uninstall:
+  # How long `helm uninstall` waits for nodes to clean up. Keep it below Helm's --timeout.
+  timeoutSeconds: 180
