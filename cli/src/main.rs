@@ -105,14 +105,21 @@ fn main() -> ExitCode {
     nova_alloc::enable_wipe_on_free();
     let command = Cli::try_parse().unwrap_or_else(|error| usage::exit(error)).command;
     let failure = if matches!(command, Command::Run(_) | Command::Exec(_)) { EXIT_NOT_RUN } else { 1 };
-    let result = Home::open().and_then(|home| {
-        let is_daemon = matches!(command, Command::Node(daemon::NodeCommand::Run));
-        let result = dispatch(&home, command);
-        if !is_daemon {
-            disk::warn_if_low(&home);
-        }
-        result
-    });
+    let success = |()| ExitCode::SUCCESS;
+    let result = match command {
+        // These need no local node, and keep the user's `PATH` for kubectl and its plugins.
+        Command::Observe(args) if args.cluster.is_selected() => observe::observe_cluster(&args).map(success),
+        Command::Why(args) if args.cluster.is_selected() => observe::why_in_cluster(&args).map(success),
+        Command::Allow(args) if args.cluster.is_selected() => observe::allow_in_cluster(&args).map(success),
+        command => Home::open().and_then(|home| {
+            let is_daemon = matches!(command, Command::Node(daemon::NodeCommand::Run));
+            let result = dispatch(&home, command);
+            if !is_daemon {
+                disk::warn_if_low(&home);
+            }
+            result
+        }),
+    };
     result.unwrap_or_else(|error| {
         output::note(&format!("nova: {error:#}"));
         ExitCode::from(failure)

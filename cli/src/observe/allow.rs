@@ -4,8 +4,10 @@ use anyhow::{Context, ensure};
 use nova_engine::explain::ForecastVerdict;
 use nova_engine::input::Input;
 
+use super::cluster::ClusterArgs;
 use super::event::Event;
 use super::log;
+use super::manifest::{self, Manifest};
 use super::proposal::{Proposal, Restriction, propose};
 use super::why::{self, current_forecast, owner};
 use crate::grant::{Destination, Grant, Scheme};
@@ -28,6 +30,25 @@ pub(crate) struct AllowArgs {
     /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
+    #[command(flatten)]
+    pub(crate) cluster: ClusterArgs,
+}
+
+impl AllowArgs {
+    fn restriction(&self) -> Option<Restriction<'_>> {
+        self.only.as_deref().map(|requests| Restriction { requests, is_plain_http: self.plain_http })
+    }
+}
+
+/// Prints the Policy that allows a call in a cluster. It changes nothing.
+pub(crate) fn allow_in_cluster(args: &AllowArgs) -> anyhow::Result<()> {
+    ensure!(!args.yes, "in a cluster, nova only prints the Policy: omit --yes, and pipe it to `kubectl apply -f -`");
+    let (_copy, logs, event) = args.cluster.find(&args.id)?;
+    ensure!(event.is_failure() || event.text("verdict") == "would_deny", "{} was not denied", event.id());
+    let manifest = manifest::propose(&event, &logs, args.restriction().as_ref());
+    let Manifest { yaml, warnings } = manifest.with_context(|| format!("cannot allow {}", event.call()))?;
+    warnings.iter().for_each(|warning| output::note(&format!("Warning: {}.", escape(warning))));
+    output::print(&yaml)
 }
 
 pub(crate) fn allow(home: &Home, args: &AllowArgs) -> anyhow::Result<()> {
@@ -43,7 +64,7 @@ pub(crate) fn allow(home: &Home, args: &AllowArgs) -> anyhow::Result<()> {
     let refusal = || format!("cannot allow {} (see `nova why {id}`)", event.call());
     let input =
         Input::from_audit_record(&event.0)?.context("it was rejected before any rule applied").with_context(refusal)?;
-    let only = args.only.as_deref().map(|requests| Restriction { requests, is_plain_http: args.plain_http });
+    let only = args.restriction();
     let proposal = propose(&event, &input, &logs, only.as_ref()).with_context(refusal)?;
     let Some(workload) = owner(home, &event)? else {
         say(&format!("{name} no longer exists. Add this flag to its next `nova run`:"))?;

@@ -225,9 +225,13 @@ impl Event {
 
     /// Returns the escaped text before the host or program, its name, and the text after it.
     fn call_parts(&self) -> [String; 3] {
-        let host = self.text("dest_host");
+        // For a Kubernetes Service, show what the app dialed instead of the workload behind it.
+        let (host, port) = match self.text("dest_dialed").rsplit_once(':') {
+            Some((host, port)) => (host.trim_matches(['[', ']']), port.parse().ok()),
+            None => (self.text("dest_host"), self.0["dest_port"].as_u64()),
+        };
         let name = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-        let port = self.0["dest_port"].as_u64().map(|port| format!(":{port}")).unwrap_or_default();
+        let port = port.map(|port| format!(":{port}")).unwrap_or_default();
         let overridden = self.method_override().map(|method| format!(" as {method}")).unwrap_or_default();
         let parts = match (self.text("kind"), self.text("method"), self.text("path")) {
             ("summary" | "dropped", ..) => ["".into(), "calls over the log's limit".into(), "".into()],

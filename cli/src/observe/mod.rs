@@ -1,8 +1,10 @@
 //! `nova observe`, `nova why` and `nova allow`.
 
 mod allow;
+mod cluster;
 mod event;
 mod log;
+mod manifest;
 mod proposal;
 mod summary;
 mod why;
@@ -13,16 +15,18 @@ use std::ops::ControlFlow;
 use std::thread;
 use std::time::Duration;
 
-pub(crate) use self::allow::{AllowArgs, allow};
+pub(crate) use self::allow::{AllowArgs, allow, allow_in_cluster};
+use self::cluster::{ClusterArgs, ClusterLog};
 use self::event::{Event, Outcome};
 use self::log::{Log, raw_field};
 pub(crate) use self::summary::print_summary;
-pub(crate) use self::why::{WhyArgs, why};
+pub(crate) use self::why::{WhyArgs, why, why_in_cluster};
 use crate::home::Home;
 use crate::node;
 use crate::output::{self, WIDTH, escape};
 
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
+const CLUSTER_FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 const NAME_WIDTH: usize = 14;
 
 #[derive(clap::Args)]
@@ -41,33 +45,68 @@ pub(crate) struct ObserveArgs {
     /// Print one audit record per line, with its `short_id`
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    pub(crate) cluster: ClusterArgs,
 }
 
 /// `nova observe`.
 pub(crate) fn observe(home: &Home, args: &ObserveArgs) -> anyhow::Result<()> {
-    let mut logs = log::open_all(home)?;
+    print_logs(log::open_all(home)?, args, |logs| {
+        thread::sleep(FOLLOW_INTERVAL);
+        // A dedicated supervisor brings its own log.
+        let added: Vec<_> =
+            node::audit_logs(home).into_iter().filter(|path| logs.iter().all(|log| log.path() != path)).collect();
+        logs.extend(added.into_iter().map(Log::from_start));
+        Ok(())
+    })
+}
+
+/// `nova observe --cluster`.
+pub(crate) fn observe_cluster(args: &ObserveArgs) -> anyhow::Result<()> {
+    let (mut copy, log) = ClusterLog::open(&args.cluster)?;
+    if !args.denied && !args.json && !args.cluster.has_allowed_calls() {
+        output::note("Showing denied and failed calls. For allowed ones too, add --audit-logs.");
+    }
+    print_logs(vec![log], args, |_| {
+        thread::sleep(CLUSTER_FOLLOW_INTERVAL);
+        copy.refresh()
+    })
+}
+
+/// Prints the history of `logs`, and with `--follow` their new records each time that `wait` returns.
+fn print_logs(
+    mut logs: Vec<Log>,
+    args: &ObserveArgs,
+    mut wait: impl FnMut(&mut Vec<Log>) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     let mut events = args.history(&logs)?;
     let mut text = if args.json { String::new() } else { columns("ID", "UTC", "WORKLOAD", "RESULT") + "CALL\n" };
     loop {
         events.sort_by(|a, b| a.text("time").cmp(b.text("time")));
-        text.extend(events.drain(..).map(|event| if args.json { json_line(event) } else { line(&event) }));
+        text.extend(events.drain(..).map(|event| args.format(event)));
         match io::stdout().write_all(text.as_bytes()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
             result if !args.follow => return Ok(result?),
             result => result?,
         }
         text.clear();
-        thread::sleep(FOLLOW_INTERVAL);
-        // A dedicated supervisor brings its own log.
-        let added: Vec<_> =
-            node::audit_logs(home).into_iter().filter(|path| logs.iter().all(|log| log.path() != path)).collect();
-        logs.extend(added.into_iter().map(Log::from_start));
+        wait(&mut logs)?;
         logs.iter_mut().try_for_each(|log| log.poll(|line| events.extend(args.select(line))))?;
         drop_repeated_failures(&mut events);
     }
 }
 
 impl ObserveArgs {
+    fn format(&self, mut event: Event) -> String {
+        if self.json {
+            return json_line(event);
+        }
+        if self.cluster.is_all_namespaces() {
+            event.0["workload"] = format!("{}/{}", event.text("tenant"), event.text("workload")).into();
+        }
+        line(&event)
+    }
+
     fn history(&self, logs: &[Log]) -> anyhow::Result<Vec<Event>> {
         let mut events = Vec::new();
         for log in logs {

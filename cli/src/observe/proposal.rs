@@ -56,12 +56,7 @@ pub(super) fn propose(
         bail!("{} has led to {address}, a local or reserved address that is never granted", grant.to);
     }
     match (event.reason(), event.text("detail"), recorded_address(&event.0)) {
-        (
-            "no_grant" | "l7_mismatch" | "needs_opaque_grant" | "escaped_slash" | "escaped_percent" | "empty_segment",
-            ..,
-        ) => {}
-        // The grant may have been removed during the call. If it still exists, there is nothing to add.
-        ("callee_denied", ..) => {}
+        _ if lacks_grant(event) => {}
         ("name_forbidden", "name_labels" | "name_length", _) => {}
         ("sni_mismatch", "no_name", _) => grant.options.extend([SNI_OPTIONAL]),
         ("address_forbidden", "private", Some(address)) => {
@@ -70,10 +65,7 @@ pub(super) fn propose(
         }
         _ => bail!("the call did not fail for lack of a grant"),
     }
-    match only {
-        Some(only) => restrict(&mut grant, input, only)?,
-        None => copy_request(&mut grant, input)?,
-    }
+    select_requests(&mut grant, input, only)?;
     // The record stores the grant as text, which must mean the same when it is read back.
     let read_back: Grant = grant.to_string().parse()?;
     ensure!(read_back == grant, "the call cannot be written as an exact grant");
@@ -82,6 +74,21 @@ pub(super) fn propose(
         warnings.push("direct DNS lets the workload send data to any domain".to_owned());
     }
     Ok(Proposal { grant, warnings })
+}
+
+/// Returns whether the call failed because no rule matched it.
+pub(super) fn lacks_grant(event: &Event) -> bool {
+    let is_ambiguous_path = matches!(event.reason(), "escaped_slash" | "escaped_percent" | "empty_segment");
+    // After `callee_denied`, the grant may have been removed during the call. If it still exists, there is nothing to add.
+    is_ambiguous_path || matches!(event.reason(), "no_grant" | "l7_mismatch" | "needs_opaque_grant" | "callee_denied")
+}
+
+/// Limits `grant` to the user's choice of requests, or else to the one in `input`.
+pub(super) fn select_requests(grant: &mut Grant, input: &Input, only: Option<&Restriction<'_>>) -> anyhow::Result<()> {
+    match only {
+        Some(only) => restrict(grant, input, only),
+        None => copy_request(grant, input),
+    }
 }
 
 fn scheme(event: &Event, input: &Input, to: &Destination) -> Scheme {

@@ -119,7 +119,14 @@ fn call_between_workloads_is_listed_once_and_explained_from_both_ends() {
     let calls = [call(1, allowed.clone(), allowed.clone()), call(2, refused, json!({})), call(3, allowed, json!({}))];
     let logs = logs_of(calls.concat());
     let listed = |name: Option<&str>| {
-        let args = ObserveArgs { name: name.map(Into::into), denied: false, follow: false, tail: 100, json: false };
+        let args = ObserveArgs {
+            name: name.map(Into::into),
+            denied: false,
+            follow: false,
+            tail: 100,
+            json: false,
+            cluster: ClusterArgs::default(),
+        };
         args.history(&logs).unwrap().iter().map(|event| event.full_id().to_owned()).collect::<Vec<_>>()
     };
     assert_eq!(listed(None), ["abc-1", "abc-2", "abc-3", "abc-67"]);
@@ -178,7 +185,14 @@ fn finds_ids_in_rotated_and_compressed_logs() {
             assert_eq!(Event::find(&logs, id).unwrap().full_id(), event.full_id());
         }
     }
-    let args = ObserveArgs { name: Some("app".into()), denied: true, follow: false, tail: 100, json: false };
+    let args = ObserveArgs {
+        name: Some("app".into()),
+        denied: true,
+        follow: false,
+        tail: 100,
+        json: false,
+        cluster: ClusterArgs::default(),
+    };
     assert_eq!(args.history(&logs).unwrap().len(), 50);
     let mut errors = "0123456789abcdef".chars().filter_map(|digit| Event::find(&logs, &digit.to_string()).err());
     assert!(errors.any(|error| error.to_string().contains("several")));
@@ -212,4 +226,43 @@ fn summary_is_bounded_and_ends_with_latest_denial() {
     assert_eq!((lines[0], lines.len()), ("nova: 23 calls were denied or failed:", 11), "{text}");
     assert!(lines[8].ends_with("tcp last.test:443 x3"), "{text}");
     assert_eq!(summary::summarize(&logs_of([]), &workload).unwrap(), "");
+}
+
+/// Returns the namespace and rule of each Policy that is proposed for a denial in the namespace `shop`.
+fn policies(host: &str, request: &str, fields: &Value) -> anyhow::Result<Vec<(String, Value)>> {
+    let event = Event(with(with(denial(1, host, request), &json!({"tenant": "shop"})), fields));
+    let yaml = manifest::propose(&event, &[], None)?.yaml;
+    let summary =
+        |policy: Value| (policy["metadata"]["namespace"].as_str().unwrap().into(), policy["spec"]["rules"][0].clone());
+    Ok(yaml.split("---\n").map(|document| summary(serde_saphyr::from_str(document).unwrap())).collect())
+}
+
+#[test]
+fn proposes_policies() {
+    let (from, http) = (json!({"workload": "app"}), json!({"methods": ["GET"], "paths": ["/a"]}));
+    let external = json!({"from": from, "to": {"external": "a.test", "port": 443}, "http": http, "tls": "intercept"});
+    assert_eq!(policies("a.test", "GET /a", &json!({})).unwrap(), [("shop".into(), external)]);
+
+    let service = json!({"from": from, "to": {"service": "cache", "port": 6379}});
+    let fields = json!({"dest_service": "shop/cache:6379"});
+    assert_eq!(policies("redis.shop.nova", "", &fields).unwrap(), [("shop".into(), service)]);
+
+    let egress = json!({"from": from, "to": {"service": "api", "namespace": "bank", "port": 80}, "http": http});
+    let from = json!({"workload": "app", "namespace": "shop"});
+    let ingress = json!({"from": from, "to": {"workload": "ledger", "port": 443}, "http": http});
+    let both = policies("ledger.bank.nova", "GET /a", &json!({"dest_service": "bank/api:80"})).unwrap();
+    assert_eq!(both, [("shop".into(), egress), ("bank".into(), ingress)]);
+
+    assert!(policies("redis.shop.nova", "GET /**", &fields).is_err(), "a guest's path must not become a pattern");
+    assert!(policies("redis.shop.nova", "", &json!({"reason": "upstream_refused"})).is_err());
+}
+
+#[test]
+fn ignores_events_about_other_namespaces() {
+    let event = |namespace: &str| {
+        let annotations = json!({nova_daemon::audit::RECORD_ANNOTATION: json!({"tenant": "bank"}).to_string()});
+        json!({"metadata": {"namespace": namespace, "annotations": annotations}})
+    };
+    assert!(cluster::record_of(&event("bank")).is_some());
+    assert_eq!(cluster::record_of(&event("shop")), None);
 }

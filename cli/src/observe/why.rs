@@ -6,8 +6,10 @@ use nova_engine::explain::{Forecast, ForecastVerdict, describe_addresses, foreca
 use nova_engine::input::Input;
 use serde_json::json;
 
+use super::cluster::ClusterArgs;
 use super::event::{Event, Outcome};
 use super::log::{self, Log};
+use super::manifest;
 use super::proposal::propose;
 use crate::grant::Destination;
 use crate::home::Home;
@@ -19,6 +21,8 @@ use crate::{node, rules};
 /// Explanations by reason, or by reason and either detail or direction: `CODE SENTENCES`, where `{field}` is a field
 /// of the record, and `{port}` names the port of an inbound call.
 const EXPLANATIONS: &str = include_str!("reasons.txt");
+/// Replacements for the explanations whose remedy differs in a cluster.
+const CLUSTER_EXPLANATIONS: &str = include_str!("reasons-cluster.txt");
 
 #[derive(clap::Args)]
 pub(crate) struct WhyArgs {
@@ -27,6 +31,8 @@ pub(crate) struct WhyArgs {
     /// Print JSON
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    pub(crate) cluster: ClusterArgs,
 }
 
 /// The expected result of repeating a call.
@@ -42,7 +48,30 @@ pub(crate) fn why(home: &Home, args: &WhyArgs) -> anyhow::Result<()> {
     let logs = log::open_all(home)?;
     let event = Event::find(&logs, &args.id)?;
     let (cause, outlook) = (explanation(&event, owner(home, &event)?.as_ref()), outlook(home, &logs, &event)?);
-    let callee = callee_record(&logs, &event)?;
+    report(args, &logs, &event, &cause, outlook)
+}
+
+/// Explains a decision in a cluster. Only nodes have the bundles, so it makes no forecast.
+pub(crate) fn why_in_cluster(args: &WhyArgs) -> anyhow::Result<()> {
+    let (_copy, logs, event) = args.cluster.find(&args.id)?;
+    let is_denied = event.outcome() == Outcome::Denied || event.text("verdict") == "would_deny";
+    let outlook = match manifest::propose(&event, &logs, None) {
+        Ok(_) => Outlook {
+            forecast: None,
+            text: "If `kubectl get policies` shows no held or invalid Policy for it, this prints one:".to_owned(),
+            flag: Some(format!("nova allow {} {}", args.cluster.options(event.text("tenant")), event.id())),
+        },
+        Err(error) if is_denied => {
+            Outlook { text: escape(&format!("No Policy is proposed: {error:#}.")), ..Outlook::default() }
+        }
+        Err(_) => Outlook::default(),
+    };
+    let cause = explain_with(&[CLUSTER_EXPLANATIONS, EXPLANATIONS], &event, None);
+    report(args, &logs, &event, &cause, outlook)
+}
+
+fn report(args: &WhyArgs, logs: &[Log], event: &Event, cause: &str, outlook: Outlook) -> anyhow::Result<()> {
+    let callee = callee_record(logs, event)?;
     if args.json {
         let now = outlook.forecast.map(|now| json!({"verdict": now.verdict, "reason": now.reason, "rule": now.rule}));
         return output::print_json(&json!({
@@ -55,7 +84,7 @@ pub(crate) fn why(home: &Home, args: &WhyArgs) -> anyhow::Result<()> {
     // A few details are sentences of advice for rule authors.
     let detail = Some(event.text("detail")).filter(|detail| !detail.contains(' ')).unwrap_or_default();
     let code = [event.reason(), detail].map(escape).join(" ");
-    let route = describe_route(&event, callee.as_ref());
+    let route = describe_route(event, callee.as_ref());
     let text = format!("{heading}\n  at {time} UTC ({})\n{cause}\n{route}{}", code.trim_end(), outlook.text);
     let flag = outlook.flag.map(|flag| format!("  {}\n", escape(&flag))).unwrap_or_default();
     output::print(&format!("{}\n{flag}", output::wrap(text.trim_end())))
@@ -183,6 +212,10 @@ fn callee_failure(home: &Home, logs: &[Log], event: &Event, input: &Input) -> an
 
 /// Explains the recorded outcome in sentences.
 fn explanation(event: &Event, owner: Option<&Workload>) -> String {
+    explain_with(&[EXPLANATIONS], event, owner)
+}
+
+fn explain_with(tables: &[&str], event: &Event, owner: Option<&Workload>) -> String {
     // The record has a nominal number for a published port.
     let published = owner.and_then(|owner| owner.named_published().find(|(name, _)| name == event.text("dest_host")));
     let port = match published {
@@ -190,11 +223,13 @@ fn explanation(event: &Event, owner: Option<&Workload>) -> String {
         None if event.text("dest_host").starts_with("published-") => "its published port".to_owned(),
         None => format!("port {}", event.0["dest_port"]),
     };
-    let lookup = |code: &str| EXPLANATIONS.lines().find_map(|line| line.strip_prefix(code)?.strip_prefix(' '));
+    let lookup = |code: &str| {
+        tables.iter().flat_map(|table| table.lines()).find_map(|line| line.strip_prefix(code)?.strip_prefix(' '))
+    };
     let code = if event.outcome() == Outcome::Closed { "after_response" } else { event.reason() };
     let refined = |field: &str| lookup(&format!("{code}/{}", event.text(field)));
     let template = refined("detail").or_else(|| refined("direction")).or_else(|| lookup(code));
-    let template = template.unwrap_or("The supervisor reported {reason}. `nova doctor` checks the node. {fault}");
+    let template = template.or_else(|| lookup("*")).unwrap_or_default();
     let field = |name: &str| if name == "port" { port.clone() } else { escape(event.text(name)) };
     // Text and field names alternate. Substituted values are never scanned again.
     let parts = template.split(['{', '}']).enumerate();

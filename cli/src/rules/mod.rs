@@ -6,7 +6,7 @@
 //! ```
 
 mod plan;
-mod render;
+pub(crate) mod render;
 
 use std::collections::BTreeSet;
 use std::slice;

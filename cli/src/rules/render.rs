@@ -83,30 +83,15 @@ pub(super) fn exposed_ports<'a>(grant: &'a Grant, workloads: &'a [Workload]) -> 
 
 fn egress_rule(workload: &Workload, grant: &Grant, exposed: Option<&ExposedPort>) -> Rule {
     let port = exposed.map(|exposed| exposed.port).or(grant.port);
-    let mut to = vec![match &grant.to {
-        Destination::Workload(name) => format!("workload: {}", scalar(name)),
-        Destination::Host(name) => format!("external: {}", scalar(name)),
-        Destination::Range(range) => format!("cidr: {}", scalar(range)),
-    }];
-    to.extend(exposed.map(ExposedPort::name).or(port.map(|port| port.to_string())).map(|port| format!("port: {port}")));
-    let protocol = match grant.scheme {
-        Scheme::Udp => Some("udp"),
-        Scheme::Icmp => Some("icmp"),
-        _ => None,
-    };
-    to.extend(protocol.map(|protocol| format!("protocol: {protocol}")));
-    if !grant.addresses.is_empty() {
-        to.push(format!("addresses: {}", list(IpNet::aggregate(&grant.addresses.iter().copied().collect()))));
-    }
-    let mut keys =
-        vec![format!("from: {{workload: {}}}", scalar(&workload.name)), format!("to: {{{}}}", to.join(", "))];
+    let to = destination(grant, exposed.map(ExposedPort::name).or(port.map(|port| port.to_string())));
+    let mut keys = vec![format!("from: {{workload: {}}}", scalar(&workload.name)), format!("to: {{{to}}}")];
     keys.extend(conditions(grant));
     let is_for_host = |secret: &&Secret| matches!(&grant.to, Destination::Host(name) if secret.hosts.contains(name));
     let secret = workload.secrets.iter().find(is_for_host).filter(|_| grant.intercepts());
     keys.extend(secret.map(|secret| format!("credential: {}", scalar(&secret.credential))));
     let name = [
         format!("{} to {}", workload.name, grant.to.to_string().replace('*', "any")),
-        protocol.unwrap_or_default().to_owned(),
+        protocol(grant).unwrap_or_default().to_owned(),
         port.filter(|port| *port != HTTPS_PORT).map(|port| port.to_string()).unwrap_or_default(),
         grant.methods.first().cloned().unwrap_or_default(),
         grant.path.clone().unwrap_or_default(),
@@ -114,8 +99,31 @@ fn egress_rule(workload: &Workload, grant: &Grant, exposed: Option<&ExposedPort>
     Rule { name: name.join(" "), keys }
 }
 
+/// Returns the keys of a rule's `to`.
+pub(crate) fn destination(grant: &Grant, port: Option<String>) -> String {
+    let mut to = vec![match &grant.to {
+        Destination::Workload(name) => format!("workload: {}", scalar(name)),
+        Destination::Host(name) => format!("external: {}", scalar(name)),
+        Destination::Range(range) => format!("cidr: {}", scalar(range)),
+    }];
+    to.extend(port.map(|port| format!("port: {port}")));
+    to.extend(protocol(grant).map(|protocol| format!("protocol: {protocol}")));
+    if !grant.addresses.is_empty() {
+        to.push(format!("addresses: {}", list(IpNet::aggregate(&grant.addresses.iter().copied().collect()))));
+    }
+    to.join(", ")
+}
+
+fn protocol(grant: &Grant) -> Option<&'static str> {
+    match grant.scheme {
+        Scheme::Udp => Some("udp"),
+        Scheme::Icmp => Some("icmp"),
+        _ => None,
+    }
+}
+
 /// Returns the keys that say how the traffic of a grant is inspected.
-fn conditions(grant: &Grant) -> Vec<String> {
+pub(crate) fn conditions(grant: &Grant) -> Vec<String> {
     let is_host = matches!(grant.to, Destination::Host(_));
     if grant.scheme == Scheme::Icmp {
         return vec![format!("icmp: {{types: [echo], rate_per_s: {PINGS_PER_SECOND}}}")];
@@ -153,7 +161,7 @@ fn section(key: &str, items: String) -> String {
 }
 
 /// Formats a list item. No scalar contains a space, so long lines can wrap at any.
-fn item(keys: impl Iterator<Item = String>) -> String {
+pub(crate) fn item(keys: impl Iterator<Item = String>) -> String {
     output::wrap(&format!("  - {}", join(keys, "\n    "))) + "\n"
 }
 
@@ -162,7 +170,7 @@ fn list(items: impl IntoIterator<Item = impl Display>) -> String {
 }
 
 /// Formats a string as a YAML scalar, quoted unless it is a simple word.
-fn scalar(value: impl Display) -> String {
+pub(crate) fn scalar(value: impl Display) -> String {
     let text = value.to_string();
     let is_plain = text.starts_with(|first: char| first.is_ascii_alphabetic())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_'))
@@ -171,7 +179,7 @@ fn scalar(value: impl Display) -> String {
 }
 
 /// Reduces `text` to at most [`MAX_ID_LEN`] lower-case letters, digits and single hyphens.
-fn slug(text: &str) -> String {
+pub(crate) fn slug(text: &str) -> String {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
     let mut slug = join(words, "-").to_ascii_lowercase();
     slug.truncate(MAX_ID_LEN);
