@@ -1,114 +1,129 @@
-#!/usr/bin/env bash
-# Runs a Kubernetes node (etcd, API server, containerd, kubelet) until stdin is closed. Prints
-# `ready PID`, with the host PID of the node's init process. The line `reboot` on stdin restarts the
-# node with its disk state intact. Everything lives in namespaces and on tmpfs. Environment
-# variables:
-#
-#   KUBERNETES  directory containing kubelet and kube-apiserver
-#   PACKAGES    directory with the required Debian packages, unpacked
-#   PLUGINS     directory with additional CNI plugins
-#   NETWORK     CNI configuration list for the pod network
-set -euo pipefail
-script_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
-tmp_dir=${TMPDIR:-/tmp}
-if [[ -e /sys/fs/cgroup/cgroup.controllers ]]; then hierarchies=(/sys/fs/cgroup); else hierarchies=(/sys/fs/cgroup/*/); fi
+# A node of the test cluster. Sourced by machine.sh.
 
-# Creates the parent cgroup of the pods. On cgroup v1, its cpuset starts empty. On v2, the kubelet
-# needs these controllers; they stay enabled on the host, as with any container runtime.
-make_cgroups() {
-  local hierarchy file controller
+if [[ -e /sys/fs/cgroup/cgroup.controllers ]]; then hierarchies=(/sys/fs/cgroup); else hierarchies=(/sys/fs/cgroup/*); fi
+
+join_cgroups() {
+  local hierarchy
+  for hierarchy in "${hierarchies[@]}"; do echo $$ >"$hierarchy/$CGROUP/$machine/cgroup.procs"; done
+}
+
+# Makes the node's cgroup the root of /sys/fs/cgroup, so that every cgroup that it creates is removed with it.
+mount_cgroups() {
+  local hierarchy root=$disk/cgroup
+  mkdir -p "$root"
+  if ((${#hierarchies[@]} > 1)); then mount -t tmpfs -o mode=0755 tmpfs "$root"; fi
   for hierarchy in "${hierarchies[@]}"; do
-    for controller in cpu cpuset hugetlb memory pids; do
-      if [[ $hierarchy == /sys/fs/cgroup ]] && grep --quiet --word-regexp "$controller" "$hierarchy/cgroup.controllers"; then
-        echo "+$controller" >"$hierarchy/cgroup.subtree_control"
-      fi
-    done
-    mkdir -p "$hierarchy/$1"
-    for file in cpuset.cpus cpuset.mems; do
-      if [[ -e $hierarchy/$file ]]; then cat "$hierarchy/$file" >"$hierarchy/$1/$file"; fi
-    done
+    mount --mkdir --bind "$hierarchy/$CGROUP/$machine" "$root${hierarchy#/sys/fs/cgroup}"
   done
-}
-
-# Retries, because a cgroup can only be removed after its last process has exited.
-remove_cgroups() {
-  local dirs=("${hierarchies[@]/%//$1}")
-  for _ in $(seq 200); do
-    find "${dirs[@]}" -depth -type d -exec rmdir {} + 2>/dev/null || :
-    if ! ls -d "${dirs[@]}" >/dev/null 2>&1; then return; fi
-    sleep 0.05
-  done
-  echo "failed to remove the cgroups of $1" >&2
-}
-
-# Cleans up after killed runs, which no longer hold the lock on their directory.
-sweep() {
-  local dir
-  for dir in "$tmp_dir"/nova-node-*/; do
-    if [[ -d $dir ]] && flock --nonblock "$dir" true; then
-      remove_cgroups "$(basename "$dir")"
-      rmdir "$dir" || :
-    fi
-  done
-}
-
-# The cgroup is named after the directory. Serialize with other runs, so that they cannot sweep the
-# new directory before it is locked.
-if [[ -z ${STATE:-} ]]; then
-  exec 8<"$tmp_dir"
-  flock 8
-  sweep
-  STATE=$(mktemp --directory "$tmp_dir/nova-node-XXXXXX")
-  exec 9<"$STATE" 8<&-
-  flock 9
-  export STATE
-  exec unshare --mount "${BASH_SOURCE[0]}"
-fi
-
-export CGROUP=${STATE##*/}
-halt() {
-  if kill -0 "${unshare:-}" 2>/dev/null; then
-    # Killing PID 1 kills the whole namespace, and `unshare` exits only after that.
-    kill -KILL "$(cat "$STATE/first" 2>/dev/null || echo "$unshare")" || :
-    wait "$unshare" 2>/dev/null || :
+  umount --lazy /sys/fs/cgroup
+  mount --move "$root" /sys/fs/cgroup
+  if [[ -e /sys/fs/cgroup/cgroup.controllers ]]; then
+    # On cgroup v2, only leaves can have processes.
+    mkdir /sys/fs/cgroup/init.scope
+    echo $$ >/sys/fs/cgroup/init.scope/cgroup.procs
   fi
-  remove_cgroups "$CGROUP"
-}
-cleanup() {
-  halt
-  umount --lazy "$STATE" || :
-  rmdir "$STATE"
-}
-trap cleanup EXIT
-
-boot() {
-  make_cgroups "$CGROUP"
-  rm -f "$STATE"/{first,ready}
-  # If this script is killed, the node dies with it and the next run cleans up.
-  setpriv --pdeathsig KILL unshare --mount --pid --fork --kill-child --net --uts --ipc "$script_dir/first.sh" \
-    </dev/null >"$STATE/log/first" 2>&1 &
-  unshare=$!
-  local command status
-  until [[ -e $STATE/ready ]]; do
-    if ! kill -0 "$unshare" 2>/dev/null || ((SECONDS > 180)); then
-      tail -n 15 "$STATE"/log/* >&2
-      exit 1
-    fi
-    status=0
-    read -r -t 0.1 command || status=$?
-    # A status above 128 is a timeout, and 1 is EOF.
-    if ((status == 1)); then exit; fi
-  done
-  echo "ready $(<"$STATE/first")"
 }
 
-mount -t tmpfs -o mode=0755 tmpfs "$STATE"
-mkdir "$STATE"/{log,etcd,kubelet,containerd,over,work}
-boot
-while read -r command; do
-  if [[ $command == reboot ]]; then
-    halt
-    SECONDS=0
-    boot
+# Starts node 1 or 2 of a two-node cluster.
+join_cluster() {
+  local number=$1 other=$((3 - $1)) plugins=('' '"bridge", "isGateway": true, "hairpinMode": true' '"ptp"')
+  wait_until ip link set eth0 up
+  ip address add "10.88.0.1$number/24" dev eth0
+  ip route add default via 10.88.0.1
+  ip route add "10.244.$other.0/24" via "10.88.0.1$other"
+  sysctl --quiet --write net.ipv4.ip_forward=1 net.ipv4.conf.all.rp_filter=1
+  start_containerd '{"cniVersion": "1.0.0", "name": "cluster", "plugins": [{"type": '"${plugins[number]}"', "mtu": 1450,
+    "ipam": {"type": "host-local", "subnet": "10.244.'"$number"'.0/24", "routes": [{"dst": "0.0.0.0/0"}]}},
+    {"type": "portmap", "capabilities": {"portMappings": true}}]}'
+  "$script_dir/image.sh" busybox | import_image busybox
+  "$script_dir/image.sh" coredns coredns | import_image coredns
+  wait_until is_api_ready
+  # The conntrack flag keeps it from resizing the host's table.
+  serve kube-proxy kube-proxy --kubeconfig="$KUBECONFIG" --cluster-cidr=10.244.0.0/16 --conntrack-max-per-core=0 \
+    --oom-score-adj=0
+  start_kubelet "10.88.0.1$number" 'clusterDNS: [10.96.0.10]
+clusterDomain: cluster.local'
+}
+
+# Takes the CNI configuration list and additional plugins. node-2 has the configuration format of containerd 2.
+start_containerd() {
+  mkdir -p /opt/cni/bin /etc/cni/net.d
+  echo "$1" >/etc/cni/net.d/10-cluster.conflist
+  ln --symbolic --force "$PACKAGES"/usr/lib/cni/* "${@:2}" /opt/cni/bin/
+  if [[ -e /etc/containerd/config.toml ]]; then
+    :
+  elif [[ $machine == node-1 ]]; then
+    cat >/etc/containerd/config.toml <<END
+version = 2
+
+[plugins."io.containerd.grpc.v1.cri"]
+sandbox_image = "localhost/busybox:1"
+restrict_oom_score_adj = true
+END
+  else
+    cat >/etc/containerd/config.toml <<END
+version = 3
+
+[plugins."io.containerd.cri.v1.images".pinned_images]
+sandbox = "localhost/busybox:1"
+
+[plugins."io.containerd.cri.v1.runtime"]
+restrict_oom_score_adj = true
+END
   fi
-done
+  serve containerd containerd
+}
+
+import_image() {
+  wait_until ctr version
+  ctr --namespace k8s.io images import --digests --base-name "localhost/$1" -
+}
+
+# Takes the node's address and additional configuration.
+start_kubelet() {
+  local key value
+  # Fake the host-wide sysctls that the kubelet would otherwise change. A new boot ID simulates a reboot.
+  mkdir /run/sysctl
+  while read -r key value; do
+    echo "$value" >"/run/sysctl/${key##*/}"
+    mount --bind "/run/sysctl/${key##*/}" "/proc/sys/$key"
+  done <<END
+vm/overcommit_memory 1
+vm/panic_on_oom 0
+kernel/panic 10
+kernel/panic_on_oops 1
+kernel/keys/root_maxkeys 1000000
+kernel/keys/root_maxbytes 25000000
+kernel/random/boot_id $(</proc/sys/kernel/random/uuid)
+END
+  cat >/var/lib/kubelet/config.yaml <<END
+apiVersion: kubelet.config.k8s.io/v1beta1
+kind: KubeletConfiguration
+authentication: { anonymous: { enabled: true }, webhook: { enabled: false } }
+authorization: { mode: AlwaysAllow }
+cgroupDriver: cgroupfs
+containerRuntimeEndpoint: unix:///run/containerd/containerd.sock
+enforceNodeAllocatable: [pods]
+evictionHard: { memory.available: 50Mi, nodefs.available: 1%, nodefs.inodesFree: 1%, imagefs.available: 1% }
+failCgroupV1: false
+failSwapOn: false
+imageGCHighThresholdPercent: 100
+makeIPTablesUtilChains: false
+protectKernelDefaults: true
+resolvConf: ""
+volumePluginDir: /run/flexvolume
+${2:-}
+END
+  write_kubeconfig kubelet "$machine"
+  serve kubelet kubelet --config=/var/lib/kubelet/config.yaml --kubeconfig=/run/kubernetes/kubelet.kubeconfig \
+    --node-ip="$1" --oom-score-adj=0 --housekeeping-interval=60s
+  wait_until is_node_ready
+}
+
+# After a reboot, the API reports the old status until the boot ID is updated.
+is_node_ready() {
+  local response
+  response=$("$script_dir/api.sh" GET "/api/v1/nodes/$machine")
+  grep --quiet "\"bootID\": \"$(</proc/sys/kernel/random/boot_id)\"" <<<"$response" &&
+    grep --after-context=1 '"type": "Ready"' <<<"$response" | grep --quiet '"status": "True"'
+}

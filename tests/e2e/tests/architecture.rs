@@ -56,6 +56,15 @@ fn crate_dependencies_respect_layers() {
 }
 
 #[test]
+fn only_kubernetes_crates_link_its_libraries() {
+    for dir in members().into_iter().filter(|dir| !dir.starts_with("kubernetes/") || dir == "kubernetes/supervisor") {
+        let linked = dependencies(&dir);
+        assert!(!["kube", "k8s-openapi", "schemars"].iter().any(|name| linked.contains(*name)), "{dir}");
+    }
+    assert!(dependencies("kubernetes/controller").contains("schemars"));
+}
+
+#[test]
 fn confines_unsafe_to_sys_modules() {
     let sources: Vec<Source> = members().iter().flat_map(|dir| crate_sources(dir)).collect();
     assert_only_in(&sources, &["unsafe {", "unsafe fn", "unsafe impl", "allow(unsafe_code"], |source| {

@@ -20,7 +20,7 @@ const PROGRAMS: [&str; 8] = [
     "nova-supervisor",
     "nova-syscall-supervisor",
     "nova-policy",
-    "nova-admission",
+    "nova-controller",
     "nova-relay",
     "nova-uds-csi",
     "nova-agent",

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use nova_e2e::kubernetes::{IMAGE, Node, TIMEOUT};
+use nova_e2e::kubernetes::{Cluster, IMAGE, TIMEOUT};
 use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::lab::wait_for;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use crate::scenario::check_all;
 /// The only address in the pod range, so a new pod runs only if the previous one released it.
 const ADDRESS: &str = "10.64.3.11";
 
-type Case = fn(&mut Node) -> anyhow::Result<()>;
+type Case = fn(&mut Cluster) -> anyhow::Result<()>;
 
 /// Test cases, run in this order on one node.
 const CASES: [(&str, Case); 5] = [
@@ -35,10 +35,10 @@ fn pods_with_nova_cni() -> anyhow::Result<()> {
     check_cleanup(node, &sysctls).context("node cleanup")
 }
 
-fn start() -> anyhow::Result<Node> {
+fn start() -> anyhow::Result<Cluster> {
     let range = json!([{"subnet": "10.64.3.0/26", "rangeStart": ADDRESS, "rangeEnd": ADDRESS}]);
     let plugin = json!({"type": "nova-cni", "ipam": {"type": "host-local", "ranges": [range]}});
-    Node::start(&Artifacts::from_env()?, &json!({"cniVersion": "1.0.0", "name": "nova", "plugins": [plugin]}))
+    Cluster::one_node(&Artifacts::from_env()?, &json!({"cniVersion": "1.0.0", "name": "nova", "plugins": [plugin]}))
 }
 
 /// Returns a pod spec that prints its active interfaces. The tunnel devices that the kernel adds to every namespace are
@@ -48,13 +48,13 @@ fn pod() -> Value {
     json!({"containers": [{"name": "app", "image": IMAGE, "imagePullPolicy": "Never", "command": command}]})
 }
 
-fn wait_running_with_address(node: &Node, name: &str) -> anyhow::Result<Value> {
+fn wait_running_with_address(node: &Cluster, name: &str) -> anyhow::Result<Value> {
     let pod = node.wait_running(name)?;
     ensure!(pod["status"]["podIP"] == ADDRESS, "unexpected pod status: {}", pod["status"]);
     Ok(pod)
 }
 
-fn has_address_and_no_interface(node: &mut Node) -> anyhow::Result<()> {
+fn has_address_and_no_interface(node: &mut Cluster) -> anyhow::Result<()> {
     node.create_pod("first", pod())?;
     wait_running_with_address(node, "first")?;
     let logs = wait_for("the pod prints its interfaces", TIMEOUT, || {
@@ -65,7 +65,7 @@ fn has_address_and_no_interface(node: &mut Node) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn reuses_released_address(node: &mut Node) -> anyhow::Result<()> {
+fn reuses_released_address(node: &mut Cluster) -> anyhow::Result<()> {
     node.delete_pod("first")?;
     node.create_pod("second", pod())?;
     wait_running_with_address(node, "second").map(drop)
@@ -75,7 +75,7 @@ fn container_id(pod: &Value) -> &Value {
     &pod["status"]["containerStatuses"][0]["containerID"]
 }
 
-fn survives_kubelet_restart(node: &mut Node) -> anyhow::Result<()> {
+fn survives_kubelet_restart(node: &mut Cluster) -> anyhow::Result<()> {
     let before = wait_running_with_address(node, "second")?;
     node.restart_kubelet()?;
     // The API may still show status from the old kubelet. A host-network pod needs no address, and running one proves
@@ -90,7 +90,7 @@ fn survives_kubelet_restart(node: &mut Node) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn survives_reboot(node: &mut Node) -> anyhow::Result<()> {
+fn survives_reboot(node: &mut Cluster) -> anyhow::Result<()> {
     let before = wait_running_with_address(node, "second")?;
     node.reboot()?;
     wait_for("the pod runs again", TIMEOUT, || {
@@ -100,9 +100,9 @@ fn survives_reboot(node: &mut Node) -> anyhow::Result<()> {
     })
 }
 
-fn reports_missing_plugin(node: &mut Node) -> anyhow::Result<()> {
+fn reports_missing_plugin(node: &mut Cluster) -> anyhow::Result<()> {
     node.delete_pod("second")?;
-    let (plugin, moved) = (node.path("/run/cni/bin/host-local"), node.path("/run/cni/host-local"));
+    let (plugin, moved) = (node.path("/opt/cni/bin/host-local"), node.path("/opt/cni/host-local"));
     std::fs::rename(&plugin, &moved)?;
     node.create_pod("third", pod())?;
     let event = node.wait_event("third", "FailedCreatePodSandBox");
@@ -118,7 +118,7 @@ fn read_sysctls() -> Vec<Option<String>> {
     ["kernel/panic", "kernel/panic_on_oops", "vm/overcommit_memory", "vm/panic_on_oom"].map(read).into()
 }
 
-fn check_cleanup(node: Node, sysctls_before: &[Option<String>]) -> anyhow::Result<()> {
+fn check_cleanup(node: Cluster, sysctls_before: &[Option<String>]) -> anyhow::Result<()> {
     let dir = node.dir()?;
     let name = dir.file_name().context("node directory has no name")?;
     let leftovers = || -> anyhow::Result<Vec<PathBuf>> {

@@ -2,6 +2,7 @@
 
 #![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod api_server;
 mod architecture;
 mod chaos;
 mod cluster;
@@ -14,6 +15,7 @@ mod node_vm;
 mod ovs;
 mod scenario;
 mod source;
+mod two_nodes;
 mod uds;
 mod upgrade;
 mod upgrade_script;

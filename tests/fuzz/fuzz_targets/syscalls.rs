@@ -8,8 +8,8 @@ fuzz_target!(|data: &[u8]| {
     let Some((header, rest)) = data.split_first_chunk::<HEADER_LEN>() else { return };
     let Some(message) = parse_header(*header).ok().and_then(|length| rest.get(..length)) else { return };
     let encoded = &data[..HEADER_LEN + message.len()];
-    if let Ok(request) = SyscallRequest::decode(message) {
-        assert_eq!(request.encode(), encoded);
+    if let Ok((image, request)) = SyscallRequest::decode_with_image(message) {
+        assert_eq!(request.encode_for(image.as_ref()), encoded);
     }
     if let Ok(response) = SyscallResponse::decode(message) {
         assert_eq!(response.encode(), encoded);

@@ -23,7 +23,8 @@ struct Step<'a> {
 pub fn check(data: &[u8]) {
     let Some((&first, mut rest)) = data.split_first() else { return };
     let expected = [ExpectedTls::Name(HOST), ExpectedTls::NameIfPresent(HOST), ExpectedTls::NoTls, ExpectedTls::Any];
-    let expected = expected[usize::from(first & 3)];
+    let service = ExpectedTls::NameOrService { host: HOST, service: "db.shop.svc", is_optional: false };
+    let expected = if first == 0xfc { service } else { expected[usize::from(first & 3)] };
     let mut steps = Vec::new();
     while let [high, low, after @ ..] = rest {
         let bytes;
@@ -46,6 +47,7 @@ pub fn check(data: &[u8]) {
                 ExpectedTls::Any => {}
                 ExpectedTls::NoTls => assert!(forwarded.starts_with(&POSTGRES_REQUEST), "TLS for {name} was forwarded"),
                 ExpectedTls::Name(_) | ExpectedTls::NameIfPresent(_) => assert_eq!(name, HOST),
+                ExpectedTls::NameOrService { .. } => assert!([HOST, "db.shop.svc", "db"].contains(&&*name), "{name}"),
             }
         }
         verdict

@@ -9,6 +9,7 @@ mod client;
 mod document;
 mod egress;
 mod ingress;
+pub mod kubernetes;
 mod load;
 mod report;
 mod syscalls;

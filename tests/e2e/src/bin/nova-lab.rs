@@ -44,6 +44,8 @@ enum HostCommand {
     Demo(demo::Args),
     /// Benchmark the supervisor and syscall supervision
     Bench(bench::Args),
+    /// Benchmark the Kubernetes controller
+    BenchKubernetes(bench::kubernetes::Args),
     /// Upgrade a node under load and report failed requests as JSON
     Upgrade(upgrade::Args),
     /// Inject faults under load and report inconsistencies as JSON
@@ -86,6 +88,7 @@ fn run_host(command: HostCommand) -> anyhow::Result<ExitCode> {
         HostCommand::Client(args) => programs::client::run(args),
         HostCommand::Demo(args) => return demo::run(&args),
         HostCommand::Bench(args) => return bench::run(&args),
+        HostCommand::BenchKubernetes(args) => bench::kubernetes::run(&args),
         HostCommand::Upgrade(args) => return upgrade::run(&args),
         HostCommand::Chaos(args) => return chaos::run(&args),
         HostCommand::Ovs => return ovs::run(),

@@ -3,12 +3,12 @@
 use anyhow::{Context, bail};
 use serde_json::{Value, json};
 
-use super::{NODE_NAME, Node, TIMEOUT};
+use super::{Cluster, NODE_NAME, TIMEOUT};
 use crate::lab::wait_for;
 
 const PODS_PATH: &str = "/api/v1/namespaces/default/pods";
 
-impl Node {
+impl Cluster {
     /// Creates a pod bound to this node, with a termination grace period of one second.
     pub fn create_pod(&self, name: &str, mut spec: Value) -> anyhow::Result<()> {
         spec["nodeName"] = json!(NODE_NAME);

@@ -48,11 +48,15 @@ pub struct Artifacts {
     pub kubernetes: Option<KubernetesTools>,
 }
 
-/// The binaries and packages of a Kubernetes test node.
+/// The binaries and packages of a Kubernetes test cluster.
 #[derive(Debug, Clone, Deserialize)]
 pub struct KubernetesTools {
-    /// Directory of `kubelet` and `kube-apiserver`.
-    pub programs: PathBuf,
+    /// The Kubernetes servers, kubectl and helm.
+    pub programs: Vec<PathBuf>,
+    /// containerd 2 and CoreDNS, which only the two-node cluster needs.
+    pub cluster_programs: Vec<PathBuf>,
+    /// Directory of the archives from `cargo xtask images`, with the tag `test`.
+    pub images: Option<PathBuf>,
     /// Directory of the unpacked Debian packages that a node needs.
     pub packages: PathBuf,
 }

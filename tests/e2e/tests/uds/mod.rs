@@ -1,4 +1,4 @@
-//! Tests Unix socket delivery on a real kubelet: the manifests, the CSI driver, its broker, a rootless supervisor and
+//! Tests Unix socket delivery on a real kubelet: the chart, the CSI driver, its broker, a rootless supervisor and
 //! clients.
 //!
 //! ```text
@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, bail, ensure};
-use nova_e2e::kubernetes::{IMAGE, Node, TIMEOUT};
+use nova_e2e::kubernetes::{Cluster, IMAGE, TIMEOUT};
 use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::lab::spawn::run;
 use nova_e2e::lab::wait_for;
@@ -30,7 +30,7 @@ const EVENTS: &str = "/api/v1/namespaces/default/events";
 
 /// State shared by all cases.
 struct Fixture {
-    node: Node,
+    node: Cluster,
     supervisor: Supervisor,
 }
 
@@ -38,7 +38,7 @@ type Case = fn(&mut Fixture) -> anyhow::Result<()>;
 
 /// Test cases, run in this order on one node.
 const CASES: [(&str, Case); 10] = [
-    ("the API server accepts the manifests", accepts_manifests),
+    ("the API server accepts the chart", accepts_manifests),
     ("without the driver, a pod stays pending with an event that names it", waits_for_driver),
     ("the driver registers and the pending pod starts", registers_driver),
     ("a client reaches an app's Unix socket through a rootless supervisor", serves_over_unix_socket),
@@ -59,18 +59,18 @@ fn delivery_on_kubelet() -> anyhow::Result<()> {
         println!("{name}");
         case(&mut fixture).context(name)?;
     }
-    admission::rejects_invalid_objects(&fixture.node, &stage).context(admission::CASE)
+    admission::rejects_invalid_objects(&fixture.node).context(admission::CASE)
 }
 
 fn start(stage: &Artifacts) -> anyhow::Result<Fixture> {
     let ipam = json!({"type": "host-local", "ranges": [[{"subnet": "10.64.3.0/26"}]]});
     let network = json!({"cniVersion": "1.0.0", "name": "nova", "plugins": [{"type": "nova-cni", "ipam": ipam}]});
-    Ok(Fixture { supervisor: Supervisor::new(stage, cluster::BROKER)?, node: Node::start(stage, &network)? })
+    Ok(Fixture { supervisor: Supervisor::new(stage, cluster::BROKER)?, node: Cluster::one_node(stage, &network)? })
 }
 
 /// Returns a typical unprivileged pod that serves on a socket in one of the driver's volumes. It also prints its
 /// mounts.
-fn app_pod(node: &Node, group: Option<u32>) -> Value {
+fn app_pod(node: &Cluster, group: Option<u32>) -> Value {
     let command = format!("cat /proc/mounts; exec nova-lab app --listen unix:/sockets/{SOCKET}");
     let mut pod = json!({
         "securityContext": {"runAsNonRoot": true, "runAsUser": 1000, "runAsGroup": 1000},
@@ -103,7 +103,7 @@ fn waits_for_driver(fixture: &mut Fixture) -> anyhow::Result<()> {
 
 /// Waits until mounting the pod's volume has failed twice with `expected` in the message. The pod must have no address
 /// yet, because networking is set up after volumes.
-fn stays_pending(node: &Node, name: &str, expected: &str) -> anyhow::Result<()> {
+fn stays_pending(node: &Cluster, name: &str, expected: &str) -> anyhow::Result<()> {
     wait_for(&format!("mounting the volume of pod {name} fails twice"), TIMEOUT, || {
         let events = node.request("GET", &format!("{EVENTS}?fieldSelector=involvedObject.name={name}"), None)?;
         let is_match = |event: &&Value| {
@@ -121,7 +121,8 @@ fn stays_pending(node: &Node, name: &str, expected: &str) -> anyhow::Result<()> 
 }
 
 fn registers_driver(fixture: &mut Fixture) -> anyhow::Result<()> {
-    fixture.node.start_controllers()?;
+    fixture.node.start_controllers("daemonset,serviceaccount")?;
+    fixture.node.start_scheduler()?;
     cluster::wait_registered(&fixture.node)?;
     fixture.node.wait_running("first").map(drop)
 }
@@ -160,13 +161,13 @@ fn flags_at<'a>(line: &'a str, dir: &str) -> Option<&'a str> {
     (fields.next() == Some(dir)).then(|| fields.next()).flatten()
 }
 
-fn mounts(node: &Node, pid: &str) -> anyhow::Result<String> {
+fn mounts(node: &Cluster, pid: &str) -> anyhow::Result<String> {
     let file = format!("/proc/{pid}/mountinfo");
     fs::read_to_string(node.path(&file)).context(file)
 }
 
 /// Returns the PID of the process named `name` on the node.
-fn find_pid(node: &Node, name: &str) -> anyhow::Result<String> {
+fn find_pid(node: &Cluster, name: &str) -> anyhow::Result<String> {
     let processes = fs::read_dir(node.path("/proc"))?.flatten();
     let is_match = |path: &PathBuf| fs::read_to_string(path.join("comm")).is_ok_and(|comm| comm.trim_end() == name);
     let found =
@@ -212,7 +213,7 @@ fn survives_restarts_without_loss(fixture: &mut Fixture) -> anyhow::Result<()> {
 
 /// Replaces the driver, restarts the kubelet and replaces the driver again. A test pod checks that volumes can still be
 /// created and removed.
-fn restart_components(node: &Node) -> anyhow::Result<()> {
+fn restart_components(node: &Cluster) -> anyhow::Result<()> {
     let try_pod = || {
         node.create_pod("other", app_pod(node, Some(GROUP)))?;
         node.wait_running("other")?;
@@ -254,7 +255,7 @@ fn survives_reboot(fixture: &mut Fixture) -> anyhow::Result<()> {
     let forgotten = uid(&fixture.node.wait_running("forgotten")?)?;
     fixture.node.request("DELETE", "/api/v1/namespaces/default/pods/forgotten?gracePeriodSeconds=0", None)?;
     fixture.node.reboot()?;
-    fixture.node.start_controllers()?;
+    fixture.node.start_controllers("daemonset,serviceaccount")?;
     let after = wait_for("the pod runs again", TIMEOUT, || {
         let after = fixture.node.wait_running("first")?;
         ensure!(container_id(&before) != container_id(&after), "the API still shows the old container");
@@ -272,7 +273,7 @@ fn cleans_up_deleted_pod(fixture: &mut Fixture) -> anyhow::Result<()> {
     wait_for_cleanup(&fixture.node, &uid)
 }
 
-fn wait_for_cleanup(node: &Node, uid: &str) -> anyhow::Result<()> {
+fn wait_for_cleanup(node: &Cluster, uid: &str) -> anyhow::Result<()> {
     wait_for("the pod's directories and mounts are removed", TIMEOUT, || match leftovers(node, uid)? {
         remaining if remaining.is_empty() => Ok(()),
         remaining => bail!("{remaining:#?}"),
@@ -280,7 +281,7 @@ fn wait_for_cleanup(node: &Node, uid: &str) -> anyhow::Result<()> {
 }
 
 /// Returns the directories and mounts of a pod that exist on the node.
-fn leftovers(node: &Node, uid: &str) -> anyhow::Result<Vec<String>> {
+fn leftovers(node: &Cluster, uid: &str) -> anyhow::Result<Vec<String>> {
     let dirs = [format!("{ROOT}/{uid}"), format!("/var/lib/kubelet/pods/{uid}")];
     let table = mounts(node, "1")?;
     let mounted = table.lines().filter(|line| line.contains(uid)).map(str::to_owned);

@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Context, ensure};
-use nova_e2e::kubernetes::{Node, TIMEOUT};
+use nova_e2e::kubernetes::{Cluster, TIMEOUT};
 use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::lab::files::publish_bundle;
 use nova_e2e::lab::pki::{Ca, SecretPipe};
@@ -75,7 +75,7 @@ impl Supervisor {
 
     /// Starts the supervisor in a slave mount namespace, so that it sees the node's mounts but cannot propagate its
     /// own.
-    pub(crate) fn start(&self, node: &Node) -> anyhow::Result<()> {
+    pub(crate) fn start(&self, node: &Cluster) -> anyhow::Result<()> {
         let handover = SecretPipe::new(&self.ca_identity)?;
         let dir = self.dir.path();
         let text = configuration(&dir.display().to_string(), &self.broker, handover.fd());
@@ -86,7 +86,7 @@ impl Supervisor {
     }
 
     /// Adds `pod` as an endpoint and waits until a request to it succeeds.
-    pub(crate) fn serve(&self, node: &Node, pod: &Value) -> anyhow::Result<()> {
+    pub(crate) fn serve(&self, node: &Cluster, pod: &Value) -> anyhow::Result<()> {
         let uid = pod["metadata"]["uid"].as_str().context("pod has no UID")?;
         fs::write(self.dir.path().join("endpoints.yaml"), endpoints(uid, pod_ip(pod)?))?;
         let result = wait_for("a request succeeds", TIMEOUT, || self.send_request(node, pod));
@@ -97,7 +97,7 @@ impl Supervisor {
         })
     }
 
-    fn send_request(&self, node: &Node, pod: &Value) -> anyhow::Result<()> {
+    fn send_request(&self, node: &Cluster, pod: &Value) -> anyhow::Result<()> {
         let handover = SecretPipe::new(&self.client_identity)?;
         let mut client = node.command(self.bins.join("nova-lab"));
         client.args(["client", "--connect", &format!("{}:443", pod_ip(pod)?), "--sni", HOST, "--get", PATH]);
@@ -108,7 +108,7 @@ impl Supervisor {
     }
 
     /// Sends requests over keep-alive connections, without retries, until `stop` is set.
-    pub(crate) fn run_load(&self, node: &Node, pod: &Value, stop: &AtomicBool) -> anyhow::Result<LoadOutcome> {
+    pub(crate) fn run_load(&self, node: &Cluster, pod: &Value, stop: &AtomicBool) -> anyhow::Result<LoadOutcome> {
         let (to, url) = (format!("tcp:{}:443", pod_ip(pod)?), format!("https://{HOST}{PATH}"));
         let mut total = LoadOutcome::default();
         while !stop.load(Ordering::Relaxed) {

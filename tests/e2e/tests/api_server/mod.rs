@@ -1,0 +1,7 @@
+//! Tests the chart and the controller against a real API server, without nodes.
+
+mod chart;
+mod controller;
+mod endpoint_policies;
+mod secrets;
+mod syscalls;

@@ -1,0 +1,113 @@
+//! Installs the chart from the built images on a two-node cluster, runs ordinary applications, and uninstalls it.
+//!
+//! See `docs/testing.md` for how to keep the cluster and to repeat single steps on it.
+
+mod agent;
+mod chart;
+mod cli;
+mod disruptions;
+mod lifecycle;
+mod release;
+mod secrets;
+mod services;
+mod shop;
+mod syscalls;
+
+use std::time::Instant;
+
+use anyhow::{Context, ensure};
+use nova_e2e::kubernetes::{Cluster, NAMESPACE};
+use nova_e2e::lab::artifacts::Artifacts;
+
+use crate::scenario::check_all;
+
+type Step = fn(&Cluster) -> anyhow::Result<()>;
+
+/// The steps, in order. Each one that needs other pods than the shop's creates its own namespace, and deletes it.
+const STEPS: &[(&str, Step)] = &[
+    ("install", release::install),
+    ("helm-test", release::run_helm_test),
+    ("shop", shop::deploy),
+    ("rolling-update", disruptions::roll_applications),
+    ("agent-restart", disruptions::restart_agents),
+    ("controller-failover", disruptions::fail_over_controller),
+    ("api-outage", disruptions::stop_api_server),
+    ("upgrade", disruptions::upgrade_release),
+    ("revocation", shop::revoke_policy),
+    ("uninstall-refusal", chart::uninstall_is_refused_while_in_use),
+    ("shop-removal", shop::remove),
+    ("lifecycle", lifecycle::run),
+    ("traps", chart::fails_closed),
+    ("service-names", services::resolve_names),
+    ("first-call", agent::first_call),
+    ("new-port", agent::add_port),
+    ("dedicated", agent::isolate_dedicated_pods),
+    ("syscalls", syscalls::enforce_profiles),
+    ("cli", cli::explain_and_allow),
+    ("credentials", secrets::inject_credential),
+    ("renewal", secrets::renew_under_load),
+    ("spire", secrets::use_spire),
+    ("conform", agent::conform),
+    ("failed-upgrade", agent::survive_failed_upgrade),
+    ("uninstall", release::uninstall),
+];
+
+#[test]
+#[ignore = "two-nodes: needs root, Kubernetes, containerd 2 and the images"]
+fn chart_runs_applications() -> anyhow::Result<()> {
+    let stage = Artifacts::from_env()?;
+    let all: Vec<_> = STEPS.iter().map(|(name, _)| *name).collect();
+    let selection = std::env::var("NOVA_STEPS").unwrap_or_else(|_| all.join(","));
+    let step = |name| STEPS.iter().find(|step| step.0 == name).with_context(|| format!("{name} is not in {all:?}"));
+    let steps = selection.split(',').map(step).collect::<anyhow::Result<Vec<_>>>()?;
+    let cluster = match std::env::var("NOVA_CLUSTER") {
+        Ok(init_pids) => Cluster::attach(&stage, &init_pids),
+        Err(_) => Cluster::two_nodes(&stage)?,
+    };
+    println!("NOVA_CLUSTER='{}'", cluster.init_pids());
+    let result = run_steps(&cluster, &steps);
+    if std::env::var_os("NOVA_KEEP").is_some() {
+        println!("{result:?}\nthe cluster runs until this test is interrupted");
+        loop {
+            std::thread::park();
+        }
+    }
+    result
+}
+
+/// Continues after a failed step, unless nothing could be installed.
+fn run_steps(cluster: &Cluster, steps: &[&(&str, Step)]) -> anyhow::Result<()> {
+    let mut results = Vec::new();
+    for (name, step) in steps {
+        let start = Instant::now();
+        let result = step(cluster);
+        println!("{name}: {} in {} s", if result.is_ok() { "passed" } else { "FAILED" }, start.elapsed().as_secs());
+        if let Err(error) = &result {
+            println!("{error:#}\n{}", describe(cluster));
+            ensure!(*name != "install", "failed to install the chart: {error:#}");
+        }
+        results.push((name, result));
+    }
+    check_all(results)
+}
+
+/// Returns the pods, recent warnings and nova's logs.
+fn describe(cluster: &Cluster) -> String {
+    let script = format!(
+        "kubectl get pods --all-namespaces --output=wide
+         kubectl events --all-namespaces --types=Warning | tail -n 15
+         kubectl logs -n {NAMESPACE} -l app.kubernetes.io/name --all-containers --prefix --tail=15 --ignore-errors"
+    );
+    cluster.on("control", &script).unwrap_or_else(|error| error.to_string())
+}
+
+/// Waits until a Deployment or DaemonSet has replaced all its pods.
+fn wait_rollout(cluster: &Cluster, namespace: &str, object: &str) -> anyhow::Result<()> {
+    cluster.kubectl(&format!("rollout status -n {namespace} {object} --timeout=5m")).map(drop)
+}
+
+/// Returns the words of a JSONPath expression, evaluated on the result of `kubectl get`.
+fn query(cluster: &Cluster, args: &str, path: &str) -> anyhow::Result<Vec<String>> {
+    let output = cluster.kubectl(&format!("get {args} --output=jsonpath={{{path}}}"))?;
+    Ok(output.split_whitespace().map(str::to_owned).collect())
+}

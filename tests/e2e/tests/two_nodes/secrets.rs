@@ -1,0 +1,150 @@
+//! Credential injection, SVID renewal under load, and SPIRE as the issuer.
+
+use anyhow::{Context, ensure};
+use nova_e2e::kubernetes::{Cluster, NAMESPACE, NODES, scripts_dir, wait_until};
+use nova_e2e::lab::artifacts::Artifacts;
+use serde_json::json;
+
+use super::agent::{FIRST_CALLS, Site};
+use super::{query, release};
+
+/// Asks the API server, which stands in for an external API, whose token the request had.
+const WHO_AM_I: &str = r#"wget -q -O - --header 'Content-Type: application/json' --post-data '{}' \
+    http://kubernetes.default.svc/apis/authentication.k8s.io/v1/selfsubjectreviews"#;
+
+/// Binds a Credential to running pods, then rotates and deletes it.
+pub(super) fn inject_credential(cluster: &Cluster) -> anyhow::Result<()> {
+    let pki = cluster.dir()?.join("pki/apiserver.crt");
+    let ca = cluster.on("control", &format!("sed '1,/END CERT/d' {}", pki.display()))?;
+    std::fs::write(
+        cluster.path("/run/cas.json"),
+        json!({"externalCAs": [{"name": "cluster", "pem": ca}]}).to_string(),
+    )?;
+    cluster.install_chart("--reuse-values --values /run/cas.json")?;
+    release::wait_ready(cluster)?;
+    let store_token = |account: &str| {
+        let create =
+            format!("create secret generic api -n {NAMESPACE} --type=nova.io/credential --dry-run=client -o json");
+        let token = format!("kubectl create token {account} -n inject");
+        cluster.on("control", &format!("{token} | kubectl {create} --from-file=value=/dev/stdin | kubectl apply -f -"))
+    };
+    Site::run(cluster, "inject", "shared", |site| {
+        let clients = [("client-0", "shared"), ("client-1", "dedicated"), ("client-2", "shared")];
+        for (name, isolation) in clients {
+            site.pod(name, NODES[1], isolation, &format!("{FIRST_CALLS}; sleep 1000"))?;
+            site.expect_first_calls(name)?;
+        }
+        let rule = |(name, _)| {
+            json!({
+                "from": {"workload": name}, "to": {"service": "kubernetes", "namespace": "default", "port": 443, "ca": "cluster"},
+                "http": {"methods": ["POST"], "paths": ["/apis/**"]}, "credential": "api",
+            })
+        };
+        site.apply("nova.io/v1alpha1", "Policy", json!({"name": "api"}), json!({"rules": clients.map(rule)}))?;
+        let spec = json!({
+            "form": "bearer", "hosts": ["kubernetes.default.svc"], "ca": "cluster",
+            "source": {"secret": {"name": "api"}},
+            "workloads": {"namespace": "inject", "serviceAccounts": ["client-0", "client-1"]},
+        });
+        site.apply("nova.io/v1alpha1", "Credential", json!({"name": "api"}), spec)?;
+        let expect = |client: &str, text: &str| {
+            wait_until(&format!("{client} gets {text}"), || {
+                let response = cluster.exec("inject", client, &format!("{WHO_AM_I} 2>&1 || :"))?;
+                ensure!(response.contains(text), "{response}");
+                Ok(())
+            })
+        };
+        for account in ["server", "default"] {
+            store_token(account)?;
+            ["client-0", "client-1"].iter().try_for_each(|client| expect(client, &format!("inject:{account}")))?;
+        }
+        expect("client-2", "HTTP/1.1 403")?;
+        let files = |node| cluster.on(node, "find /run/nova -type f -name api | wc -l");
+        ensure!([files(NODES[0])?, files(NODES[1])?] == ["0\n", "2\n"], "the value is on the wrong nodes");
+        cluster.kubectl("delete credential api")?;
+        ["client-0", "client-1"].iter().try_for_each(|client| expect(client, "refused"))?;
+        wait_until("the value has left the node", || {
+            ensure!(files(NODES[1])? == "0\n");
+            Ok(())
+        })?;
+        cluster.kubectl(&format!("delete secret api -n {NAMESPACE}")).map(drop)
+    })
+}
+
+/// Calls without pause until the first SVIDs of both sides have expired.
+pub(super) fn renew_under_load(cluster: &Cluster) -> anyhow::Result<()> {
+    with_values(cluster, "--set identity.lifetime=60s", || {
+        Site::run(cluster, "renewal", "shared", |site| {
+            site.pod(
+                "client-0",
+                NODES[1],
+                "shared",
+                &format!("until [ -e /tmp/stop ]; do {FIRST_CALLS}; sleep 0.2; done"),
+            )?;
+            for (node, workload) in NODES.into_iter().zip(["server", "client-0"]) {
+                let copy = format!("cp \"$(find /run/nova -path '*/renewal/{workload}.key')\" /run/first.pem");
+                wait_until("the first SVID is issued", || cluster.on(node, &copy))?;
+            }
+            for node in NODES {
+                let script = "! openssl x509 -in /run/first.pem -noout -checkend 0 && rm /run/first.pem";
+                wait_until("the first SVID has expired", || cluster.on(node, script))?;
+            }
+            cluster.exec("renewal", "client-0", &format!("{FIRST_CALLS} >/proc/1/fd/1; touch /tmp/stop"))?;
+            let log = cluster.kubectl("logs -n renewal client-0")?;
+            let failures: Vec<_> = log.lines().filter(|line| *line != "hello").collect();
+            ensure!(failures.is_empty() && log.lines().count() > 4, "{failures:?}");
+            println!("{} requests, none failed", log.lines().count());
+            Ok(())
+        })
+    })
+}
+
+/// Runs SPIRE on the first node. Entries are registered by hand, as the SPIRE controller manager would.
+pub(super) fn use_spire(cluster: &Cluster) -> anyhow::Result<()> {
+    let programs = Artifacts::from_env()?.spire.context("SPIRE is not installed")?;
+    let (programs, configs) = (programs.display(), scripts_dir().join("../spire"));
+    let spire = |script: &str| {
+        let prelude = format!(
+            r#"export DIR=/run/spire ADDRESS=127.0.0.1 TRUST_DOMAIN=cluster.local
+               cli() {{ '{programs}/spire-server' "$@" -socketPath $DIR/server.sock; }}
+               start() {{ '{programs}'/spire-$1 run -expandEnv -config '{}'/$1.conf "${{@:2}}" >>/var/log/spire 2>&1 & }}
+               register() {{ cli entry create -parentID spiffe://$TRUST_DOMAIN/node -spiffeID spiffe://$TRUST_DOMAIN$1 -selector $2; }}"#,
+            configs.display()
+        );
+        cluster.on(NODES[0], &format!("{prelude}\n{script}"))
+    };
+    spire("mkdir -p $DIR/{server,agent}; start server")?;
+    wait_until("the SPIRE server is ready", || spire("cli bundle show >$DIR/bundle.pem"))?;
+    spire(
+        "start agent -joinToken $(cli token generate -spiffeID spiffe://$TRUST_DOMAIN/node | sed -n 's/^Token: //p')
+         register /nova/supervisor unix:uid:0",
+    )?;
+    let values = r#"--set identity.spire.enabled=true,identity.spire.register=false
+                    --set identity.spire.adminSocket=/run/spire/private/admin.sock --set node.nodeSelector.kubernetes\.io/hostname=node-1"#;
+    let result = with_values(cluster, values, || {
+        cluster.kubectl("create namespace spire")?;
+        let site = Site { cluster, namespace: "spire" };
+        let start = |name: &str, script: &str| {
+            site.pod(name, NODES[0], "shared", script)?;
+            let uid = query(cluster, &format!("pod {name} -n spire"), ".metadata.uid")?.concat();
+            spire(&format!("register /t/spire/w/{name} k8s:pod-uid:{uid}"))
+        };
+        start("server", super::agent::SERVER)?;
+        site.expose("server", 8080)?;
+        site.wait_for_server()?;
+        start("client-0", FIRST_CALLS)?;
+        site.expect_first_calls("client-0")?;
+        ensure!(!cluster.kubectl("get csr -o json")?.contains("spire/"), "the agent requested an SVID");
+        cluster.kubectl("delete namespace spire").map(drop)
+    });
+    spire("pkill --parent 1 '^spire-'; rm -r $DIR")?;
+    result
+}
+
+/// Runs `check` with other values of the chart, and rolls them back.
+fn with_values(cluster: &Cluster, values: &str, check: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    cluster.install_chart(&format!("--reuse-values {values}"))?;
+    let result = release::wait_ready(cluster).and_then(|()| check());
+    cluster.helm(&format!("rollback nova -n {NAMESPACE}"))?;
+    release::wait_ready(cluster).and(result)
+}
