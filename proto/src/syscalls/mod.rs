@@ -15,11 +15,12 @@
 //! fields that older nodes cannot parse only after it has received [`LOADER_SUPPORTED`].
 //!
 //! A guest with one app sends plain requests. A pod prefixes a request with the image of the container that makes it
-//! ([`SyscallRequest::encode_for`]), which it does only for a [`ticket`] from the node.
+//! ([`SyscallRequest::encode_for`]), which it does only for a `ticket` from the node.
 
 mod decode;
 mod encode;
 pub mod never;
+#[cfg(feature = "ticket")]
 pub mod ticket;
 
 /// Length of the message header, in bytes.
