@@ -108,7 +108,7 @@ fn reports_missing_plugin(node: &mut Cluster) -> anyhow::Result<()> {
     let event = node.wait_event("third", "FailedCreatePodSandBox");
     std::fs::rename(&moved, &plugin)?;
     let event = event?;
-    ensure!(event.contains("IPAM plugin host-local"), "{event}");
+    ensure!(event.contains("plugin host-local not found"), "{event}");
     node.delete_pod("third")
 }
 

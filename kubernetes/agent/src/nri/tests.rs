@@ -101,7 +101,12 @@ async fn run_pod(plugin: &Plugin, dir: &Path, vmm_pid: u32, config: &watch::Send
 
 /// Retries as the kubelet does.
 async fn create_container(plugin: &Plugin, pod: &api::PodSandbox) -> Result<api::ContainerAdjustment, RequestError> {
-    let sysfs = api::Mount { kind: "sysfs".into(), options: vec!["ro".into()], ..api::Mount::default() };
+    let sysfs = api::Mount {
+        destination: "/sys".into(),
+        kind: "sysfs".into(),
+        options: vec!["ro".into()],
+        ..api::Mount::default()
+    };
     let container = api::Container { mounts: vec![sysfs], ..api::Container::default() }.encode_to_vec();
     let (request, deadline) = (api::CreateContainerRequest { pod: pod.clone(), container }, Instant::now() + TIMEOUT);
     loop {

@@ -40,8 +40,8 @@ impl TestBinaries {
         // Building the whole workspace resolves the same dependency features as a normal build, so compiled
         // dependencies are reused.
         cargo.args(["test", "--workspace", "--no-run", "--offline", "--message-format=json", "--lib"]);
-        // The CLI has no library, so its unit tests are in the binary.
-        cargo.args(["--bin", "nova"]);
+        // These have no library, so their unit tests are in the binary.
+        cargo.args(["--bin", "nova", "--bin", "nova-kube-agent"]);
         cargo
             .arg("--features=nova-supervisor/wasm,nova-policy/wasm")
             .args(SUITES.iter().flat_map(|suite| ["--test", suite]));

@@ -256,6 +256,7 @@ fn survives_reboot(fixture: &mut Fixture) -> anyhow::Result<()> {
     fixture.node.request("DELETE", "/api/v1/namespaces/default/pods/forgotten?gracePeriodSeconds=0", None)?;
     fixture.node.reboot()?;
     fixture.node.start_controllers("daemonset,serviceaccount")?;
+    fixture.node.start_scheduler()?;
     let after = wait_for("the pod runs again", TIMEOUT, || {
         let after = fixture.node.wait_running("first")?;
         ensure!(container_id(&before) != container_id(&after), "the API still shows the old container");
