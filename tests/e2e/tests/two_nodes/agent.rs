@@ -113,20 +113,23 @@ fn exercise_rules(site: &Site<'_>, node: &str) -> anyhow::Result<Value> {
     })
 }
 
-/// Upgrades to a configuration that supervisors reject, which must stop at the first instance of the first node.
+/// Upgrades to a configuration that supervisors reject, which must stop after one instance, either one, of the first node.
 pub(super) fn survive_failed_upgrade(cluster: &Cluster) -> anyhow::Result<()> {
     Site::run(cluster, "failed-upgrade", "shared", |site| {
         site.pod("client-0", NODES[1], "shared", &format!("{FIRST_CALLS}; sleep 1000"))?;
         site.expect_first_calls("client-0")?;
-        let second_instances =
-            || NODES.map(|node| cluster.on(node, "pgrep --full 'run --config .*/supervisor-b[.]toml$'").ok());
-        let before = second_instances();
+        let supervisors = || {
+            let pids = |node| cluster.on(node, "pgrep --full 'run --config .*/supervisor-[ab][.]toml$'");
+            let lines = |node| pids(node).unwrap_or_default().lines().map(|pid| format!("{node}/{pid}")).collect();
+            NODES.into_iter().flat_map(|node| -> Vec<_> { lines(node) }).collect::<Vec<_>>()
+        };
+        let before = supervisors();
         cluster.install_chart("--reuse-values --force-conflicts --set-literal=node.extraConfig=node.unknown=1")?;
         let halted = wait_until("the rollout halts and the agent's log has the cause", || {
             let messages = query(cluster, "nodeconfigs", ".items[*].status.message")?.join(" ");
-            ensure!(messages.contains("waiting for supervisor shared-0"), "{messages}");
+            ensure!(messages.contains("waiting for supervisor shared-"), "{messages}");
             let log = cluster.kubectl(&format!("logs -n {NAMESPACE} {AGENTS} --container=agent --tail=50"))?;
-            ensure!(log.lines().any(|line| line.starts_with("[shared-0]") && line.contains("unknown")), "{log}");
+            ensure!(log.lines().any(|line| line.starts_with("[shared-") && line.contains("unknown")), "{log}");
             Ok(())
         });
         let calls = cluster.exec(site.namespace, "client-0", FIRST_CALLS);
@@ -135,7 +138,8 @@ pub(super) fn survive_failed_upgrade(cluster: &Cluster) -> anyhow::Result<()> {
         wait_rollout(cluster, NAMESPACE, "daemonset/nova-node")?;
         halted?;
         ensure!(calls? == "hello\n".repeat(4) && ready? == ["1"], "calls failed, or the rollout continued");
-        ensure!(second_instances() == before, "a second instance was replaced");
+        let after = supervisors();
+        ensure!(before.iter().filter(|pid| after.contains(pid)).count() == 3, "{before:?} became {after:?}");
         Ok(())
     })
 }
