@@ -8,21 +8,18 @@ use crate::stage::Stage;
 use crate::tools::ToolSet;
 use crate::{lint, paths, pinned, report, setup};
 
-const DEFAULT_SECONDS: u64 = 6;
-const DEFAULT_ROUNDS: usize = 3;
-
 /// Arguments of `cargo xtask bench`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Benchmark to run
+    /// Benchmark to run [default: ingress, egress and scale, with a summary]
     #[arg(value_enum)]
-    benchmark: Benchmark,
+    benchmark: Option<Benchmark>,
     /// Duration of each measurement in seconds
-    #[arg(long, default_value_t = DEFAULT_SECONDS)]
-    seconds: u64,
-    /// Number of measurements per proxy
-    #[arg(long, default_value_t = DEFAULT_ROUNDS)]
-    rounds: usize,
+    #[arg(long)]
+    seconds: Option<f64>,
+    /// Number of measurements per row
+    #[arg(long)]
+    rounds: Option<usize>,
     /// Run only this case and do not update the report
     #[arg(long)]
     case: Option<String>,
@@ -33,10 +30,12 @@ pub(crate) struct Args {
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 enum Benchmark {
-    /// Inbound mTLS to plain HTTP/1.1 in the guest, compared with HAProxy
+    /// Inbound mTLS to HTTP/1.1 and gRPC in the guest, compared with HAProxy
     Ingress,
     /// Outbound proxy requests and tunnels, compared with Envoy
     Egress,
+    /// Fixed request rates, and many connections, rules and endpoints
+    Scale,
     /// A microVM app with and without syscall supervision (needs root)
     Syscalls,
     /// Latency next to a hostile workload, against a budget (needs root)
@@ -53,17 +52,21 @@ enum Benchmark {
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     match args.benchmark {
-        Benchmark::Isolation => isolation(args),
-        Benchmark::Failover => failover(args),
-        Benchmark::Start => start(args),
-        Benchmark::Policy => policy(args),
-        Benchmark::Kubernetes => kubernetes(args),
-        Benchmark::Ingress | Benchmark::Egress | Benchmark::Syscalls => lab(args),
+        Some(Benchmark::Isolation) => isolation(args),
+        Some(Benchmark::Failover) => failover(args),
+        Some(Benchmark::Start) => start(args),
+        Some(Benchmark::Policy) => policy(args),
+        Some(Benchmark::Kubernetes) => kubernetes(args),
+        Some(Benchmark::Ingress) => lab(args, Some("ingress")),
+        Some(Benchmark::Egress) => lab(args, Some("egress")),
+        Some(Benchmark::Scale) => lab(args, Some("scale")),
+        Some(Benchmark::Syscalls) => lab(args, Some("syscalls")),
+        None => lab(args, None),
     }
 }
 
-fn lab(args: &Args) -> anyhow::Result<ExitCode> {
-    let tools = if matches!(args.benchmark, Benchmark::Syscalls) { ToolSet::Microvm } else { ToolSet::Bench };
+fn lab(args: &Args, suite: Option<&str>) -> anyhow::Result<ExitCode> {
+    let tools = if suite == Some("syscalls") { ToolSet::Microvm } else { ToolSet::Bench };
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, tools])?;
     let mut build = paths::cargo();
     build.args([
@@ -82,13 +85,14 @@ fn lab(args: &Args) -> anyhow::Result<ExitCode> {
     report::command("building with the production profile (takes minutes the first time)", &mut build)?;
     let bins = paths::target_dir()?.join("production");
     let mut bench = Command::new(bins.join("nova-lab"));
-    bench.arg("bench");
-    match args.benchmark {
-        Benchmark::Ingress => bench.arg("ingress"),
-        Benchmark::Egress => bench.arg("egress").arg("--envoy").arg(pinned::ENVOY.program()?),
-        _ => bench.arg("syscalls").envs(Stage::default().env()?),
+    bench.arg("bench").args(suite).arg("--bins").arg(&bins);
+    match suite {
+        Some("syscalls") => bench.envs(Stage::default().env()?),
+        None | Some("egress") => bench.arg("--envoy").arg(pinned::ENVOY.program()?),
+        _ => &mut bench,
     };
-    bench.args(["--seconds", &args.seconds.to_string(), "--rounds", &args.rounds.to_string()]).arg("--bins").arg(&bins);
+    bench.args(args.seconds.map(|seconds| format!("--seconds={seconds}")));
+    bench.args(args.rounds.map(|rounds| format!("--rounds={rounds}")));
     match &args.case {
         Some(case) => bench.args(["--case", case]),
         None => bench.arg("--out").arg(paths::root().join("docs/benchmarks.md")),
@@ -113,16 +117,18 @@ fn start(args: &Args) -> anyhow::Result<ExitCode> {
         paths::cargo().args(build).args(paths::WITHOUT_KUBERNETES),
     )?;
     let mut bench = Command::new(paths::target_dir()?.join("release/examples/bench_start"));
-    bench.args(["--seconds", &args.seconds.to_string(), "--rounds", &args.rounds.to_string()]);
+    bench.args([
+        "--seconds",
+        &args.seconds.unwrap_or(6.0).ceil().to_string(),
+        "--rounds",
+        &args.rounds.unwrap_or(3).to_string(),
+    ]);
     record("start", bench.envs(Stage::default().env()?), args)
 }
 
 /// Runs `policy/compiler/examples/bench_policy.rs`, and updates the report. A case is a list of fleet sizes.
 fn policy(args: &Args) -> anyhow::Result<ExitCode> {
-    ensure!(
-        (args.seconds, args.rounds) == (DEFAULT_SECONDS, DEFAULT_ROUNDS),
-        "`policy` supports only --case and --json"
-    );
+    ensure!((args.seconds, args.rounds) == (None, None), "`policy` supports only --case and --json");
     let build = ["build", "--release", "-p", "nova-policy", "--example", "bench_policy"];
     report::command("building a release (takes minutes the first time)", paths::cargo().args(build))?;
     let mut bench = Command::new(paths::target_dir()?.join("release/examples/bench_policy"));
@@ -131,10 +137,7 @@ fn policy(args: &Args) -> anyhow::Result<ExitCode> {
 
 /// Runs `nova-lab bench-kubernetes`, and updates the report. A case is a number of nodes.
 fn kubernetes(args: &Args) -> anyhow::Result<ExitCode> {
-    ensure!(
-        (args.seconds, args.rounds) == (DEFAULT_SECONDS, DEFAULT_ROUNDS),
-        "`kubernetes` supports only --case and --json"
-    );
+    ensure!((args.seconds, args.rounds) == (None, None), "`kubernetes` supports only --case and --json");
     ensure!(nix::unistd::geteuid().is_root(), "`kubernetes` needs root");
     setup::install(&[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Kubernetes])?;
     let build = ["build", "--release", "--workspace", "--bin", "nova-controller", "--bin", "nova-lab"];
@@ -173,10 +176,7 @@ fn failover(args: &Args) -> anyhow::Result<ExitCode> {
 
 /// Runs test scenarios that call `nova_testkit::latency::report`, one at a time and with their budgets enforced.
 fn enforce_budgets(args: &Args, target: &str, scenarios: &[&str]) -> anyhow::Result<ExitCode> {
-    ensure!(
-        !args.json && (args.seconds, args.rounds) == (DEFAULT_SECONDS, DEFAULT_ROUNDS),
-        "this benchmark supports only --case"
-    );
+    ensure!(!args.json && (args.seconds, args.rounds) == (None, None), "this benchmark supports only --case");
     let mut cargo = paths::cargo();
     cargo.args(["test", "--workspace", lint::WASM, target, "--no-fail-fast"]);
     cargo.envs(Stage::default().env()?).env("NOVA_BENCH", "1");

@@ -1,17 +1,29 @@
 //! Benchmark cases and the proxy configurations that each one compares.
 
+use super::Args;
+use super::table::Table;
 use super::target::Target;
+use super::testbed::Proxy;
 
-/// A load pattern, measured against several proxy configurations.
+/// Name of the row with one hop through the supervisor.
+pub(super) const NOVA: &str = "nova";
+/// Name of the row that also passes through the muxer and the relay.
+pub(super) const NOVA_RELAYED: &str = "nova, relay";
+
+/// A group of cases, and a section of the report.
+pub(super) struct Suite {
+    pub(super) name: &'static str,
+    /// Introduction to the section, in Markdown.
+    pub(super) description: &'static str,
+    pub(super) cases: &'static [Case],
+}
+
+/// A measurement that produces one table.
 pub(super) struct Case {
     /// Identifier used by `--case` and in JSON output.
     pub(super) id: &'static str,
     pub(super) title: &'static str,
-    /// Number of concurrent clients.
-    pub(super) clients: usize,
-    pub(super) pattern: Pattern,
-    /// The first row is the baseline for the others.
-    pub(super) rows: Vec<Row>,
+    pub(super) run: fn(&Args) -> anyhow::Result<Table>,
 }
 
 /// The traffic that clients generate.
@@ -19,6 +31,10 @@ pub(super) struct Case {
 pub(super) enum Pattern {
     /// Sequential requests on persistent connections.
     KeepAlive,
+    /// This many requests per second on persistent connections, scheduled regardless of the responses.
+    FixedRate(u32),
+    /// Concurrent unary calls on each connection.
+    Grpc,
     /// A new connection for every request.
     ConnectionPerRequest,
     /// Endless response bodies, counted in MiB.
@@ -27,17 +43,21 @@ pub(super) enum Pattern {
     Upload,
 }
 
-/// One route through one proxy.
+/// A load on one route through one proxy.
+#[derive(Clone)]
 pub(super) struct Row {
     pub(super) name: &'static str,
-    /// Index into the testbed's proxies.
-    pub(super) proxy: usize,
-    /// Whether traffic passes through the muxer and the relay.
-    pub(super) relayed: bool,
+    /// The quantity that the case varies, if any.
+    pub(super) parameter: Option<u32>,
+    /// Name of the row, with the same parameter, that ratios refer to.
+    pub(super) baseline: &'static str,
+    pub(super) proxy: Proxy,
+    pub(super) pattern: Pattern,
+    pub(super) connections: usize,
     pub(super) target: Target,
     /// Requests on the same route that the proxy must deny.
     pub(super) denied: Vec<(Target, Denial)>,
-    /// The `kind` of audit record expected for every counted operation.
+    /// The `kind` of audit record that the supervisor must write for every counted operation.
     pub(super) audit_kind: Option<&'static str>,
 }
 
@@ -50,12 +70,16 @@ pub(super) enum Denial {
     ConnectFails,
 }
 
-impl Pattern {
-    /// Returns the unit of the result columns.
-    pub(super) fn unit(self) -> &'static str {
-        match self {
-            Self::KeepAlive | Self::ConnectionPerRequest => "request",
-            Self::Download | Self::Upload => "MiB",
-        }
+impl Row {
+    /// Creates a row of keep-alive requests on 64 connections.
+    pub(super) fn new(
+        name: &'static str,
+        baseline: &'static str,
+        proxy: &Proxy,
+        target: Target,
+        denied: Vec<(Target, Denial)>,
+    ) -> Self {
+        let (proxy, pattern, audit_kind) = (proxy.clone(), Pattern::KeepAlive, Some("request"));
+        Self { name, parameter: None, baseline, proxy, pattern, connections: 64, target, denied, audit_kind }
     }
 }

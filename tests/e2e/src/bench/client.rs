@@ -1,10 +1,13 @@
 //! A minimal HTTP/1.1 client for generating load.
 
 use std::io;
+use std::pin::pin;
+use std::task::Waker;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::target::Target;
@@ -14,6 +17,8 @@ use crate::programs::link::Duplex;
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Buffer size for reading and writing large bodies.
 const CHUNK_SIZE: usize = 64 * 1024;
+/// Number of connections that [`Client::connect_many`] opens concurrently.
+const CONNECT_BATCH_SIZE: usize = 25;
 
 /// An open client connection.
 pub(super) struct Client {
@@ -25,6 +30,36 @@ impl Client {
     pub(super) async fn connect(target: &Target) -> anyhow::Result<Self> {
         let stream = with_timeout(target.connect()).await.context("connect")?;
         Ok(Self { stream, buffer: vec![0; CHUNK_SIZE] })
+    }
+
+    /// Opens `count` connections and completes one request on each.
+    pub(super) async fn connect_many(target: &Target, count: usize) -> anyhow::Result<Vec<Self>> {
+        let (mut open, mut tasks) = (Vec::with_capacity(count), JoinSet::new());
+        while open.len() < count {
+            for target in vec![target.clone(); CONNECT_BATCH_SIZE.min(count - open.len())] {
+                tasks.spawn(async move {
+                    let mut client = Self::connect(&target).await?;
+                    client.request(&target).await.map(|()| client)
+                });
+            }
+            while let Some(client) = tasks.join_next().await {
+                open.push(client??);
+            }
+        }
+        Ok(open)
+    }
+
+    /// Returns whether the peer has neither closed this idle connection nor sent data.
+    pub(super) fn is_open(&mut self) -> bool {
+        let read = pin!(tokio::task::unconstrained(self.stream.read_u8()));
+        read.poll(&mut std::task::Context::from_waker(Waker::noop())).is_pending()
+    }
+
+    /// Completes the target's request, which must succeed.
+    pub(super) async fn request(&mut self, target: &Target) -> anyhow::Result<()> {
+        let status = self.round_trip(&target.next_request()).await?;
+        ensure!(status == 200, "status {status}");
+        Ok(())
     }
 
     /// Sends a request, reads the whole response and returns its status.

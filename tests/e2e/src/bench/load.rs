@@ -1,56 +1,32 @@
-//! Load generator: drives concurrent clients and samples the proxy's CPU and memory usage.
+//! Load generator: drives concurrent clients and samples the proxy's CPU usage.
 
-use std::sync::Arc;
+use std::sync::{Barrier, OnceLock};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 
-use super::case::{Case, Denial, Pattern, Row};
+use super::case::{Denial, Pattern, Row};
 use super::client::{Client, with_timeout};
+use super::grpc::GrpcClient;
+use super::table::Metric;
 use super::target::Target;
-use super::testbed::Proxy;
 use super::upstream::LARGE_BODY_LEN;
-use super::usage;
+use super::usage::CpuTimer;
 use crate::programs::block_on;
 
 const LOAD_THREADS: usize = 2;
-/// Time for all clients to connect and reach a steady state before measuring.
-const WARM_UP: Duration = Duration::from_millis(700);
-/// Number of idle connections opened concurrently.
-const CONNECT_BATCH_SIZE: usize = 50;
+/// Time for the connected clients to reach a steady state before measuring.
+const WARM_UP: Duration = Duration::from_millis(200);
+/// Concurrent calls on each gRPC connection.
+const GRPC_STREAMS: usize = 4;
 
 /// The result of measuring one row once.
 pub(super) struct Sample {
-    pub(super) count: u64,
-    pub(super) errors: u64,
-    seconds: f64,
-    cpu: Duration,
-    relay_cpu: Duration,
-    pub(super) memory_kb: u64,
-    /// Latencies in microseconds, sorted.
-    latencies: Vec<u32>,
-}
-
-impl Sample {
-    pub(super) fn rate(&self) -> f64 {
-        self.count as f64 / self.seconds
-    }
-
-    /// Returns the proxy's CPU time per operation, in microseconds.
-    pub(super) fn cpu_us(&self) -> f64 {
-        self.cpu.as_secs_f64() * 1e6 / self.count.max(1) as f64
-    }
-
-    /// Returns the CPU time of the muxer and relay per operation, in microseconds.
-    pub(super) fn relay_us(&self) -> f64 {
-        self.relay_cpu.as_secs_f64() * 1e6 / self.count.max(1) as f64
-    }
-
-    pub(super) fn percentile_ms(&self, percent: usize) -> f64 {
-        let index = (self.latencies.len() * percent / 100).min(self.latencies.len().saturating_sub(1));
-        f64::from(self.latencies.get(index).copied().unwrap_or(0)) / 1000.0
-    }
+    /// Number of successful operations.
+    pub(super) count: usize,
+    pub(super) values: Vec<(Metric, f64)>,
 }
 
 /// The measurement window.
@@ -60,133 +36,55 @@ struct Window {
     end: Instant,
 }
 
+/// The times at which a client's requests are due, with [`Pattern::FixedRate`].
+type Schedule = UnboundedReceiver<Instant>;
+
 #[derive(Default)]
 struct Stats {
-    latencies: Vec<u32>,
-    errors: u64,
+    latencies: Vec<Duration>,
+    errors: u32,
     last_error: Option<anyhow::Error>,
 }
 
 /// Measures one row once.
-pub(super) fn measure(proxy: &Proxy, row: &Row, case: &Case, duration: Duration) -> anyhow::Result<Sample> {
-    let (target, pattern) = (Arc::new(row.target.clone()), case.pattern);
-    let start = Instant::now() + WARM_UP;
-    let window = Window { start, end: start + duration };
-    let relay_pids = if row.relayed { proxy.relay_pids.as_slice() } else { &[] };
-    let threads: Vec<_> = (0..LOAD_THREADS.min(case.clients))
-        .map(|thread| {
-            let target = Arc::clone(&target);
-            let clients = (case.clients + thread) / LOAD_THREADS.min(case.clients);
-            std::thread::spawn(move || drive(&target, pattern, clients, window))
-        })
-        .collect();
-    std::thread::sleep(window.start.saturating_duration_since(Instant::now()));
-    let (measured_from, cpu, relay) = (Instant::now(), usage::cpu_time(&proxy.pids)?, usage::cpu_time(relay_pids)?);
-    std::thread::sleep(window.end.saturating_duration_since(Instant::now()));
-    let cpu = usage::cpu_time(&proxy.pids)?.saturating_sub(cpu);
-    let relay_cpu = usage::cpu_time(relay_pids)?.saturating_sub(relay);
-    let seconds = measured_from.elapsed().as_secs_f64();
-    let memory_kb = usage::memory_kb(&proxy.pids)?;
-    let mut total = Stats::default();
-    for thread in threads {
-        total.merge(thread.join().map_err(|_| anyhow!("load generator thread panicked"))??);
-    }
-    if total.latencies.is_empty() {
-        let error = total.last_error.unwrap_or_else(|| anyhow!("no response in {seconds:.1} s"));
-        return Err(error.context("no request succeeded"));
-    }
-    total.latencies.sort_unstable();
-    let count = total.latencies.len() as u64;
-    Ok(Sample { count, errors: total.errors, seconds, cpu, relay_cpu, memory_kb, latencies: total.latencies })
-}
-
-fn drive(target: &Arc<Target>, pattern: Pattern, clients: usize, window: Window) -> anyhow::Result<Stats> {
-    block_on(async {
-        let mut tasks = JoinSet::new();
-        for _ in 0..clients {
-            tasks.spawn(run_client(Arc::clone(target), pattern, window));
+pub(super) fn measure(row: &Row, duration: Duration) -> anyhow::Result<Sample> {
+    let (connected, warm) = (Barrier::new(LOAD_THREADS + 1), OnceLock::new());
+    let wait_for_window = || {
+        connected.wait();
+        let start = *warm.get_or_init(|| Instant::now() + WARM_UP);
+        Window { start, end: start + duration }
+    };
+    let (senders, mut schedules): (Vec<_>, Vec<_>) = (0..row.connections).map(|_| unbounded_channel()).unzip();
+    std::thread::scope(|scope| {
+        let threads: [_; LOAD_THREADS] = std::array::from_fn(|thread| {
+            let share = schedules.drain(..(row.connections + thread) / LOAD_THREADS).collect();
+            scope.spawn(move || block_on(drive(row, share, wait_for_window)))
+        });
+        let window = wait_for_window();
+        if let Pattern::FixedRate(rate) = row.pattern {
+            scope.spawn(move || pace(rate, &senders, window));
         }
+        sleep_until(window.start);
+        let (proxy, relays) = (CpuTimer::start(&[row.proxy.pid])?, CpuTimer::start(&row.proxy.relay_pids)?);
+        sleep_until(window.end);
+        let (proxy, relays) = (proxy.cores()?, relays.cores()?);
         let mut total = Stats::default();
-        while let Some(stats) = tasks.join_next().await {
-            total.merge(stats?);
+        for thread in threads {
+            total.merge(thread.join().map_err(|_| anyhow!("load generator thread panicked"))??);
         }
-        Ok(total)
+        total.into_sample(duration, proxy, relays)
     })
-}
-
-async fn run_client(target: Arc<Target>, pattern: Pattern, window: Window) -> Stats {
-    let mut stats = Stats::default();
-    while Instant::now() < window.end {
-        if let Err(error) = run_connection(&target, pattern, window, &mut stats).await {
-            stats.errors += u64::from(Instant::now() < window.end);
-            stats.last_error = Some(error);
-            // Avoid a busy loop if the proxy is down.
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    }
-    stats
-}
-
-/// Drives one connection until the window ends, or for a single request if the pattern requires it.
-async fn run_connection(target: &Target, pattern: Pattern, window: Window, stats: &mut Stats) -> anyhow::Result<()> {
-    let mut started = Instant::now();
-    let mut client = Client::connect(target).await?;
-    while started < window.end {
-        match pattern {
-            Pattern::KeepAlive | Pattern::ConnectionPerRequest => {
-                let status = client.round_trip(&target.request).await?;
-                ensure!(status == 200, "status {status}");
-                stats.record(started, window);
-            }
-            Pattern::Download => {
-                let (status, mut remaining) = with_timeout(client.start_request(&target.request)).await?;
-                ensure!(status == 200, "status {status}");
-                while remaining > 0 && Instant::now() < window.end {
-                    started = Instant::now();
-                    with_timeout(client.read_body(remaining.min(LARGE_BODY_LEN))).await?;
-                    remaining = remaining.saturating_sub(LARGE_BODY_LEN);
-                    stats.record(started, window);
-                }
-            }
-            Pattern::Upload => {
-                client.send_head(&target.request).await?;
-                while Instant::now() < window.end {
-                    started = Instant::now();
-                    with_timeout(client.send_body(LARGE_BODY_LEN)).await?;
-                    stats.record(started, window);
-                }
-            }
-        }
-        if pattern == Pattern::ConnectionPerRequest {
-            return Ok(());
-        }
-        started = Instant::now();
-    }
-    Ok(())
-}
-
-impl Stats {
-    /// Records an operation if it completed inside the window.
-    fn record(&mut self, started: Instant, window: Window) {
-        let now = Instant::now();
-        if now >= window.start && now < window.end {
-            self.latencies.push(u32::try_from((now - started).as_micros()).unwrap_or(u32::MAX));
-        }
-    }
-
-    fn merge(&mut self, other: Self) {
-        self.latencies.extend(other.latencies);
-        self.errors += other.errors;
-        self.last_error = other.last_error.or(self.last_error.take());
-    }
 }
 
 /// Checks that the proxy allows and denies the expected requests. A proxy that enforces nothing would make the
 /// comparison meaningless.
-pub(super) fn check_enforcement(row: &Row, pattern: Pattern) -> anyhow::Result<()> {
-    let send = async |target: &Target| Client::connect(target).await?.round_trip(&target.request).await;
+pub(super) fn check_enforcement(row: &Row) -> anyhow::Result<()> {
+    let send = async |target: &Target| match row.pattern {
+        Pattern::Grpc => GrpcClient::connect(target).await?.call().await.map(|()| 200),
+        _ => Client::connect(target).await?.round_trip(&target.next_request()).await,
+    };
     block_on(async {
-        if matches!(pattern, Pattern::KeepAlive | Pattern::ConnectionPerRequest) {
+        if !matches!(row.pattern, Pattern::Download | Pattern::Upload) {
             let status = send(&row.target).await.context("allowed request failed")?;
             ensure!(status == 200, "allowed request got status {status}");
         }
@@ -202,30 +100,186 @@ pub(super) fn check_enforcement(row: &Row, pattern: Pattern) -> anyhow::Result<(
     })
 }
 
-/// Measures resident memory per idle connection, in kB, after one request on each.
-///
-/// Also returns the connections, which the caller must keep open. Otherwise the proxy reuses their memory and later
-/// connections appear to be free.
-pub(super) fn idle_memory(proxy: &Proxy, target: &Target, count: usize) -> anyhow::Result<(f64, Vec<Client>)> {
-    block_on(async {
-        let before = usage::memory_kb(&proxy.pids)?;
-        let mut open = Vec::with_capacity(count);
-        while open.len() < count {
-            let mut tasks = JoinSet::new();
-            for _ in 0..CONNECT_BATCH_SIZE.min(count - open.len()) {
-                let target = target.clone();
-                tasks.spawn(async move {
-                    let mut client = Client::connect(&target).await?;
-                    let status = client.round_trip(&target.request).await?;
-                    ensure!(status == 200, "status {status}");
-                    anyhow::Ok(client)
-                });
+/// Schedules requests on the clients in turn. This needs a thread, because Tokio's timers round up to milliseconds.
+fn pace(rate: u32, clients: &[UnboundedSender<Instant>], window: Window) {
+    let times = (0..).map(|number| window.start - WARM_UP + Duration::from_secs(number) / rate);
+    for (due, client) in times.take_while(|due| *due < window.end).zip(clients.iter().cycle()) {
+        sleep_until(due);
+        // A client that has stopped reports its own error.
+        let _ = client.send(due);
+    }
+}
+
+fn sleep_until(deadline: Instant) {
+    std::thread::sleep(deadline.saturating_duration_since(Instant::now()));
+}
+
+/// Runs one client for each schedule.
+async fn drive(row: &Row, schedules: Vec<Schedule>, wait_for_window: impl Fn() -> Window) -> anyhow::Result<Stats> {
+    let is_persistent = matches!(row.pattern, Pattern::KeepAlive | Pattern::FixedRate(_));
+    let clients = Client::connect_many(&row.target, if is_persistent { schedules.len() } else { 0 }).await;
+    // The other threads wait for this call, even after an error.
+    let window = wait_for_window();
+    let (mut clients, mut tasks) = (clients?, JoinSet::new());
+    for schedule in schedules {
+        if row.pattern == Pattern::Grpc {
+            let client = GrpcClient::connect(&row.target).await?;
+            for _ in 0..GRPC_STREAMS {
+                tasks.spawn(run_grpc_stream(client.clone(), window));
             }
-            while let Some(client) = tasks.join_next().await {
-                open.push(client??);
-            }
+        } else {
+            tasks.spawn(run_client(row.clone(), clients.pop(), schedule, window));
         }
-        let after = usage::memory_kb(&proxy.pids)?;
-        Ok((after.saturating_sub(before) as f64 / count as f64, open))
-    })
+    }
+    let mut total = Stats::default();
+    while let Some(stats) = tasks.join_next().await {
+        total.merge(stats?);
+    }
+    Ok(total)
+}
+
+async fn run_grpc_stream(mut client: GrpcClient, window: Window) -> Stats {
+    let mut stats = Stats::default();
+    while Instant::now() < window.end {
+        let started = Instant::now();
+        match client.call().await {
+            Ok(()) => stats.record(started, window),
+            Err(error) => stats.back_off(error).await,
+        }
+    }
+    stats
+}
+
+async fn run_client(row: Row, mut client: Option<Client>, mut schedule: Schedule, window: Window) -> Stats {
+    let mut stats = Stats::default();
+    loop {
+        if let Err(error) = run_connection(&row, client.take(), &mut schedule, window, &mut stats).await {
+            stats.back_off(error).await;
+        }
+        if Instant::now() >= window.end {
+            return stats;
+        }
+    }
+}
+
+/// Drives one connection until the window ends, or for a single request if the pattern requires it.
+async fn run_connection(
+    Row { target, pattern, .. }: &Row,
+    client: Option<Client>,
+    schedule: &mut Schedule,
+    window: Window,
+    stats: &mut Stats,
+) -> anyhow::Result<()> {
+    let mut started = Instant::now();
+    let mut client = match client {
+        Some(client) => client,
+        None => Client::connect(target).await?,
+    };
+    let mut remaining = 0;
+    if *pattern == Pattern::Upload {
+        client.send_head(&target.request).await?;
+    }
+    while started < window.end || !schedule.is_empty() {
+        match pattern {
+            Pattern::FixedRate(_) => {
+                // Counting from the due time, even if the response comes after the window, avoids coordinated omission.
+                while let Some(due) = schedule.recv().await {
+                    client.request(target).await?;
+                    stats.latencies.extend((due >= window.start).then(|| due.elapsed()));
+                }
+                tokio::time::sleep_until(window.end.into()).await;
+                break;
+            }
+            Pattern::Download => {
+                if remaining == 0 {
+                    let (status, length) = with_timeout(client.start_request(&target.request)).await?;
+                    ensure!(status == 200, "status {status}");
+                    remaining = length;
+                }
+                with_timeout(client.read_body(remaining.min(LARGE_BODY_LEN))).await?;
+                remaining = remaining.saturating_sub(LARGE_BODY_LEN);
+            }
+            Pattern::Upload => with_timeout(client.send_body(LARGE_BODY_LEN)).await?,
+            _ => client.request(target).await?,
+        }
+        stats.record(started, window);
+        if *pattern == Pattern::ConnectionPerRequest {
+            break;
+        }
+        started = Instant::now();
+    }
+    Ok(())
+}
+
+impl Stats {
+    /// Records an operation if it completed inside the window.
+    fn record(&mut self, started: Instant, window: Window) {
+        let now = Instant::now();
+        if now >= window.start && now < window.end {
+            self.latencies.push(now - started);
+        }
+    }
+
+    /// Records a failure, and pauses to avoid a busy loop if the proxy is down.
+    async fn back_off(&mut self, error: anyhow::Error) {
+        self.errors += 1;
+        self.last_error = Some(error);
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+
+    fn merge(&mut self, other: Self) {
+        self.latencies.extend(other.latencies);
+        self.errors += other.errors;
+        self.last_error = other.last_error.or(self.last_error.take());
+    }
+
+    fn into_sample(mut self, duration: Duration, proxy_cores: f64, relay_cores: f64) -> anyhow::Result<Sample> {
+        if let Some(error) = &self.last_error {
+            eprintln!("  {} errors, such as: {error:#}", self.errors);
+        }
+        let count = self.latencies.len();
+        ensure!(count > 0, "no request succeeded");
+        self.latencies.sort_unstable();
+        let percentile_ms = |percent: usize| self.latencies[count * percent / 100].as_secs_f64() * 1e3;
+        let rate = count as f64 / duration.as_secs_f64();
+        let mut values = vec![
+            (Metric::PerSecond, rate),
+            (Metric::P50Ms, percentile_ms(50)),
+            (Metric::P99Ms, percentile_ms(99)),
+            (Metric::CpuUs, proxy_cores * 1e6 / rate),
+        ];
+        values.extend((relay_cores > 0.0).then_some((Metric::TotalUs, (proxy_cores + relay_cores) * 1e6 / rate)));
+        values.extend((self.errors > 0).then_some((Metric::Errors, self.errors.into())));
+        Ok(Sample { count, values })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::bench::target::{Transport, request_head};
+    use crate::bench::testbed::Proxy;
+    use crate::bench::upstream::Upstream;
+
+    #[tokio::test]
+    async fn fixed_rate_counts_overdue_requests_in_full() {
+        let listen = || {
+            let mut upstream = Upstream::new().unwrap();
+            let addr = upstream.listen_tcp(None).unwrap();
+            upstream.serve().unwrap();
+            addr
+        };
+        let addr = std::thread::spawn(listen).join().unwrap();
+        let target = Target::new(Transport::Tcp(addr), &request_head("GET /", "app"));
+        let row = Row { pattern: Pattern::FixedRate(100), ..Row::new("", "", &Proxy::default(), target, Vec::new()) };
+        // The client starts long after the window has ended, as after a stall.
+        let stall = Duration::from_secs(5);
+        let end = Instant::now() - stall;
+        let window = Window { start: end - Duration::from_millis(100), end };
+        let (sender, schedule) = unbounded_channel();
+        pace(100, &[sender], window);
+        let stats = run_client(row, None, schedule, window).await;
+        assert_eq!(stats.latencies.len(), 10);
+        assert!(stats.latencies.iter().all(|latency| *latency >= stall));
+    }
 }

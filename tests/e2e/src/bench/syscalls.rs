@@ -8,10 +8,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use comfy_table::{CellAlignment, Table, presets};
 
-use super::report::{describe_machine, median, today};
-use super::{Args, Suite, document};
+use super::report::{describe_machine, today};
+use super::table::{Format, median};
+use super::{Args, document};
 use crate::lab::artifacts::{Artifacts, GuestKind};
 use crate::lab::files::X;
 use crate::lab::identities::Issuer;
@@ -81,7 +81,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     measure_supervised(&node)?;
     profiling::enforce(&mut node)?;
     let mut rounds = Vec::new();
-    for round in 1..=args.rounds.max(1) {
+    for round in 1..=args.rounds.get() {
         eprintln!("round {round}");
         rounds.push((measure_baseline(&node)?, measure_supervised(&node)?));
     }
@@ -92,7 +92,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         let head =
             format!("- date: {}\n- machine: {}, guests emulated unless it has KVM", today()?, describe_machine()?);
         let section = format!("{head}\n- {} rounds; medians\n\n{DESCRIPTION}\n\n{table}\n", rounds.len());
-        document::write_section(file, Suite::Syscalls, &section)?;
+        document::write_section(file, "`cargo xtask bench syscalls`", &section)?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -120,19 +120,13 @@ fn parse_timings(text: &str) -> anyhow::Result<Timings> {
     Ok(timings)
 }
 
-fn table(rounds: &[(Timings, Timings)]) -> Table {
-    let mut table = Table::new();
-    table.load_style(presets::ASCII_MARKDOWN);
-    table.set_header(["", "unsupervised us", "supervised us", "ratio"]);
-    for name in OPERATIONS {
+fn table(rounds: &[(Timings, Timings)]) -> String {
+    let rows = OPERATIONS.into_iter().map(|name| {
         let median_of = |value: &dyn Fn(&(Timings, Timings)) -> f64| median(rounds.iter().map(value).collect());
         let (baseline, supervised) =
             (median_of(&|(baseline, _)| baseline[name]), median_of(&|(_, supervised)| supervised[name]));
         let ratio = median_of(&|(baseline, supervised)| supervised[name] / baseline[name]);
-        table.add_row([name.to_owned(), format!("{baseline:.0}"), format!("{supervised:.0}"), format!("{ratio:.2}")]);
-    }
-    for column in table.column_iter_mut().skip(1) {
-        column.set_cell_alignment(CellAlignment::Right);
-    }
-    table
+        vec![name.to_owned(), format!("{baseline:.0}"), format!("{supervised:.0}"), format!("{ratio:.2}")]
+    });
+    Format::Markdown.render(vec!["", "unsupervised us", "supervised us", "ratio"], rows)
 }

@@ -1,12 +1,14 @@
 //! Describes how a client reaches the app through a proxy, and the request it sends.
 
+use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use nova_proto::hello::{Hello, HelloKind};
 use rustls::client::Resumption;
+use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::{ClientConfig, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -16,6 +18,10 @@ use tokio_rustls::TlsConnector;
 
 use crate::programs::link::Duplex;
 
+/// The path of most requests.
+pub(super) const ORDER: &str = "/v1/orders/42";
+/// A placeholder for a path that is different in every request.
+pub(super) const UNIQUE_ORDER: &str = "/v1/orders/{id}";
 /// Maximum size of a CONNECT response head, in bytes.
 const MAX_HEAD_LEN: usize = 4096;
 
@@ -31,35 +37,47 @@ pub(super) enum Transport {
     },
 }
 
-/// The tunnel to establish through the proxy before talking to the app.
-#[derive(Clone)]
-pub(super) enum Tunnel {
-    Connect(String),
-    Socks(String, u16),
-}
-
 /// A route to the app and the request to send over it.
 #[derive(Clone)]
 pub(super) struct Target {
     pub(super) transport: Transport,
-    pub(super) tunnel: Option<Tunnel>,
-    pub(super) tls: Option<(ServerName<'static>, TlsConnector)>,
+    /// The authority to send a CONNECT request for.
+    pub(super) tunnel: Option<String>,
+    pub(super) tls: Option<(&'static str, Arc<ClientConfig>)>,
+    /// An HTTP/1.1 request head, or the URI of a gRPC method.
     pub(super) request: Arc<str>,
 }
 
 impl Target {
+    pub(super) fn new(transport: Transport, request: &str) -> Self {
+        Self { transport, tunnel: None, tls: None, request: request.into() }
+    }
+
     /// Connects to the app, or to a proxy that parses the requests.
     pub(super) async fn connect(&self) -> anyhow::Result<Box<dyn Duplex>> {
         let mut stream = self.transport.open(HelloKind::Proxy).await?;
-        match &self.tunnel {
-            None => {}
-            Some(Tunnel::Connect(target)) => http_connect(&mut stream, target).await?,
-            Some(Tunnel::Socks(host, port)) => socks5_connect(&mut stream, host, *port).await?,
+        if let Some(authority) = &self.tunnel {
+            http_connect(&mut stream, authority).await?;
         }
         Ok(match &self.tls {
             None => stream,
-            Some((name, connector)) => Box::new(connector.connect(name.clone(), stream).await?),
+            Some((name, config)) => {
+                Box::new(TlsConnector::from(Arc::clone(config)).connect(ServerName::try_from(*name)?, stream).await?)
+            }
         })
+    }
+
+    /// Returns the request, with a random ID in place of that in [`UNIQUE_ORDER`].
+    pub(super) fn next_request(&self) -> Cow<'_, str> {
+        match self.request.split_once("{id}") {
+            Some((before, after)) => format!("{before}{:x}{after}", fastrand::u64(..)).into(),
+            None => Cow::Borrowed(&self.request),
+        }
+    }
+
+    /// Returns a copy whose request has one more header line.
+    pub(super) fn with_header(&self, header: &str) -> Self {
+        self.with_request(&format!("{}\r\n{header}\r\n\r\n", self.request.trim_end()))
     }
 
     /// Returns a copy that sends `request` instead.
@@ -87,15 +105,27 @@ impl Transport {
     }
 }
 
-/// Returns a connector that trusts `ca` and presents `identity`, both in PEM. Resumption is disabled so that neither
+pub(super) fn request_head(method_and_target: &str, host: &str) -> String {
+    format!("{method_and_target} HTTP/1.1\r\nhost: {host}\r\nuser-agent: nova-lab\r\naccept: */*\r\n\r\n")
+}
+
+/// Returns a provider with one cipher suite and one key exchange, so that all proxies do the same cryptography.
+pub(super) fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(CryptoProvider {
+        cipher_suites: vec![aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256],
+        kx_groups: vec![aws_lc_rs::kx_group::X25519],
+        ..aws_lc_rs::default_provider()
+    })
+}
+
+/// Returns a TLS client that trusts `ca` and presents `identity`, both in PEM. Resumption is disabled so that neither
 /// proxy benefits from it.
-pub(super) fn connector(ca: &str, identity: Option<&str>) -> anyhow::Result<TlsConnector> {
+pub(super) fn client_config(ca: &str, identity: Option<&str>) -> anyhow::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(ca.as_bytes()) {
         roots.add(certificate?)?;
     }
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let builder = ClientConfig::builder_with_provider(provider)
+    let builder = ClientConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_root_certificates(roots);
     let mut config = match identity.map(str::as_bytes) {
@@ -107,7 +137,7 @@ pub(super) fn connector(ca: &str, identity: Option<&str>) -> anyhow::Result<TlsC
     };
     config.resumption = Resumption::disabled();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(TlsConnector::from(Arc::new(config)))
+    Ok(Arc::new(config))
 }
 
 /// Establishes an HTTP CONNECT tunnel (RFC 9110, section 9.3.6).
@@ -122,18 +152,14 @@ async fn http_connect(stream: &mut Box<dyn Duplex>, target: &str) -> anyhow::Res
     Ok(())
 }
 
-/// Performs a SOCKS5 handshake without authentication (RFC 1928).
-async fn socks5_connect(stream: &mut Box<dyn Duplex>, host: &str, port: u16) -> anyhow::Result<()> {
-    stream.write_all(&[5, 1, 0]).await?;
-    let mut method = [0; 2];
-    stream.read_exact(&mut method).await?;
-    ensure!(method == [5, 0], "SOCKS5: {method:?}");
-    let length = u8::try_from(host.len()).context("host name is too long")?;
-    let request = [&[5, 1, 0, 3, length], host.as_bytes(), &port.to_be_bytes()].concat();
-    stream.write_all(&request).await?;
-    // Both proxies reply with an IPv4 address, so the length is fixed.
-    let mut reply = [0; 10];
-    stream.read_exact(&mut reply).await?;
-    ensure!(reply[..4] == [5, 0, 0, 1], "SOCKS5: {reply:?}");
-    Ok(())
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn varies_only_unique_paths() {
+        let [same, unique] = [ORDER, UNIQUE_ORDER].map(|path| Target::new(Transport::Unix(PathBuf::new()), path));
+        assert_eq!(same.next_request(), ORDER);
+        assert_ne!(unique.next_request(), unique.next_request());
+    }
 }

@@ -1,187 +1,273 @@
-//! Shared setup for the proxy benchmarks: a temporary directory, child processes, the signed bundle and the audit log.
+//! Shared setup for the proxy benchmarks: a temporary directory, child processes, identities and signed bundles.
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::case::Case;
-use super::target::Target;
-use crate::lab::files::{publish_bundle, write_secret};
-use crate::lab::pki::{Ca, SecretPipe};
-use crate::lab::spawn::{LabProcess, run};
+use super::client::Client;
+use super::target::{Target, Transport};
+use crate::lab::files::{write_secret, write_signing_key};
+use crate::lab::pki::Ca;
+use crate::lab::spawn::{LabProcess, run, stdout};
 use crate::lab::wait_for;
+use crate::programs::block_on;
 
-pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Worker threads per proxy.
 pub(super) const WORKERS: usize = 2;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+const TRUST_DOMAIN: &str = "bench.test";
 /// Boot token shared by all guests.
-pub(super) const TOKEN: [u8; 16] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
+const TOKEN: [u8; 16] = [0xab; 16];
 
-/// The processes of one proxy, which may serve several routes.
+/// A proxy process, as used by one route.
+#[derive(Clone, Default)]
 pub(super) struct Proxy {
-    pub(super) pids: Vec<u32>,
-    /// The muxer and relay processes, if any. Their CPU time is attributed to the guest, not the proxy.
+    pub(super) pid: u32,
+    /// The muxers and relays on the route. Their CPU time is reported separately.
     pub(super) relay_pids: Vec<u32>,
+    pub(super) version: String,
+    pub(super) audit_log: Option<PathBuf>,
+    pub(super) access_log: Option<PathBuf>,
 }
 
-/// A type of connection whose idle memory cost is measured.
-pub(super) struct IdleCase {
-    pub(super) name: &'static str,
-    pub(super) proxy: usize,
-    pub(super) target: Target,
-}
-
-/// The running processes and the cases to measure against them.
+/// One supervisor's files and the processes around it, which are killed on drop.
 pub(super) struct Testbed {
-    pub(super) proxies: Vec<Proxy>,
-    pub(super) cases: Vec<Case>,
-    pub(super) idle: Vec<IdleCase>,
-    /// Version strings of the proxies.
-    pub(super) versions: Vec<String>,
+    /// The CA of all workloads.
+    pub(super) ca: Ca,
+    bins: PathBuf,
+    engine: Option<String>,
     processes: Vec<LabProcess>,
     dir: TempDir,
 }
 
+impl Proxy {
+    /// Checks that an audit log has `count` records of `kind`, so that the results include the cost of auditing. Then
+    /// truncates the log, which is open in append mode and would otherwise reach gigabytes.
+    pub(super) fn finish_log(&self, kind: Option<&str>, count: usize) -> anyhow::Result<()> {
+        if let (Some(log), Some(kind)) = (&self.audit_log, kind) {
+            wait_for("audit records", WAIT_TIMEOUT, || {
+                let records = fs::read_to_string(log)?.matches(&format!("\"kind\":\"{kind}\",\"")).count();
+                ensure!(records >= count, "counted {count} operations but found only {records} records");
+                Ok(())
+            })?;
+        }
+        for log in self.audit_log.iter().chain(&self.access_log) {
+            fs::File::create(log)?;
+        }
+        Ok(())
+    }
+}
+
 impl Testbed {
-    /// Creates an empty testbed under `/var/tmp`, so that the audit log goes to disk as on a real node.
-    pub(super) fn new() -> anyhow::Result<Self> {
+    /// Creates an empty testbed under `/var/tmp`, so that logs go to disk as on a real node.
+    pub(super) fn new(bins: &Path, engine: Option<&str>) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("nova-bench-").tempdir_in("/var/tmp")?;
-        let (proxies, cases, idle, versions, processes) = Default::default();
-        Ok(Self { proxies, cases, idle, versions, processes, dir })
+        let ca = workload_ca("bench CA")?;
+        fs::create_dir_all(dir.path().join("svids/t"))?;
+        fs::write(dir.path().join("svids/bundle.pem"), ca.certificate())?;
+        write_signing_key(dir.path())?;
+        Ok(Self { ca, bins: std::path::absolute(bins)?, engine: engine.map(str::to_owned), processes: Vec::new(), dir })
     }
 
     pub(super) fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Spawns a process that runs until the benchmark ends, and returns its PID.
+    /// Spawns a process and returns its PID.
     pub(super) fn start(&mut self, name: &str, argv: &[&str]) -> anyhow::Result<u32> {
-        let argv: Vec<_> = argv.iter().map(|arg| (*arg).to_owned()).collect();
-        let process = LabProcess::start_in_current_netns(name, self.dir.path(), &argv)?;
+        let process = LabProcess::start_in_current_netns(name, self.dir.path(), argv)?;
         let pid = process.pid();
         self.processes.push(process);
         Ok(pid)
     }
 
-    /// Fails if any process has exited.
-    pub(super) fn check_alive(&mut self) -> anyhow::Result<()> {
-        self.processes.iter_mut().try_for_each(LabProcess::check_alive)
-    }
-
-    /// Polls `probe` until it succeeds or [`WAIT_TIMEOUT`] elapses.
-    pub(super) fn wait_for(&mut self, description: &str, probe: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
-        wait_for(description, WAIT_TIMEOUT, || {
-            self.check_alive()?;
-            probe()
-        })
+    /// Kills all processes and removes the bundle store, so that a new supervisor accepts the first bundle again.
+    pub(super) fn reset(&mut self) -> anyhow::Result<()> {
+        self.processes.clear();
+        Ok(fs::remove_dir_all(self.dir().join("store"))?)
     }
 
     pub(super) fn wait_for_port(&mut self, description: &str, addr: SocketAddr) -> anyhow::Result<()> {
-        self.wait_for(description, || Ok(std::net::TcpStream::connect(addr).map(drop)?))
+        self.wait_for(description, |_| Ok(std::net::TcpStream::connect(addr).map(drop)?))
     }
 
-    pub(super) fn wait_for_file(&mut self, file: &Path) -> anyhow::Result<()> {
-        self.wait_for(&file.display().to_string(), || Ok(fs::metadata(file).map(drop)?))
+    pub(super) fn wait_for_response(&mut self, target: &Target) -> anyhow::Result<()> {
+        self.wait_for("first request", |_| block_on(Client::connect_many(target, 1)).map(drop))
     }
 
-    /// Starts the supervisor with the given endpoints and rules. `extra_config` is appended to its configuration.
-    pub(super) fn start_nova(
-        &mut self,
-        bins: &Path,
-        ca: &Ca,
-        (endpoints, rules): (&str, &str),
-        extra_config: &str,
-    ) -> anyhow::Result<u32> {
-        let dir = self.dir().to_owned();
-        fs::write(dir.join("endpoints.yaml"), endpoints)?;
-        fs::write(dir.join("rules.yaml"), rules)?;
-        publish_bundle(bins, &dir)?;
-        let handover = SecretPipe::new(&ca.identity())?;
-        fs::write(dir.join("supervisor.toml"), supervisor_config(&dir, handover.fd()) + extra_config)?;
-        let program = path_string(&bins.join("nova-supervisor"));
-        self.versions.push(first_line(&run(Command::new(&program).arg("--version"))?.stdout));
-        let config = path_string(&dir.join("supervisor.toml"));
-        self.start("supervisor", &[&program, "run", "--config", &config])
+    /// Waits until the bundle with this serial is active, and returns the name of its engine.
+    pub(super) fn wait_for_bundle(&mut self, serial: u32) -> anyhow::Result<String> {
+        self.wait_for("bundle activation", |testbed| {
+            let status: Value = serde_json::from_str(&testbed.admin(&["policy", "--json"])?)?;
+            ensure!(status["serial"] == serial, "{status}");
+            Ok(status["engine"].as_str().context("policy status names no engine")?.to_owned())
+        })
     }
 
-    /// Starts an emulated muxer and a relay for `pod`, modelling a link that does not preserve half-close. `relay` is
-    /// merged into the relay's configuration.
-    pub(super) fn start_guest(&mut self, bins: &Path, pod: &str, relay: &Value) -> anyhow::Result<Vec<u32>> {
-        let dir = self.dir().to_owned();
-        let guest = dir.join("relay");
-        fs::create_dir_all(&guest)?;
-        let mut config = json!({
-            "link": {"unix": {"dir": guest}}, "boot_token": hex::encode(TOKEN), "host_ports": [15001],
-            "guest_port": 15080, "framed": true, "dependencies": [],
-        });
-        if let (Some(config), Some(relay)) = (config.as_object_mut(), relay.as_object()) {
-            config.extend(relay.clone());
+    /// Writes the endpoints file, and creates each endpoint's SVID and guest directory.
+    pub(super) fn write_endpoints(&self, endpoints: &[Value]) -> anyhow::Result<()> {
+        for name in endpoints.iter().filter_map(|endpoint| endpoint["workload_id"].as_str()) {
+            self.guest_socket(name)?;
+            let svid = self.ca.leaf(Some(&spiffe_id(name)), Some(&format!("{name}.t.nova")))?;
+            let (certificate, key) = svid.split_at(svid.rfind("-----BEGIN").context("SVID has no key")?);
+            fs::write(self.dir().join(format!("svids/t/{name}.crt")), certificate)?;
+            write_secret(&self.dir().join(format!("svids/t/{name}.key")), key)?;
         }
-        write_secret(&dir.join("relay.json"), &config.to_string())?;
-        let socket = path_string(&dir.join("guests").join(pod).join("v.sock"));
-        let agent = path_string(&bins.join("nova-agent"));
+        let entries: String = endpoints.iter().map(|endpoint| format!("- {endpoint}\n")).collect();
+        Ok(fs::write(
+            self.dir().join("endpoints.yaml"),
+            format!("trust_domain: {TRUST_DOMAIN}\nendpoints:\n{entries}"),
+        )?)
+    }
+
+    /// Compiles and signs a bundle for [`Self::publish_bundle`].
+    pub(super) fn build_bundle(&self, serial: u32, rules: &Value) -> anyhow::Result<()> {
+        fs::write(self.dir().join("rules.yaml"), format!("{rules:#}"))?;
+        let mut build = Command::new(self.bins.join("nova-policy"));
+        build.current_dir(self.dir()).args(["bundle", "build", "--rules=rules.yaml", "--workloads=endpoints.yaml"]);
+        build.args(["--node=node-1", "--key=signing.pem", "--key-id=lab"]);
+        build.args([format!("--serial={serial}"), format!("--output={serial}.tar.gz")]);
+        run(build.args(self.engine.iter().flat_map(|engine| ["--engine", engine]))).map(drop)
+    }
+
+    pub(super) fn publish_bundle(&self, serial: u32) -> anyhow::Result<()> {
+        let temporary = self.dir().join("next.tar.gz");
+        fs::copy(self.dir().join(format!("{serial}.tar.gz")), &temporary)?;
+        Ok(fs::rename(temporary, self.dir().join("bundle.tar.gz"))?)
+    }
+
+    /// Starts the supervisor with the bundle of serial 1. `extra_config` is appended to its configuration.
+    pub(super) fn start_nova(&mut self, extra_config: &str) -> anyhow::Result<Proxy> {
+        self.publish_bundle(1)?;
+        let (program, config) = (self.program("nova-supervisor"), path_string(&self.dir().join("supervisor.toml")));
+        fs::write(&config, supervisor_config() + extra_config)?;
+        let pid = self.start("supervisor", &[&program, "run", "--config", &config])?;
+        let engine = self.wait_for_bundle(1)? + if self.engine.is_none() { " (default)" } else { "" };
+        let version = format!("{} with {engine}", stdout(Command::new(&program).arg("--version"))?.trim());
+        Ok(Proxy { pid, version, audit_log: Some(self.dir().join("audit.jsonl")), ..Proxy::default() })
+    }
+
+    /// Runs one of the supervisor's admin commands and returns its output.
+    pub(super) fn admin(&self, args: &[&str]) -> anyhow::Result<String> {
+        stdout(
+            Command::new(self.program("nova-supervisor")).args(args).arg("--socket").arg(self.dir().join("admin.sock")),
+        )
+    }
+
+    /// Creates the directory of a guest's hybrid vsock socket, and returns the socket's path.
+    pub(super) fn guest_socket(&self, pod: &str) -> anyhow::Result<PathBuf> {
+        let dir = self.dir().join("guests").join(pod);
+        fs::create_dir_all(&dir)?;
+        Ok(dir.join("v.sock"))
+    }
+
+    /// Returns the link from a guest to the supervisor.
+    pub(super) fn guest_link(&self, pod: &str) -> Transport {
+        Transport::Guest { socket: self.dir().join("guests").join(pod).join("v.sock_15001"), token: TOKEN }
+    }
+
+    /// Starts an emulated muxer and a relay for `pod`, modelling a link that does not preserve half-close. Returns the
+    /// address of the relay's proxy port and both PIDs.
+    pub(super) fn start_guest(&mut self, pod: &str, app_port: Option<u16>) -> anyhow::Result<(SocketAddr, Vec<u32>)> {
+        let (guest, proxy) = (self.dir().join(format!("relay-{pod}")), free_address("127.0.0.1")?);
+        fs::create_dir_all(&guest)?;
+        let config = json!({
+            "link": {"unix": {"dir": guest}}, "boot_token": hex::encode(TOKEN), "host_ports": [15001],
+            "guest_port": 15080, "framed": true, "dependencies": [], "proxy_port": proxy.port(),
+            "ingress": Vec::from_iter(app_port.map(|port| json!({"tcp": port}))),
+        });
+        let file = guest.with_extension("json");
+        write_secret(&file, &config.to_string())?;
+        let (agent, relay) = (self.program("nova-agent"), self.program("nova-relay"));
+        let socket = path_string(&self.guest_socket(pod)?);
         let muxer = self.start("mux", &[&agent, "mux", "--socket", &socket, "--guest", &path_string(&guest)])?;
         // The relay reads its configuration from stdin, where `nova-init` normally supplies it.
-        let (program, file) = (path_string(&bins.join("nova-relay")), path_string(&dir.join("relay.json")));
-        let relay = self.start("relay", &["sh", "-c", "exec \"$0\" < \"$1\"", &program, &file])?;
-        Ok(vec![muxer, relay])
+        let relay = self.start("relay", &["sh", "-c", "exec \"$0\" < \"$1\"", &relay, &path_string(&file)])?;
+        Ok((proxy, vec![muxer, relay]))
     }
 
-    fn audit_log(&self) -> PathBuf {
-        self.dir().join("audit.jsonl")
+    fn program(&self, name: &str) -> String {
+        path_string(&self.bins.join(name))
     }
 
-    /// Truncates the audit log, which would otherwise reach gigabytes. This is safe because the supervisor opens it in
-    /// append mode.
-    pub(super) fn truncate_audit_log(&self) -> anyhow::Result<()> {
-        Ok(fs::OpenOptions::new().write(true).open(self.audit_log())?.set_len(0)?)
-    }
-
-    /// Counts audit records of `kind`, waiting until there are `at_least` of them or the wait times out.
-    pub(super) fn count_audit_records(&self, kind: &str, at_least: u64) -> anyhow::Result<u64> {
-        let needle = format!("\"kind\":\"{kind}\",\"");
-        let matches_kind = |line: &Vec<u8>| line.windows(needle.len()).any(|window| window == needle.as_bytes());
-        let count = || -> anyhow::Result<u64> {
-            let file = BufReader::with_capacity(1 << 20, fs::File::open(self.audit_log())?);
-            Ok(file.split(b'\n').map_while(Result::ok).filter(matches_kind).count() as u64)
-        };
-        wait_for("audit records", WAIT_TIMEOUT, || {
-            let records = count()?;
-            anyhow::ensure!(records >= at_least, "found {records} records");
-            Ok(records)
+    /// Polls `probe` until it succeeds, a process exits or [`WAIT_TIMEOUT`] elapses.
+    fn wait_for<T>(&mut self, description: &str, probe: impl Fn(&Self) -> anyhow::Result<T>) -> anyhow::Result<T> {
+        wait_for(description, WAIT_TIMEOUT, || {
+            self.processes.iter_mut().try_for_each(LabProcess::check_alive)?;
+            probe(self)
         })
-        .or_else(|_| count())
     }
 }
 
-fn supervisor_config(dir: &Path, ca_fd: i32) -> String {
-    let dir = dir.display();
+fn supervisor_config() -> String {
     format!(
-        "[node]\nid = \"node-1\"\nmode = \"dev\"\nworkers = {WORKERS}\n\n\
-         [endpoints]\nfile = \"{dir}/endpoints.yaml\"\n\n\
-         [policy]\nbundle = \"{dir}/bundle.tar.gz\"\nkeys = \"{dir}/keys.json\"\nstore = \"{dir}/store\"\n\n\
-         [identity]\nsource = \"dev\"\nca_fd = {ca_fd}\n\n\
-         [guests]\nroot = \"{dir}/guests\"\n\n\
-         [routes]\nmode = \"none\"\n\n\
-         [audit]\nfile = \"{dir}/audit.jsonl\"\n\n\
-         [admin]\nsocket = \"{dir}/admin.sock\"\n"
+        r#"[node]
+id = "node-1"
+mode = "dev"
+workers = {WORKERS}
+[endpoints]
+file = "endpoints.yaml"
+[policy]
+bundle = "bundle.tar.gz"
+keys = "keys.json"
+store = "store"
+[identity]
+source = "files"
+dir = "svids"
+trust_domain = "{TRUST_DOMAIN}"
+[guests]
+root = "guests"
+[routes]
+mode = "none"
+[audit]
+file = "audit.jsonl"
+bytes_per_hour = 1_000_000_000_000
+[admin]
+socket = "admin.sock"
+[lab]
+allow_destinations = ["127.0.0.0/8"]
+"#
     )
 }
 
-/// Returns a currently unused address. Losing the race for it fails startup but cannot skew a measurement.
-pub(super) fn free_address(ip: &str) -> anyhow::Result<SocketAddr> {
-    TcpListener::bind((ip, 0))?.local_addr().context("failed to find a free address")
+/// Returns the endpoints file's entry for a guest. Its link is framed unless it preserves `half_close`.
+pub(super) fn endpoint(name: &str, ip: &str, half_close: bool, ports: &[Value]) -> Value {
+    json!({
+        "workload_id": name, "tenant": "t", "pod_uid": name, "workload_ip": ip, "boot_token": hex::encode(TOKEN),
+        "backend": {"hybrid": {"file": "v.sock", "half_close": half_close}}, "ports": ports,
+    })
 }
 
-pub(super) fn first_line(output: &[u8]) -> String {
-    String::from_utf8_lossy(output).lines().next().unwrap_or_default().to_owned()
+/// Returns a port that is named after its protocol.
+pub(super) fn mtls_port(protocol: &str, addr: SocketAddr, app_port: u16) -> Value {
+    json!({"name": protocol, "port": addr.port(), "target_port": app_port, "mode": "mtls", "protocol": protocol})
+}
+
+pub(super) fn workload_ca(name: &str) -> anyhow::Result<Ca> {
+    Ca::new(name, Some(&format!("spiffe://{TRUST_DOMAIN}")))
+}
+
+pub(super) fn spiffe_id(workload: &str) -> String {
+    format!("spiffe://{TRUST_DOMAIN}/t/t/w/{workload}")
+}
+
+/// Returns an unused address, and never the same one twice, because both proxies listen with `SO_REUSEPORT`.
+pub(super) fn free_address(ip: &str) -> anyhow::Result<SocketAddr> {
+    static RETURNED: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
+    loop {
+        let addr = TcpListener::bind((ip, 0))?.local_addr()?;
+        if RETURNED.lock().unwrap_or_else(PoisonError::into_inner).insert(addr) {
+            return Ok(addr);
+        }
+    }
 }
 
 pub(super) fn path_string(path: &Path) -> String {

@@ -1,10 +1,11 @@
-//! The HTTP/1.1 keep-alive server behind every proxy.
+//! The HTTP/1.1 and gRPC server behind every proxy.
 //!
 //! It listens on TCP, TLS, a Unix socket and a hybrid vsock socket. On the last it also acts as muxer and relay, so
 //! that a single supervisor hop can be compared with a single hop of another proxy.
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock};
 
 use anyhow::{Context, bail, ensure};
@@ -18,6 +19,10 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
+use super::grpc;
+use super::target::crypto_provider;
+use crate::programs::link::Duplex;
+
 /// Size of the `/large` response body, in bytes.
 pub(super) const LARGE_BODY_LEN: usize = 1024 * 1024;
 /// Size of the `/huge` response body, in multiples of the `/large` body.
@@ -27,6 +32,9 @@ pub(super) const BEARER_TOKEN: &str = "bench-key-0123456789abcdef";
 /// Maximum size of a request head, in bytes.
 const MAX_HEAD_LEN: usize = 8192;
 const BODY: &[u8; 44] = b"{\"order\": 42, \"state\": \"paid\", \"items\": 30}\n";
+
+/// Number of completed link handshakes, which includes the supervisor's health checks.
+pub(super) static LINK_HANDSHAKES: AtomicU32 = AtomicU32::new(0);
 
 /// The upstream's accept loops. Connection errors are ignored because the clients count them.
 pub(super) struct Upstream {
@@ -75,8 +83,7 @@ impl Upstream {
     pub(super) fn listen_tls(&mut self, identity: &str) -> anyhow::Result<SocketAddr> {
         let chain = CertificateDer::pem_slice_iter(identity.as_bytes()).collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_slice(identity.as_bytes())?;
-        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-        let mut config = rustls::ServerConfig::builder_with_provider(provider)
+        let mut config = rustls::ServerConfig::builder_with_provider(crypto_provider())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_no_client_auth()
             .with_single_cert(chain, key)?;
@@ -138,10 +145,11 @@ async fn accept_link_handshake(stream: &mut UnixStream) -> anyhow::Result<()> {
     stream.read_exact(&mut target).await?;
     ensure!(!head.with_target(&target)?.framed, "unexpected framing on a link that preserves half-close");
     stream.write_u8(HelloStatus::Ok as u8).await?;
+    LINK_HANDSHAKES.fetch_add(1, Ordering::Relaxed);
     Ok(())
 }
 
-async fn serve<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S) -> anyhow::Result<()> {
+async fn serve(mut stream: impl Duplex + 'static) -> anyhow::Result<()> {
     let mut buffer = vec![0; MAX_HEAD_LEN];
     let mut filled = 0;
     loop {
@@ -152,6 +160,11 @@ async fn serve<S: AsyncRead + AsyncWrite + Unpin>(mut stream: S) -> anyhow::Resu
         filled += read;
         if buffer.starts_with(b"POST /sink ") {
             return discard_body(stream).await;
+        }
+        if buffer.starts_with(b"PRI ") {
+            buffer.truncate(filled);
+            let (reader, writer) = tokio::io::split(stream);
+            return Box::pin(grpc::serve(tokio::io::join(std::io::Cursor::new(buffer).chain(reader), writer))).await;
         }
         // Clients never pipeline, and no other request has a body.
         if buffer[..filled].ends_with(b"\r\n\r\n") {

@@ -1,26 +1,54 @@
 //! Reads the CPU and memory usage of processes from `/proc`.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Instant;
 
 use anyhow::Context;
 use nix::unistd::{SysconfVar, sysconf};
 
-/// Returns the total user and system time of all threads of these processes.
-pub(super) fn cpu_time(pids: &[u32]) -> anyhow::Result<Duration> {
-    let ticks_per_second = sysconf(SysconfVar::CLK_TCK)?.context("CLK_TCK")?;
-    let ticks = pids.iter().copied().map(cpu_ticks).sum::<anyhow::Result<u64>>()?;
-    Ok(Duration::from_secs_f64(ticks as f64 / ticks_per_second as f64))
+/// A stopwatch for the user and system time of some processes.
+pub(super) struct CpuTimer {
+    pids: Vec<u32>,
+    started: Instant,
+    thread_nanos: BTreeMap<PathBuf, u64>,
+    ticks: u64,
 }
 
-/// Returns the total resident memory of these processes, in kB.
-pub(super) fn memory_kb(pids: &[u32]) -> anyhow::Result<u64> {
-    let mut sum = 0;
-    for pid in pids {
-        let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("VmRSS")?;
-        sum += line.trim().trim_end_matches("kB").trim().parse::<u64>()?;
+impl CpuTimer {
+    pub(super) fn start(pids: &[u32]) -> anyhow::Result<Self> {
+        let mut timer = Self { pids: pids.to_vec(), started: Instant::now(), thread_nanos: BTreeMap::new(), ticks: 0 };
+        for pid in pids {
+            timer.ticks += cpu_ticks(*pid)?;
+            for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
+                let path = thread?.path().join("schedstat");
+                // The thread may have exited.
+                let Ok(stat) = std::fs::read_to_string(&path) else { continue };
+                timer.thread_nanos.insert(path, stat.split(' ').next().unwrap_or_default().parse()?);
+            }
+        }
+        Ok(timer)
     }
-    Ok(sum)
+
+    /// Returns the average number of cores in use since the start.
+    ///
+    /// `schedstat` counts nanoseconds, but omits threads that have exited. `stat` includes them, so it provides a lower
+    /// bound after allowing for the rounding of its two fields to ticks of 10 ms.
+    pub(super) fn cores(&self) -> anyhow::Result<f64> {
+        let now = Self::start(&self.pids)?;
+        let before = |thread| self.thread_nanos.get(thread).copied().unwrap_or(0);
+        let nanos: u64 = now.thread_nanos.iter().map(|(thread, nanos)| nanos.saturating_sub(before(thread))).sum();
+        let ticks = now.ticks.saturating_sub(self.ticks + 2 * self.pids.len() as u64);
+        let at_least = ticks as f64 / sysconf(SysconfVar::CLK_TCK)?.context("CLK_TCK")? as f64;
+        Ok((nanos as f64 / 1e9).max(at_least) / (now.started - self.started).as_secs_f64())
+    }
+}
+
+/// Returns the resident memory of a process, in kB of 1,024 bytes.
+pub(super) fn memory_kb(pid: u32) -> anyhow::Result<f64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("VmRSS")?;
+    Ok(line.trim().trim_end_matches("kB").trim().parse()?)
 }
 
 fn cpu_ticks(pid: u32) -> anyhow::Result<u64> {

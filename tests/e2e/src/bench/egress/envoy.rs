@@ -3,12 +3,14 @@
 use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::{Hosts, LARGE_PATH, LOCKED_PATH, ORDERS_PATH};
+use super::{Hosts, LOCKED_PATH, ORDERS_PATH};
 use crate::bench::testbed::{Proxy, Testbed, WORKERS, path_string};
 use crate::bench::upstream::BEARER_TOKEN;
+use crate::lab::spawn::stdout;
 
 /// Socket names in the testbed directory.
 pub(super) const PLAIN_SOCKET: &str = "envoy-open.sock";
@@ -20,33 +22,22 @@ pub(super) const INTERCEPT_SOCKET: &str = "envoy-look.sock";
 /// results.
 const MAX_CONNECTIONS: u32 = 20_000;
 
-pub(super) fn start(
-    testbed: &mut Testbed,
-    envoy: &Path,
-    hosts: &Hosts,
-    dns: SocketAddr,
-    tcp_addr: SocketAddr,
-) -> anyhow::Result<()> {
+pub(super) fn start(testbed: &mut Testbed, envoy: &Path, hosts: &Hosts, dns: SocketAddr) -> anyhow::Result<Proxy> {
     let dir = testbed.dir().to_owned();
     let file = dir.join("envoy.json");
-    fs::write(&file, serde_json::to_vec_pretty(&config(&dir, hosts, dns, tcp_addr))?)?;
+    fs::write(&file, serde_json::to_vec_pretty(&config(&dir, hosts, dns))?)?;
     let (envoy, workers, file) = (path_string(envoy), WORKERS.to_string(), path_string(&file));
     let argv = [&envoy, "--concurrency", &workers, "--disable-hot-restart", "--log-level", "error", "-c", &file];
     let pid = testbed.start("envoy", &argv)?;
-    testbed.proxies.push(Proxy { pids: vec![pid], relay_pids: Vec::new() });
-    for socket in [PLAIN_SOCKET, TLS_SOCKET, CREDENTIAL_SOCKET, INTERCEPT_SOCKET] {
-        testbed.wait_for_file(&dir.join(socket))?;
-    }
-    testbed.wait_for_port("envoy", tcp_addr)
+    // envoy  version: <commit>/<version>/<state>/<build>/<TLS library>
+    let output = stdout(Command::new(&envoy).arg("--version"))?;
+    let version: Vec<_> = output.trim().rsplit(' ').next().unwrap_or_default().split('/').skip(1).collect();
+    Ok(Proxy { pid, version: format!("Envoy {}", version.join(" ")), ..Proxy::default() })
 }
 
-fn config(dir: &Path, hosts: &Hosts, dns: SocketAddr, tcp_addr: SocketAddr) -> Value {
+fn config(dir: &Path, hosts: &Hosts, dns: SocketAddr) -> Value {
     let pipe = |name: &str| json!({"pipe": {"path": dir.join(name)}});
-    let plain_rules = [
-        allow_get(&hosts.plain_host(), ORDERS_PATH),
-        allow_get(&hosts.plain_host(), LARGE_PATH),
-        allow_connect(&hosts.raw_host()),
-    ];
+    let plain_rules = [allow_get(&hosts.plain_host(), ORDERS_PATH), allow_connect(&hosts.raw_host())];
     let tls_rules = [allow_get(&hosts.tls_host(), ORDERS_PATH)];
     let credential_rules = [allow_get(&hosts.credential_host(), LOCKED_PATH)];
     let intercept_rules = [allow_get(&hosts.intercept_host(), ORDERS_PATH)];
@@ -54,7 +45,6 @@ fn config(dir: &Path, hosts: &Hosts, dns: SocketAddr, tcp_addr: SocketAddr) -> V
         "static_resources": {
             "listeners": [
                 listener("open", &pipe(PLAIN_SOCKET), &hcm(&plain_rules, "plain", None), None, dns),
-                listener("tcp", &address(tcp_addr), &hcm(&plain_rules, "plain", None), None, dns),
                 listener("tls", &pipe(TLS_SOCKET), &hcm(&tls_rules, "tls", None), None, dns),
                 listener("key", &pipe(CREDENTIAL_SOCKET), &hcm(&credential_rules, "tls", Some(BEARER_TOKEN)), None, dns),
                 listener("look", &pipe(INTERCEPT_SOCKET), &hcm(&intercept_rules, "tls", None), Some(downstream_tls(dir)), dns),

@@ -1,278 +1,226 @@
 //! Ingress benchmark: compares the supervisor with HAProxy.
 //!
 //! ```text
-//! clients (64, TLS 1.3, client certificates) --+-- HAProxy ----------- Unix socket or TCP --+
-//!                                              +-- nova-supervisor --- Unix socket ---------+-- upstream
-//!                                              +-- nova-supervisor --- guest link ----------+
-//!                                              +-- nova-supervisor --- muxer, nova-relay ---+
+//! clients (TLS 1.3, client certificates) --+-- HAProxy ----------- Unix socket ---------+
+//!                                          +-- nova-supervisor --- Unix socket ---------+-- upstream
+//!                                          +-- nova-supervisor --- guest link ----------+
+//!                                          +-- nova-supervisor --- muxer, nova-relay ---+
 //! ```
+
+mod haproxy;
 
 use std::fs;
 use std::net::SocketAddr;
-use std::path::Path;
-use std::process::Command;
+use std::sync::Arc;
 
-use rustls_pki_types::ServerName;
-use serde_json::json;
-use tokio_rustls::TlsConnector;
+use rustls::ClientConfig;
+use serde_json::{Value, json};
 
-use super::case::{Case, Denial, Pattern, Row};
-use super::target::{Target, Transport, connector};
-use super::testbed::{IdleCase, Proxy, TOKEN, Testbed, WORKERS, first_line, free_address, path_string};
+use super::Args;
+use super::case::{Case, Denial, NOVA, NOVA_RELAYED, Pattern, Row, Suite};
+use super::measure::{idle_memory, under_load};
+use super::table::Table;
+use super::target::{ORDER, Target, Transport, UNIQUE_ORDER, client_config, request_head};
+use super::testbed::{Proxy, Testbed, endpoint, free_address, mtls_port, spiffe_id, workload_ca};
 use super::upstream::Upstream;
-use crate::lab::files::write_secret;
-use crate::lab::pki::Ca;
-use crate::lab::spawn::run;
 
-const HAPROXY: usize = 0;
-const NOVA: usize = 1;
+pub(super) const HAPROXY: &str = "HAProxy";
+pub(super) const HAPROXY_BARE: &str = "HAProxy, bare";
+pub(super) const REGO_UNIQUE: &str = "regorus, unique";
+pub(super) const WASM_UNIQUE: &str = "opa-wasm, unique";
 
-/// DNS name of the default callee.
+pub(super) const SUITE: Suite = Suite {
+    name: "ingress",
+    description: include_str!("description.md"),
+    cases: &[
+        Case { id: "keep-alive", title: "Keep-alive requests", run: keep_alive },
+        Case { id: "grpc", title: "Unary gRPC calls", run: grpc },
+        Case { id: "new-connection", title: "New connection per request", run: new_connection },
+        Case { id: "megabyte", title: "1 MiB responses", run: megabyte },
+        Case { id: "unique-path", title: "A different path in every request", run: unique_path },
+        Case { id: "app-to-app", title: "The whole path from app to app", run: app_to_app },
+        Case {
+            id: "idle-mtls",
+            title: "Memory per idle mTLS connection",
+            run: |args| idle_memory(args, 1000, Ingress::start, |ingress| ingress.compare(ORDER).into()),
+        },
+    ],
+};
+
+/// DNS name of the callee on the guest link, which HAProxy also uses.
 const CALLEE: &str = "service-a.t.nova";
-/// DNS name of the callee behind the relay.
-const CALLEE_BEHIND_RELAY: &str = "service-b.t.nova";
-/// DNS name of the callee that runs on the node.
-const CALLEE_ON_NODE: &str = "service-c.t.nova";
+/// The benchmark runs without the CSI driver, so the socket directory is on an ordinary file system.
+const CONFIG: &str = r#"
+[sockets]
+root = "sockets"
+any_file_system = true
+[resolver]
+hosts = { "service-b.t.nova" = "127.0.1.31" }
+"#;
 
-/// The parameters of one case.
-struct CaseSpec {
-    id: &'static str,
-    title: &'static str,
-    clients: usize,
-    pattern: Pattern,
-    path: &'static str,
-    headers: &'static str,
-}
-
-const CASES: [CaseSpec; 3] = [
-    CaseSpec {
-        id: "keep-alive",
-        title: "keep-alive",
-        clients: 64,
-        pattern: Pattern::KeepAlive,
-        path: "/v1/orders/42",
-        headers: "",
-    },
-    CaseSpec {
-        id: "new-connection",
-        title: "new connection per request",
-        clients: 64,
-        pattern: Pattern::ConnectionPerRequest,
-        path: "/v1/orders/42",
-        headers: "connection: close\r\n",
-    },
-    CaseSpec {
-        id: "megabyte",
-        title: "1 MiB responses",
-        clients: 16,
-        pattern: Pattern::KeepAlive,
-        path: "/large",
-        headers: "",
-    },
-];
-
-/// The CA and client identities for one run.
-struct ClientIdentities {
-    /// The CA that both proxies trust.
-    ca: Ca,
-    /// A client that the policy allows.
-    allowed: TlsConnector,
-    /// A client with a valid certificate but no matching rule.
-    denied: TlsConnector,
-    /// A client that claims the allowed identity with a certificate from another CA.
-    untrusted: TlsConnector,
-}
-
-impl ClientIdentities {
-    fn new() -> anyhow::Result<Self> {
-        let ca = Ca::new("bench CA", Some("spiffe://dev.invalid"))?;
-        let untrusted_ca = Ca::new("untrusted CA", Some("spiffe://dev.invalid"))?;
-        let (x, y) = ("spiffe://dev.invalid/t/t/w/x", "spiffe://dev.invalid/t/t/w/y");
-        Ok(Self {
-            allowed: connector(ca.certificate(), Some(&ca.leaf_named("client-x", Some(x), None)?))?,
-            denied: connector(ca.certificate(), Some(&ca.leaf_named("client-y", Some(y), None)?))?,
-            untrusted: connector(ca.certificate(), Some(&untrusted_ca.leaf_named("client-x", Some(x), None)?))?,
-            ca,
-        })
-    }
+/// The running proxies and the routes through them.
+pub(super) struct Ingress {
+    testbed: Testbed,
+    /// An allowed client, one without a rule, and one that has the allowed identity from another CA.
+    clients: [Arc<ClientConfig>; 3],
+    haproxy: Route,
+    haproxy_bare: Route,
+    haproxy_grpc: Route,
+    nova: Route,
+    nova_grpc: Route,
+    nova_relayed: Route,
+    nova_unix: Route,
 }
 
 /// One route through a proxy to the app.
 struct Route {
     name: &'static str,
-    proxy: usize,
-    relayed: bool,
+    proxy: Proxy,
     addr: SocketAddr,
     callee: &'static str,
 }
 
-/// Starts the upstream and the proxies.
-pub(super) fn start(bins: &Path) -> anyhow::Result<Testbed> {
-    let clients = ClientIdentities::new()?;
-    let mut testbed = Testbed::new()?;
-    let path = testbed.dir().to_owned();
-    for dir in ["guests/pod-x", "guests/pod-y", "guests/pod-a", "guests/pod-b", "sockets/pod-c"] {
-        fs::create_dir_all(path.join(dir))?;
-    }
-    let unix = path.join("sockets/pod-c/app.sock");
-    let mut upstream = Upstream::new()?;
-    upstream.listen_unix(&unix, false)?;
-    upstream.listen_unix(&path.join("guests/pod-a/v.sock"), true)?;
-    let app = upstream.listen_tcp(None)?;
-    upstream.serve()?;
-    let (unix_frontend, tcp_frontend) = start_haproxy(&mut testbed, &clients, &unix, app)?;
-    let relay = json!({"proxy_port": free_address("127.0.0.1")?.port(), "ingress": [{"tcp": app.port()}]});
-    let relay_pids = testbed.start_guest(bins, "pod-b", &relay)?;
-    let (direct, relayed) = (free_address("127.0.1.21")?, free_address("127.0.1.31")?);
-    let on_node = free_address("127.0.1.41")?;
-    let endpoints = endpoints(direct, relayed, app.port()) + &endpoint_on_node(on_node);
-    let nova = testbed.start_nova(bins, &clients.ca, (&endpoints, &rules()), SOCKETS_CONFIG)?;
-    testbed.proxies.push(Proxy { pids: vec![nova], relay_pids });
-    let routes = [
-        Route { name: "HAProxy, Unix socket", proxy: HAPROXY, relayed: false, addr: unix_frontend, callee: CALLEE },
-        Route { name: "HAProxy, TCP", proxy: HAPROXY, relayed: false, addr: tcp_frontend, callee: CALLEE },
-        Route { name: "nova, Unix socket", proxy: NOVA, relayed: false, addr: on_node, callee: CALLEE_ON_NODE },
-        Route { name: "nova, guest link", proxy: NOVA, relayed: false, addr: direct, callee: CALLEE },
-        Route {
-            name: "nova, framed, through nova-relay",
-            proxy: NOVA,
-            relayed: true,
-            addr: relayed,
-            callee: CALLEE_BEHIND_RELAY,
-        },
-    ];
-    for route in &routes {
-        testbed.wait_for_port(route.name, route.addr)?;
-    }
-    testbed.cases = CASES.iter().map(|spec| build_case(spec, &routes, &clients)).collect::<anyhow::Result<_>>()?;
-    for route in [&routes[0], &routes[3]] {
-        let target = build_target(&CASES[0], route, &clients.allowed)?;
-        testbed.idle.push(IdleCase { name: route.name, proxy: route.proxy, target });
-    }
-    Ok(testbed)
+fn keep_alive(args: &Args) -> anyhow::Result<Table> {
+    let ingress = Ingress::start(args)?;
+    let routes = [&ingress.haproxy_bare, &ingress.haproxy, &ingress.nova, &ingress.nova_unix, &ingress.nova_relayed];
+    under_load(args, routes.map(|route| ingress.get(route, ORDER)))
 }
 
-fn build_case(spec: &CaseSpec, routes: &[Route], clients: &ClientIdentities) -> anyhow::Result<Case> {
-    let rows = routes.iter().map(|route| {
-        let denied = vec![
-            (build_target(spec, route, &clients.denied)?, Denial::ForbiddenOrClosed),
-            (build_target(spec, route, &clients.untrusted)?, Denial::ConnectFails),
-        ];
-        let audit_kind = (route.proxy == NOVA).then_some("request");
-        let target = build_target(spec, route, &clients.allowed)?;
-        Ok(Row { name: route.name, proxy: route.proxy, relayed: route.relayed, target, denied, audit_kind })
+fn grpc(args: &Args) -> anyhow::Result<Table> {
+    let mut ingress = Ingress::start(args)?;
+    for client in &mut ingress.clients {
+        Arc::make_mut(client).alpn_protocols = vec![b"h2".to_vec()];
+    }
+    let [allowed, denied] = ["Get", "Delete"].map(|method| format!("https://{CALLEE}/shop.v1.Orders/{method}"));
+    let rows = [&ingress.haproxy_grpc, &ingress.nova_grpc].map(|route| ingress.row(route, &allowed, &denied));
+    under_load(args, rows.map(|row| Row { pattern: Pattern::Grpc, connections: 16, ..row }))
+}
+
+fn new_connection(args: &Args) -> anyhow::Result<Table> {
+    let ingress = Ingress::start(args)?;
+    let rows = [&ingress.haproxy_bare, &ingress.nova].map(|route| {
+        let row = ingress.get(route, ORDER);
+        let target = row.target.with_header("connection: close");
+        Row { target, baseline: HAPROXY_BARE, pattern: Pattern::ConnectionPerRequest, ..row }
     });
-    let rows = rows.collect::<anyhow::Result<_>>()?;
-    Ok(Case { id: spec.id, title: spec.title, clients: spec.clients, pattern: spec.pattern, rows })
+    under_load(args, rows)
 }
 
-fn build_target(spec: &CaseSpec, route: &Route, connector: &TlsConnector) -> anyhow::Result<Target> {
-    let CaseSpec { path, headers, .. } = spec;
-    let host = route.callee;
-    let request =
-        format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nuser-agent: nova-lab\r\naccept: */*\r\n{headers}\r\n");
-    let tls = Some((ServerName::try_from(host)?, connector.clone()));
-    Ok(Target { transport: Transport::Tcp(route.addr), tunnel: None, tls, request: request.into() })
+fn megabyte(args: &Args) -> anyhow::Result<Table> {
+    let ingress = Ingress::start(args)?;
+    under_load(args, ingress.compare("/large").map(|row| Row { connections: 16, ..row }))
 }
 
-fn start_haproxy(
-    testbed: &mut Testbed,
-    clients: &ClientIdentities,
-    unix: &Path,
-    app: SocketAddr,
-) -> anyhow::Result<(SocketAddr, SocketAddr)> {
-    let dir = testbed.dir().to_owned();
-    fs::write(dir.join("ca.pem"), clients.ca.certificate())?;
-    write_secret(&dir.join("server.pem"), &clients.ca.leaf_named(CALLEE, None, Some(CALLEE))?)?;
-    let (unix_frontend, tcp_frontend) = (free_address("127.0.0.1")?, free_address("127.0.0.1")?);
-    let mut config = format!(
-        "global\n  nbthread {WORKERS}\n  maxconn 4000\n  ssl-default-bind-options ssl-min-ver TLSv1.3 no-tls-tickets\n  \
-         tune.ssl.cachesize 0\ndefaults\n  mode http\n  timeout client 60s\n  timeout server 60s\n  \
-         timeout connect 5s\n  http-reuse always\n"
-    );
-    for (name, listen, server) in
-        [("unix", unix_frontend, format!("unix@{}", unix.display())), ("tcp", tcp_frontend, app.to_string())]
-    {
-        config.push_str(&format!(
-            "frontend in_{name}\n  bind {listen} ssl crt {0}/server.pem ca-file {0}/ca.pem verify required alpn \
-             http/1.1\n  acl x ssl_c_s_dn(cn) -m str client-x\n  acl get method GET\n  \
-             http-request deny unless x get\n  default_backend to_{name}\nbackend to_{name}\n  server a {server}\n",
-            dir.display()
-        ));
+fn unique_path(args: &Args) -> anyhow::Result<Table> {
+    let (rego, wasm) = (Ingress::start_with(args, Some("rego"), 1)?, Ingress::start_with(args, Some("wasm"), 1)?);
+    let rows = [rego.cache_rows("regorus, cached", REGO_UNIQUE), wasm.cache_rows("opa-wasm, cached", WASM_UNIQUE)];
+    under_load(args, rows.concat())
+}
+
+fn app_to_app(args: &Args) -> anyhow::Result<Table> {
+    let mut ingress = Ingress::start(args)?;
+    let Route { mut proxy, addr, callee, .. } = ingress.nova_relayed;
+    let (relay, relay_pids) = ingress.testbed.start_guest("x", None)?;
+    proxy.relay_pids.extend(relay_pids);
+    let host = format!("{callee}:{}", addr.port());
+    let get = |path| Target::new(Transport::Tcp(relay), &request_head(&format!("GET http://{host}{path}"), &host));
+    let denied = vec![(get("/v2/orders/42"), Denial::ForbiddenOrClosed)];
+    ingress.testbed.wait_for_response(&get(ORDER))?;
+    under_load(args, [Row::new(NOVA_RELAYED, HAPROXY, &proxy, get(ORDER), denied)])
+}
+
+impl Ingress {
+    pub(super) fn start(args: &Args) -> anyhow::Result<Self> {
+        Self::start_with(args, args.engine.as_deref(), 1)
     }
-    let file = dir.join("haproxy.cfg");
-    fs::write(&file, config)?;
-    testbed.versions.push(first_line(&run(Command::new("haproxy").arg("-v"))?.stdout));
-    let pid = testbed.start("haproxy", &["haproxy", "-db", "-f", &path_string(&file)])?;
-    testbed.proxies.push(Proxy { pids: vec![pid], relay_pids: Vec::new() });
-    Ok((unix_frontend, tcp_frontend))
+
+    /// Starts the upstream and the proxies, with `rule_count` rules for the client on the guest link's HTTP port.
+    pub(super) fn start_with(args: &Args, engine: Option<&str>, rule_count: u32) -> anyhow::Result<Self> {
+        let mut testbed = Testbed::new(&args.bins, engine)?;
+        let unix = testbed.dir().join("sockets/service-c/app.sock");
+        fs::create_dir_all(testbed.dir().join("sockets/service-c"))?;
+        let mut upstream = Upstream::new()?;
+        upstream.listen_unix(&unix, false)?;
+        upstream.listen_unix(&testbed.guest_socket("service-a")?, true)?;
+        let app = upstream.listen_tcp(None)?.port();
+        upstream.serve()?;
+        let [haproxy, haproxy_bare, haproxy_grpc] = haproxy::start(&mut testbed, &unix)?;
+        let (_, relay_pids) = testbed.start_guest("service-b", Some(app))?;
+        let (direct, grpc) = (free_address("127.0.1.21")?, free_address("127.0.1.21")?);
+        let (relayed, on_node) = (free_address("127.0.1.31")?, free_address("127.0.1.41")?);
+        testbed.write_endpoints(&[
+            endpoint("x", "127.0.1.11", false, &[]),
+            endpoint("y", "127.0.1.12", false, &[]),
+            endpoint("service-a", "127.0.1.21", true, &[mtls_port("http", direct, app), mtls_port("grpc", grpc, app)]),
+            endpoint("service-b", "127.0.1.31", false, &[mtls_port("http", relayed, app)]),
+            json!({
+                "workload_id": "service-c", "tenant": "t", "pod_uid": "service-c", "workload_ip": on_node.ip(),
+                "backend": {"uds": {"file": "app.sock"}},
+                "ports": [{"name": "http", "port": on_node.port(), "mode": "mtls", "protocol": "http"}],
+            }),
+        ])?;
+        testbed.build_bundle(1, &rules(rule_count))?;
+        let nova = testbed.start_nova(CONFIG)?;
+        for addr in [direct, grpc, relayed, on_node] {
+            testbed.wait_for_port("supervisor", addr)?;
+        }
+        let (ca, untrusted) = (&testbed.ca, workload_ca("untrusted CA")?);
+        let [x, y, forged] = [(ca, "x"), (ca, "y"), (&untrusted, "x")].map(|(issuer, name)| {
+            client_config(ca.certificate(), Some(&issuer.leaf_named(name, Some(&spiffe_id(name)), None)?))
+        });
+        let route = |name, addr, callee| Route { name, proxy: nova.clone(), addr, callee };
+        let mut nova_relayed = route(NOVA_RELAYED, relayed, "service-b.t.nova");
+        nova_relayed.proxy.relay_pids = relay_pids;
+        let nova_unix = route("nova, host app", on_node, "service-c.t.nova");
+        let (nova, nova_grpc) = (route(NOVA, direct, CALLEE), route(NOVA, grpc, CALLEE));
+        let clients = [x?, y?, forged?];
+        Ok(Self { testbed, clients, haproxy, haproxy_bare, haproxy_grpc, nova, nova_grpc, nova_relayed, nova_unix })
+    }
+
+    /// Returns rows that request `path` through HAProxy and through the supervisor.
+    pub(super) fn compare(&self, path: &str) -> [Row; 2] {
+        [&self.haproxy, &self.nova].map(|route| self.get(route, path))
+    }
+
+    /// Returns rows with these names that always hit and always miss the supervisor's decision cache.
+    pub(super) fn cache_rows(&self, cached: &'static str, unique: &'static str) -> [Row; 2] {
+        [(cached, ORDER), (unique, UNIQUE_ORDER)].map(|(name, path)| Row {
+            name,
+            baseline: cached,
+            ..self.get(&self.nova, path)
+        })
+    }
+
+    fn get(&self, route: &Route, path: &str) -> Row {
+        let denied = if route.name == HAPROXY_BARE { "DELETE /" } else { "GET /v2/orders/42" };
+        self.row(route, &request_head(&format!("GET {path}"), route.callee), &request_head(denied, route.callee))
+    }
+
+    fn row(&self, route: &Route, request: &str, denied_request: &str) -> Row {
+        let plain = Target::new(Transport::Tcp(route.addr), request);
+        let [allowed, other, forged] =
+            self.clients.clone().map(|client| Target { tls: Some((route.callee, client)), ..plain.clone() });
+        let denied = vec![
+            (allowed.with_request(denied_request), Denial::ForbiddenOrClosed),
+            (other, Denial::ForbiddenOrClosed),
+            (forged, Denial::ConnectFails),
+        ];
+        Row::new(route.name, HAPROXY, &route.proxy, allowed, denied)
+    }
 }
 
-/// Returns rules that let x call each callee.
-fn rules() -> String {
-    let rule = |letter| {
-        format!(
-            "  - id: x-to-{letter}\n    tenant: t\n    from: {{ workload: x }}\n    \
-             to: {{ workload: service-{letter}, port: https }}\n    \
-             http: {{ methods: [GET], paths: [\"/v1/orders/**\", /large] }}\n"
-        )
+/// Returns rules that let x call each callee. Of the `count` rules for service-a's HTTP port, only the last matches.
+fn rules(count: u32) -> Value {
+    let rule = |id: &str, callee: &str, protocol: &str, requests: Value| {
+        let to = json!({"workload": callee, "port": protocol});
+        json!({"id": id, "tenant": "t", "from": {"workload": "x"}, "to": to, protocol: requests})
     };
-    format!("rules:\n{}", ["a", "b", "c"].map(rule).concat())
+    let get = |paths: &[&str]| json!({"methods": ["GET"], "paths": paths});
+    let other = |n| rule(&format!("other-{n}"), "service-a", "http", get(&[&format!("/v1/other-{n}/**")]));
+    let mut rules: Vec<_> = (1..count).map(other).collect();
+    rules.extend(
+        ["service-a", "service-b", "service-c"].map(|id| rule(id, id, "http", get(&["/v1/orders/**", "/large"]))),
+    );
+    rules.push(rule("grpc", "service-a", "grpc", json!({"services": ["shop.v1.Orders"], "methods": ["Get"]})));
+    json!({"rules": rules})
 }
-
-/// The benchmark runs without the CSI driver, so the socket directory is on an ordinary file system.
-const SOCKETS_CONFIG: &str = "
-[sockets]
-root = \"sockets\"
-any_file_system = true
-";
-
-fn endpoints(direct: SocketAddr, relayed: SocketAddr, app_port: u16) -> String {
-    let token = hex::encode(TOKEN);
-    let caller = |id: &str, ip: &str| {
-        format!(
-            "  - workload_id: {id}\n    tenant: t\n    pod_uid: pod-{id}\n    generation: 1\n    workload_ip: {ip}\n    \
-             backend: {{ hybrid: {{ file: v.sock, half_close: false }} }}\n    ports: []\n    state: ready\n    \
-             boot_token: {token}\n"
-        )
-    };
-    let callee = |letter: &str, addr: SocketAddr, half_close: bool| {
-        format!(
-            "  - workload_id: service-{letter}\n    tenant: t\n    pod_uid: pod-{letter}\n    generation: 1\n    \
-             workload_ip: {}\n    backend: {{ hybrid: {{ file: v.sock, half_close: {half_close} }} }}\n    ports:\n      \
-             - {{ name: https, port: {}, target_port: {app_port}, mode: mtls, protocol: http }}\n    state: ready\n    \
-             boot_token: {token}\n    limits: {{ max_connections: 4000 }}\n",
-            addr.ip(),
-            addr.port()
-        )
-    };
-    ["endpoints:\n".to_owned(), caller("x", "127.0.1.11"), caller("y", "127.0.1.12"), callee("a", direct, true)]
-        .concat()
-        + &callee("b", relayed, false)
-}
-
-fn endpoint_on_node(addr: SocketAddr) -> String {
-    format!(
-        "  - workload_id: service-c\n    tenant: t\n    pod_uid: pod-c\n    generation: 1\n    workload_ip: {}\n    \
-         backend: {{ uds: {{ file: app.sock }} }}\n    ports:\n      - {{ name: https, port: {}, mode: mtls, protocol: http }}\n    \
-         state: ready\n    limits: {{ max_connections: 4000 }}\n",
-        addr.ip(),
-        addr.port()
-    )
-}
-
-/// Introduction to this suite's section of the report.
-pub(super) const DESCRIPTION: &str = "64 clients (16 for 1 MiB responses) using TLS 1.3 with P-256 client certificates and no resumption. \
-     Clients, proxy and app share the same cores, so requests/s is only indicative; the primary metric is CPU \
-     time per request. Each proxy runs two threads. Before measuring, each is checked to allow the client in \
-     its rule and to deny both another client and a certificate from another CA.\n\n- HAProxy: client \
-     certificate required, ACL on its CN and on the method, no access log, no added headers.\n- nova: SPIFFE \
-     ID authentication, HTTP framing validation, path canonicalization, one decision per request (signed \
-     bundle, Rego), identity header replacement, and an audit file with one record per request. The benchmark \
-     fails if a record is missing.\n- CPU is the user and system time of all threads of the proxy process. \
-     *guest link*: the app responds to the link hello itself, so there is one hop, as with HAProxy. *Unix \
-     socket*: the app runs on the node, and its socket is reopened for each connection, by descriptor and \
-     without following symlinks. *through nova-relay*: traffic also passes through an emulated muxer and the \
-     real relay, with framing; their additional CPU time is shown after the plus sign.\n- ratio: CPU time per \
-     request divided by that of HAProxy over a Unix socket in the same round, as median and range.\n- RSS: \
-     one process serves all nova rows, and one serves both HAProxy rows.\n";

@@ -1,0 +1,170 @@
+//! The results of one case: a value for each row, metric and round.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use comfy_table::{CellAlignment, presets};
+use serde::Serialize;
+
+/// A column of results. An operation is a request, a call, a connection or a MiB, depending on the case.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Metric {
+    PerSecond,
+    P50Ms,
+    P99Ms,
+    /// The proxy's CPU time per operation.
+    CpuUs,
+    /// The same, including the muxers and relays.
+    TotalUs,
+    /// Memory per connection while the proxy may still have free heap to reuse.
+    InitialKb,
+    ConnectionKb,
+    /// CPU time or memory relative to the baseline row in the same round.
+    Ratio,
+    ChecksPerSecond,
+    CpuPercent,
+    RssMib,
+    ReloadedRssMib,
+    Errors,
+}
+
+#[derive(Default, Serialize)]
+pub(super) struct Table {
+    /// Versions of the measured programs.
+    pub(super) versions: BTreeSet<String>,
+    pub(super) rows: Vec<Series>,
+}
+
+/// The results of one row.
+#[derive(Serialize)]
+pub(super) struct Series {
+    pub(super) name: &'static str,
+    pub(super) parameter: Option<u32>,
+    rounds: BTreeMap<Metric, Vec<f64>>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Format {
+    Terminal,
+    Markdown,
+}
+
+impl Metric {
+    /// Returns the column's heading and its number of decimals.
+    fn column(self) -> (&'static str, usize) {
+        match self {
+            Self::PerSecond => ("per s", 0),
+            Self::P50Ms => ("p50 ms", 2),
+            Self::P99Ms => ("p99 ms", 2),
+            Self::CpuUs => ("CPU us", 1),
+            Self::TotalUs => ("total us", 1),
+            Self::InitialKb => ("kB, first half", 1),
+            Self::ConnectionKb => ("kB, second half", 1),
+            Self::Ratio => ("ratio [range]", 2),
+            Self::ChecksPerSecond => ("checks/s", 0),
+            Self::CpuPercent => ("% of a core", 2),
+            Self::RssMib => ("RSS MiB", 0),
+            Self::ReloadedRssMib => ("after 3 reloads", 0),
+            Self::Errors => ("errors", 0),
+        }
+    }
+}
+
+impl Table {
+    /// Appends one round's values to a row.
+    pub(super) fn record(&mut self, name: &'static str, parameter: Option<u32>, values: &[(Metric, f64)]) {
+        let index = self.rows.iter().position(|row| (row.name, row.parameter) == (name, parameter));
+        let index = index.unwrap_or_else(|| {
+            self.rows.push(Series { name, parameter, rounds: BTreeMap::new() });
+            self.rows.len() - 1
+        });
+        for (metric, value) in values {
+            self.rows[index].rounds.entry(*metric).or_default().push(*value);
+        }
+    }
+
+    /// Records the ratio of a row's `metric` to that of `baseline` for each round, if both rows were measured.
+    pub(super) fn compare(&mut self, name: &'static str, parameter: Option<u32>, baseline: &str, metric: Metric) {
+        let rounds = |name| self.row(name, parameter)?.rounds.get(&metric);
+        let (Some(own), Some(baseline)) = (rounds(name), rounds(baseline)) else { return };
+        let ratios: Vec<_> = own.iter().zip(baseline).map(|(own, baseline)| (Metric::Ratio, own / baseline)).collect();
+        self.record(name, parameter, &ratios);
+    }
+
+    pub(super) fn row(&self, name: &str, parameter: Option<u32>) -> Option<&Series> {
+        self.rows.iter().find(|row| (row.name, row.parameter) == (name, parameter))
+    }
+
+    pub(super) fn render(&self, format: Format) -> String {
+        let metrics: BTreeSet<Metric> = self.rows.iter().flat_map(|row| row.rounds.keys().copied()).collect();
+        let header = [""].into_iter().chain(metrics.iter().map(|metric| metric.column().0));
+        let rows = self.rows.iter().map(|row| {
+            let cells = metrics.iter().map(|metric| row.cell(*metric).unwrap_or_default());
+            [label(row.name, row.parameter)].into_iter().chain(cells).collect()
+        });
+        format.render(header.collect(), rows)
+    }
+}
+
+impl Series {
+    pub(super) fn median(&self, metric: Metric) -> Option<f64> {
+        self.rounds.get(&metric).cloned().map(median)
+    }
+
+    /// Returns the number of failed operations in all rounds.
+    pub(super) fn errors(&self) -> f64 {
+        self.rounds.get(&Metric::Errors).into_iter().flatten().sum()
+    }
+
+    fn cell(&self, metric: Metric) -> Option<String> {
+        let (median, rounds) = (self.median(metric)?, self.rounds.get(&metric)?.iter().copied());
+        let (min, max) = (rounds.clone().reduce(f64::min)?, rounds.reduce(f64::max)?);
+        Some(match metric {
+            Metric::Ratio => format!("{median:.2} [{min:.2}-{max:.2}]"),
+            Metric::Errors => self.errors().to_string(),
+            _ => format!("{median:.*}", metric.column().1),
+        })
+    }
+}
+
+impl Format {
+    /// Lays out a table whose first column holds labels.
+    pub(super) fn render(self, header: Vec<&str>, rows: impl Iterator<Item = Vec<String>>) -> String {
+        let (style, padding) = match self {
+            Self::Terminal => (presets::NOTHING, (1, 0)),
+            Self::Markdown => (presets::ASCII_MARKDOWN, (1, 1)),
+        };
+        let mut table = comfy_table::Table::new();
+        table.load_style(style).set_header(header).add_rows(rows);
+        for column in table.column_iter_mut().skip(1) {
+            column.set_padding(padding).set_cell_alignment(CellAlignment::Right);
+        }
+        table.trim_fmt()
+    }
+}
+
+pub(super) fn label(name: &str, parameter: Option<u32>) -> String {
+    parameter.map_or_else(|| name.to_owned(), |parameter| format!("{parameter}: {name}"))
+}
+
+pub(super) fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn takes_ratios_within_a_round() {
+        let mut table = Table::default();
+        for (peer, own) in [(10.0, 20.0), (20.0, 10.0), (30.0, 90.0)] {
+            table.record("peer", Some(1), &[(Metric::CpuUs, 1.0)]);
+            table.record("peer", Some(2), &[(Metric::CpuUs, peer)]);
+            table.record("own", Some(2), &[(Metric::CpuUs, own)]);
+        }
+        table.compare("own", Some(2), "peer", Metric::CpuUs);
+        assert_eq!(table.row("own", Some(2)).unwrap().cell(Metric::Ratio).unwrap(), "2.00 [0.50-3.00]");
+    }
+}
