@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -35,8 +34,6 @@ use crate::proxy::accept::Workers;
 use crate::sync::lock;
 use crate::tls::Certificates;
 
-/// Upper bound on a health check. The control service applies its own timeout as well.
-const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 type PortKey = (usize, u16);
 
 /// The [`DataPlane`] implementation that the control service drives.
@@ -226,7 +223,7 @@ impl DataPlane for NodeDataPlane {
 
     fn check_health(&self, endpoint: &Arc<Endpoint>, port: &Port) -> BoxFuture<'static, Result<(), HealthError>> {
         let (links, spec, port) = (self.links.clone(), endpoint.spec(), port.clone());
-        async move { dial::check_health(&links, &spec, &port, HEALTH_CHECK_TIMEOUT).await }.boxed()
+        async move { dial::check_health(&links, &spec, &port).await }.boxed()
     }
 
     fn is_connected(&self, endpoint: &Arc<Endpoint>) -> BoxFuture<'static, bool> {

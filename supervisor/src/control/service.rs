@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{Id, JoinError, JoinSet};
 
 use super::delivery;
-use super::driver::{EndpointTask, StatusReporter};
+use super::driver::{CheckScheduler, EndpointTask, StatusReporter};
 use super::phase::{Phase, PhaseReason};
 use super::plane::Services;
 use super::presence::PresenceChanges;
@@ -52,6 +52,7 @@ impl ControlHandle {
             services,
             statuses,
             presence: Arc::clone(&control.presence),
+            checks: Arc::new(CheckScheduler::new()),
             table: AssignmentTable::default(),
             running: HashMap::new(),
             tasks: JoinSet::new(),
@@ -114,6 +115,7 @@ struct ControlService {
     services: Services,
     statuses: Arc<StatusQueue>,
     presence: Arc<PresenceChanges>,
+    checks: Arc<CheckScheduler>,
     table: AssignmentTable,
     running: HashMap<PodUid, RunningEndpoint>,
     tasks: JoinSet<EndpointKey>,
@@ -269,6 +271,7 @@ impl ControlService {
             desired: receiver,
             reporter: Arc::clone(&reporter),
             presence: Arc::clone(&self.presence),
+            checks: Arc::clone(&self.checks),
         };
         self.services.table.rejections().remove(key.pod.as_str());
         let task = self.tasks.spawn(driver.run());

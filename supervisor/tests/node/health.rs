@@ -71,8 +71,9 @@ impl Fixture {
     }
 
     fn check_within(&self, timeout: Duration) -> Result<(), Reason> {
-        let check = dial::check_health(&self.connector, &self.spec, &self.spec.workload.ports[0], timeout);
-        self.runtime.block_on(check).map_err(|failure| failure.reason)
+        let check = dial::check_health(&self.connector, &self.spec, &self.spec.workload.ports[0]);
+        let result = self.runtime.block_on(async { tokio::time::timeout(timeout, check).await });
+        result.map_err(|_| Reason::UpstreamTimeout)?.map_err(|failure| failure.reason)
     }
 
     /// Starts a gRPC server with the tonic health service as the guest's app.

@@ -1,36 +1,33 @@
 //! The per-endpoint task that executes the actions of [`EndpointStateMachine`] and feeds it events. It makes no
 //! decisions of its own.
 
+mod health;
 mod inputs;
 mod ports;
 mod report;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use nova_model::{HealthCheck, Port};
+use nova_model::Port;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
-use tokio::time::{Instant, timeout};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::Instant;
 
+pub(super) use self::health::CheckScheduler;
 use self::inputs::EventSources;
 use self::ports::Ports;
 pub(crate) use self::report::StatusReporter;
 use super::phase::PhaseReason;
-use super::plane::{DataPlane, Services};
+use super::plane::Services;
 use super::presence::PresenceChanges;
-use super::state_machine::{
-    Action, Conditions, DesiredState, EndpointStateMachine, Event, OpenError, PortCheckError, SvidStatus,
-};
+use super::state_machine::{Action, Conditions, DesiredState, EndpointStateMachine, Event, OpenError, SvidStatus};
 use super::update::EndpointKey;
-use crate::endpoint::{Endpoint, EndpointSpec};
+use crate::endpoint::Endpoint;
 use crate::identity::{IdentityRequest, Subscription, SvidState};
-use crate::net::guest::HealthError;
 use crate::net::routes::RouteError;
-use crate::reason::Reason;
 
 pub(super) struct EndpointTask {
     pub endpoint: Arc<Endpoint>,
@@ -40,6 +37,7 @@ pub(super) struct EndpointTask {
     pub reporter: Arc<StatusReporter>,
     /// Notifies the control service when the guest is lost.
     pub presence: Arc<PresenceChanges>,
+    pub checks: Arc<CheckScheduler>,
 }
 
 #[derive(Default)]
@@ -71,6 +69,7 @@ impl EndpointTask {
     fn now(&self) -> Conditions {
         Conditions {
             time: Instant::now(),
+            epoch: self.checks.epoch,
             has_svid: self.endpoint.svid.current().is_some(),
             is_in_policy: self.services.policy.has_workload(&self.endpoint.spec()),
             can_authorize: self.services.policy.can_authorize(),
@@ -123,7 +122,10 @@ impl EndpointTask {
             }
             Action::Check(spec) => {
                 let (plane, endpoint) = (Arc::clone(&self.services.plane), Arc::clone(&self.endpoint));
-                inputs.request = Some(check(plane, endpoint, spec).boxed());
+                // A separate task, so that its wakeups do not poll every event source. Dropping the set aborts it.
+                let mut check = JoinSet::new();
+                check.spawn(health::check(Arc::clone(&self.checks), plane, endpoint, spec).boxed());
+                inputs.request = Some(check.join_all().map(|mut events| events.remove(0)).boxed());
             }
             Action::Advertise(is_serving) => {
                 let (pair, ip) = (&self.services.pair, self.endpoint.spec().ip);
@@ -226,46 +228,4 @@ impl EndpointTask {
         });
         event.boxed()
     }
-}
-
-/// Checks every port and, if the app is unreachable, probes whether its guest has exited. An endpoint without ports to
-/// check is healthy once its guest has connected.
-async fn check(plane: Arc<dyn DataPlane>, endpoint: Arc<Endpoint>, spec: Arc<EndpointSpec>) -> Event {
-    let ports: Vec<_> = spec.workload.ports.iter().filter(|port| port.health != HealthCheck::Disabled).collect();
-    let result = if ports.is_empty() {
-        let is_connected = timeout(spec.health.timeout, plane.is_connected(&endpoint)).await.unwrap_or(false);
-        if is_connected { Ok(()) } else { Err(PortCheckError::NO_GUEST) }
-    } else {
-        check_ports(plane.as_ref(), &endpoint, &ports, spec.health.timeout).await
-    };
-    let is_unreachable =
-        ports.is_empty() || result.is_err_and(|failure: PortCheckError| failure.reason == Reason::GuestUnreachable);
-    let is_gone = is_unreachable && timeout(spec.health.timeout, plane.is_gone(&endpoint)).await.unwrap_or(false);
-    Event::Checked { result, is_gone }
-}
-
-async fn check_ports(
-    plane: &dyn DataPlane,
-    endpoint: &Arc<Endpoint>,
-    ports: &[&Port],
-    check_timeout: Duration,
-) -> Result<(), PortCheckError> {
-    let check_port = async |port| {
-        let check = timeout(check_timeout, plane.check_health(endpoint, port));
-        check.await.unwrap_or(Err(Reason::GuestUnreachable.into()))
-    };
-    for (index, port) in ports.iter().copied().enumerate() {
-        let Err(HealthError { reason, remedy }) = check_port(port).await else { continue };
-        let others = async {
-            for &other in &ports[index + 1..] {
-                if check_port(other).await.is_ok() {
-                    return true;
-                }
-            }
-            false
-        };
-        let others_healthy = index > 0 || timeout(check_timeout, others).await.unwrap_or(false);
-        return Err(PortCheckError { port: port.port, reason, others_healthy, remedy });
-    }
-    Ok(())
 }

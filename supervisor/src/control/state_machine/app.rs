@@ -152,7 +152,7 @@ impl AppMonitor {
         if self.is_outdated {
             actions.push(self.check(latest_spec));
         } else {
-            self.pending = PendingOperation::Sleep(now.time + self.health.delay);
+            self.pending = PendingOperation::Sleep(next_check(now.epoch, now.time, self.health.delay));
         }
         actions
     }
@@ -212,6 +212,13 @@ impl AppMonitor {
         };
         Some((phase, reason, message.to_owned()))
     }
+}
+
+/// Returns `now + delay`, rounded down to a quarter of `delay`. Endpoints then share wakeups, which cost more than the
+/// checks themselves.
+fn next_check(epoch: Instant, now: Instant, delay: Duration) -> Instant {
+    let excess = (now - epoch).as_nanos().checked_rem((delay / 4).as_nanos()).unwrap_or(0);
+    now + delay - Duration::from_nanos_u128(excess)
 }
 
 /// Describes the target of a failed check, followed by the remedy if one is known, or else the expected response.
@@ -303,6 +310,14 @@ mod tests {
 
     const FAILURE: PortCheckError =
         PortCheckError { port: 8080, reason: Reason::GuestRefused, others_healthy: false, remedy: "" };
+
+    #[test]
+    fn aligns_checks_without_delaying_them() {
+        let (epoch, ms) = (Instant::now(), Duration::from_millis);
+        for (now, due) in [(0, 2000), (499, 2000), (500, 2500), (2003, 4000)] {
+            assert_eq!(next_check(epoch, epoch + ms(now), ms(2000)), epoch + ms(due));
+        }
+    }
 
     #[test]
     fn counts_consecutive_failures() {

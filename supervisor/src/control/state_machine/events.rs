@@ -110,6 +110,8 @@ pub(crate) enum Event {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Conditions {
     pub time: Instant,
+    /// The origin to which all endpoints align their health checks.
+    pub epoch: Instant,
     /// Whether an unexpired SVID is installed.
     pub has_svid: bool,
     /// Whether the active bundle contains the workload.

@@ -3,8 +3,6 @@
 mod grpc;
 mod http;
 
-use std::time::Duration;
-
 use nova_model::{Backend, HealthCheck, Port};
 use tracing::Instrument;
 
@@ -18,16 +16,10 @@ use crate::reason::Reason;
 /// Checks one port. The app must accept a connection and pass the port's HTTP or gRPC check, if it has one.
 ///
 /// # Errors
-/// Fails if the app is unreachable, reports that it is unhealthy, or exceeds `timeout`.
-pub async fn check_health(
-    links: &AppConnector,
-    spec: &EndpointSpec,
-    port: &Port,
-    timeout: Duration,
-) -> Result<(), HealthError> {
+/// Fails if the app is unreachable or reports that it is unhealthy. The caller applies the timeout.
+pub async fn check_health(links: &AppConnector, spec: &EndpointSpec, port: &Port) -> Result<(), HealthError> {
     let span = tracing::debug_span!("health_check", pod_uid = spec.pod_uid.as_str(), port = port.name.as_str());
-    let check = check(links, spec, port).instrument(span);
-    tokio::time::timeout(timeout, check).await.unwrap_or(Err(Reason::UpstreamTimeout.into()))
+    check(links, spec, port).instrument(span).await
 }
 
 async fn check(links: &AppConnector, spec: &EndpointSpec, port: &Port) -> Result<(), HealthError> {

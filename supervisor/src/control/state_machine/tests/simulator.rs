@@ -88,6 +88,7 @@ impl Simulator {
         let time = Instant::now();
         let now = Conditions {
             time,
+            epoch: time,
             has_svid: false,
             is_in_policy: true,
             can_authorize: true,
@@ -131,6 +132,7 @@ impl Simulator {
         let has_svid = self.watches_svid && !self.is_expired && matches!(self.svid, SvidStatus::Ready { .. });
         Conditions {
             time: self.time,
+            epoch: self.time,
             has_svid,
             is_in_policy: self.is_known,
             can_authorize: self.decides,
