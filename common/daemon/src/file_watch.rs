@@ -4,7 +4,9 @@
 //! consecutive polls agree. Polling uses stat(2), because an inotify watch on the file would miss renames and the
 //! symlink swaps that Kubernetes performs.
 //!
-//! A writer that has finished can skip both delays by sending `SIGHUP`, which calls [`check_now`].
+//! A large set of files is scanned less often while its directories are unchanged, which delays only in-place writes.
+//!
+//! A writer that has finished can skip all delays by sending `SIGHUP`, which calls [`check_now`].
 
 use std::fs::Metadata;
 use std::io;
@@ -24,6 +26,10 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Delay before unusable files are reread. By then a certificate may have become valid, or descriptors may be
 /// available.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A watcher of unchanged files skips one poll for every this many files.
+const FILES_PER_POLL: usize = 64;
+/// Limits the time between two scans to five seconds.
+const MAX_SKIPPED_POLLS: usize = 24;
 
 static CHECK_REQUESTS: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::Sender::new(()));
 
@@ -112,7 +118,7 @@ pub fn versions(paths: impl IntoIterator<Item = PathBuf>) -> FileVersions {
 /// Returns the current fingerprints of all entries in `dir`, or an empty set if it cannot be read.
 pub fn versions_in(dir: &Path) -> FileVersions {
     let mut paths: Vec<_> = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-    paths.sort();
+    paths.sort_unstable_by(|a, b| a.as_os_str().cmp(b.as_os_str()));
     versions(paths)
 }
 
@@ -166,6 +172,8 @@ impl FileWatcher {
     pub async fn next(&mut self, snapshot: impl Fn() -> FileVersions) -> ReloadReason {
         let mut is_requested = false;
         loop {
+            // Taken first, so that a rename during the scan is noticed.
+            let directories = self.directories();
             let current = snapshot();
             if is_requested {
                 self.previous = Some(current.clone());
@@ -174,8 +182,34 @@ impl FileWatcher {
             if let Some(reason) = self.observe(current) {
                 return reason;
             }
-            is_requested = self.timer.wait().await;
+            is_requested = self.wait_for_scan(&directories).await;
         }
+    }
+
+    /// Returns the current versions of the directories that hold a large set of files.
+    fn directories(&self) -> FileVersions {
+        let files = self.previous.iter().filter(|files| files.len() >= FILES_PER_POLL).flatten();
+        let mut parents: Vec<_> = files.filter_map(|(path, _)| path.parent()).collect();
+        parents.dedup();
+        versions(parents.into_iter().map(Path::to_owned))
+    }
+
+    /// Waits until the files must be scanned again. Returns `true` if [`check_now`] requested that.
+    async fn wait_for_scan(&mut self, directories: &FileVersions) -> bool {
+        let unchanged = self.previous.as_ref().filter(|_| self.previous == self.reported).map_or(0, Vec::len);
+        for _ in 0..=(unchanged / FILES_PER_POLL).min(MAX_SKIPPED_POLLS) {
+            if self.timer.wait().await {
+                return true;
+            }
+            if self.is_retry_due() || directories.iter().any(|(path, version)| fingerprint(path) != *version) {
+                break;
+            }
+        }
+        false
+    }
+
+    fn is_retry_due(&self) -> bool {
+        self.retry_at.is_some_and(|retry_at| Instant::now() >= retry_at)
     }
 
     /// Schedules another read of files that were unusable but may become usable without changing.
@@ -186,7 +220,7 @@ impl FileWatcher {
     fn observe(&mut self, current: FileVersions) -> Option<ReloadReason> {
         let is_stable = self.previous.as_ref() == Some(&current);
         let is_new = self.reported.as_ref().is_none_or(|reported| is_stable && *reported != current);
-        let is_due = is_stable && self.retry_at.is_some_and(|retry_at| Instant::now() >= retry_at);
+        let is_due = is_stable && self.is_retry_due();
         let reason = if is_new { Some(ReloadReason::Changed) } else { is_due.then_some(ReloadReason::Retry) };
         if reason.is_some() {
             self.reported = Some(current.clone());
@@ -225,6 +259,25 @@ mod tests {
         requests.send_replace(());
         assert_eq!(watcher.next(growing).await, ReloadReason::Changed);
         assert_eq!(start.elapsed(), POLL_INTERVAL * 5);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn scans_many_files_rarely_unless_directory_changes() {
+        for (changes_directory, polls) in [(true, 2), (false, 26)] {
+            let (dir, size) = (tempfile::tempdir().unwrap(), std::cell::Cell::new(1));
+            let files = || vec![(dir.path().join("file"), version(size.get())[0].1); 2000];
+            let (mut watcher, start) = (FileWatcher::default(), Instant::now());
+            watcher.next(files).await;
+            let change = async {
+                tokio::time::sleep(POLL_INTERVAL / 2).await;
+                size.set(2);
+                if changes_directory {
+                    std::fs::File::open(&dir).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+                }
+            };
+            tokio::join!(watcher.next(files), change);
+            assert_eq!(start.elapsed(), POLL_INTERVAL * polls);
+        }
     }
 
     #[tokio::test]

@@ -39,17 +39,19 @@ pub(super) fn read(path: &Path, access: FileAccess) -> Result<Zeroizing<Vec<u8>>
         FileError::Io(source) => read_error(source),
         _ => IdentityError::NotAFile { path: path.to_owned(), max: MAX_FILE_SIZE },
     })?;
-    check_file(path, &file, access)?;
-    // Allocate once, because reallocation would leave copies of a key in memory.
-    let mut text = Zeroizing::new(Vec::with_capacity(MAX_FILE_SIZE as usize + 1));
-    file.take(MAX_FILE_SIZE + 1).read_to_end(&mut text).map_err(read_error)?;
-    if text.len() as u64 > MAX_FILE_SIZE {
-        return Err(IdentityError::NotAFile { path: path.to_owned(), max: MAX_FILE_SIZE });
+    let len = check_file(path, &file, access)?;
+    // Allocate once, because reallocation would leave copies of a key in memory. Files in procfs report no length.
+    let max_len = if len == 0 { MAX_FILE_SIZE } else { len };
+    let mut text = Zeroizing::new(Vec::with_capacity(max_len as usize + 1));
+    file.take(max_len + 1).read_to_end(&mut text).map_err(read_error)?;
+    if text.len() as u64 > max_len {
+        return Err(read_error(std::io::Error::other("the file grew while it was read")));
     }
     Ok(text)
 }
 
-fn check_file(path: &Path, file: &File, access: FileAccess) -> Result<(), IdentityError> {
+/// Checks the size and permissions of a file, and returns its length.
+fn check_file(path: &Path, file: &File, access: FileAccess) -> Result<u64, IdentityError> {
     let metadata = file.metadata().map_err(|source| IdentityError::Read { path: path.to_owned(), source })?;
     if metadata.len() > MAX_FILE_SIZE {
         return Err(IdentityError::NotAFile { path: path.to_owned(), max: MAX_FILE_SIZE });
@@ -59,7 +61,7 @@ fn check_file(path: &Path, file: &File, access: FileAccess) -> Result<(), Identi
         let mode = metadata.mode() & 0o7777;
         return Err(IdentityError::KeyExposed { path: path.to_owned(), mode, uid: metadata.uid() });
     }
-    Ok(())
+    Ok(metadata.len())
 }
 
 pub(super) fn display_path(path: &Path) -> String {

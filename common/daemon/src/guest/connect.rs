@@ -13,7 +13,8 @@ use nova_proto::link::MIN_GUEST_PORT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::{GuestStream, hybrid};
+use super::GuestStream;
+use super::hybrid::{self, FirstSender};
 use crate::sys;
 use crate::unix::UnixStream;
 
@@ -91,12 +92,13 @@ pub async fn is_gone(address: &GuestAddress) -> bool {
         Transport::Vsock(_) => &[ENODEV],
         Transport::Hybrid { .. } => &[ECONNREFUSED, ENOENT],
     };
-    connect(address).await.err().and_then(|error| error.raw_os_error()).is_some_and(|code| gone_errnos.contains(&code))
+    let connected = connect_transport(address, FirstSender::Host).await;
+    connected.err().and_then(|error| error.raw_os_error()).is_some_and(|code| gone_errnos.contains(&code))
 }
 
 async fn connect_with_retry(address: &GuestAddress) -> Result<UnixStream, DialError> {
     loop {
-        match connect(address).await {
+        match connect_transport(address, FirstSender::Host).await {
             Err(error) if sys::is_resource_exhausted(&error) => tokio::time::sleep(RETRY_DELAY).await,
             result => return result.map_err(DialError::Transport),
         }
@@ -119,13 +121,17 @@ async fn handshake(mut stream: UnixStream, hello: &Hello) -> Result<GuestStream,
 /// # Errors
 /// Fails if the connection cannot be established, or if the port is reserved for the VM's own agents.
 pub async fn connect(address: &GuestAddress) -> io::Result<UnixStream> {
+    connect_transport(address, FirstSender::Either).await
+}
+
+async fn connect_transport(address: &GuestAddress, first: FirstSender) -> io::Result<UnixStream> {
     if address.port < MIN_GUEST_PORT {
         let message = "guest ports below 15000 belong to the VM's own agents";
         return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
     }
     match &address.transport {
         Transport::Vsock(cid) => connect_vsock(*cid, address.port).await,
-        Transport::Hybrid { socket, vmm_uid, .. } => hybrid::connect(socket, *vmm_uid, address.port).await,
+        Transport::Hybrid { socket, vmm_uid, .. } => hybrid::connect(socket, *vmm_uid, address.port, first).await,
     }
 }
 

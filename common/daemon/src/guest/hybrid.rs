@@ -29,19 +29,31 @@ static DETACHED: LazyLock<Mutex<HashMap<PathBuf, usize>>> = LazyLock::new(Mutex:
 /// Whether any handshake is detached. This is rare, so most connections skip the lock.
 static ANY_DETACHED: AtomicBool = AtomicBool::new(false);
 
+/// The side that may send first after the handshake.
+#[derive(Clone, Copy)]
+pub(super) enum FirstSender {
+    Host,
+    Either,
+}
+
 /// Connects to `port` in the guest behind the muxer at `path`.
 ///
 /// # Errors
 /// Returns `EAGAIN` if the guest has too many detached handshakes, `PermissionDenied` if `vmm_uid` does not serve the
 /// socket, or the handshake's error.
-pub(super) async fn connect(path: &Path, vmm_uid: Option<u32>, port: u32) -> io::Result<UnixStream> {
+pub(super) async fn connect(
+    path: &Path,
+    vmm_uid: Option<u32>,
+    port: u32,
+    first: FirstSender,
+) -> io::Result<UnixStream> {
     if ANY_DETACHED.load(Ordering::Relaxed) && lock().get(path).is_some_and(|count| *count >= DETACHED_THRESHOLD) {
         return Err(io::Error::from_raw_os_error(nix::libc::EAGAIN));
     }
-    Handshake { path: path.to_owned(), future: Some(Box::pin(handshake(path.to_owned(), vmm_uid, port))) }.await
+    Handshake { path: path.to_owned(), future: Some(Box::pin(handshake(path.to_owned(), vmm_uid, port, first))) }.await
 }
 
-async fn handshake(path: PathBuf, vmm_uid: Option<u32>, port: u32) -> io::Result<UnixStream> {
+async fn handshake(path: PathBuf, vmm_uid: Option<u32>, port: u32, first: FirstSender) -> io::Result<UnixStream> {
     let mut stream = UnixStream::connect(path).await?;
     // The VMM can replace its socket with a symlink to one that only we may open. Symlinks cannot be rejected, because
     // Kata's sockets are symlinks. Root gets no exception: its sockets are the most valuable targets.
@@ -51,19 +63,22 @@ async fn handshake(path: PathBuf, vmm_uid: Option<u32>, port: u32) -> io::Result
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
     stream.write_all(hybrid_connect(port).as_bytes()).await?;
-    // Read byte by byte, because data after the line feed comes from the guest.
-    let mut line = Vec::with_capacity(MAX_HYBRID_LINE_LEN);
-    loop {
-        let byte = stream.read_u8().await?;
-        if byte == b'\n' {
-            break;
-        }
-        line.push(byte);
-        if line.len() > MAX_HYBRID_LINE_LEN {
+    let (mut line, mut len) = ([0; MAX_HYBRID_LINE_LEN + 1], 0);
+    while !line[..len].contains(&b'\n') {
+        if len == line.len() {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "muxer response line is too long"));
         }
+        let end = match first {
+            FirstSender::Host => line.len(),
+            // Read byte by byte, because data after the line feed comes from the guest.
+            FirstSender::Either => len + 1,
+        };
+        match stream.read(&mut line[len..end]).await? {
+            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+            read => len += read,
+        }
     }
-    if parse_hybrid_ok(&line) {
+    if line[..len].strip_suffix(b"\n").is_some_and(parse_hybrid_ok) {
         Ok(stream)
     } else {
         Err(io::Error::new(io::ErrorKind::ConnectionRefused, "the muxer refused the port"))
@@ -141,6 +156,22 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn never_discards_data_after_reply() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("v.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        for (first, expected) in [(FirstSender::Either, Some(b'x')), (FirstSender::Host, None)] {
+            let serve = async {
+                let mut stream = listener.accept().await.unwrap().0;
+                stream.write_all(b"OK 1\nx").await.unwrap();
+                stream
+            };
+            let call = async { connect(&socket, None, 15080, first).await?.read_u8().await };
+            assert_eq!(tokio::join!(call, serve).0.ok(), expected);
+        }
+    }
+
+    #[tokio::test]
     async fn writes_only_to_the_vmm_user() {
         let dir = tempfile::tempdir().unwrap();
         let (socket, link) = (dir.path().join("other.sock"), dir.path().join("v.sock"));
@@ -154,7 +185,7 @@ mod tests {
                 stream.read_to_string(&mut received).await.unwrap();
                 received
             };
-            let (_, received) = tokio::join!(connect(&link, Some(vmm_uid), 15080), serve);
+            let (_, received) = tokio::join!(connect(&link, Some(vmm_uid), 15080, FirstSender::Host), serve);
             assert_eq!(received, expected);
         }
     }
