@@ -79,6 +79,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
         Poll::Ready(Ok(()))
     }
 
+    /// Returns the number of announced payload bytes that remain to be written.
+    pub fn announced(&self) -> usize {
+        self.writer.announced
+    }
+
     /// Records that `bytes` of the announced payload were written directly to the underlying stream.
     pub fn advance_announced(&mut self, bytes: usize) {
         self.writer.announced = self.writer.announced.saturating_sub(bytes);

@@ -99,6 +99,17 @@ impl UnixStream {
         self.inner().peer_cred()
     }
 
+    /// Returns whether splice(2) should read from this socket. It would release passed descriptors as a plain read does,
+    /// and `AF_VSOCK` only emulates it by copying.
+    pub fn is_splice_source(&self) -> bool {
+        !self.is_exposed && rustix::net::sockopt::socket_domain(self) == Ok(rustix::net::AddressFamily::UNIX)
+    }
+
+    /// Polls until a read may succeed.
+    pub fn poll_read_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.inner().poll_read_ready(cx)
+    }
+
     /// Polls until a write may succeed.
     pub fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.inner().poll_write_ready(cx)

@@ -5,7 +5,7 @@
 use std::{fmt, io};
 
 use nova_daemon::sys::SecretBytes;
-use rustls::crypto::aws_lc_rs::sign::any_supported_type;
+use rustls::crypto::aws_lc_rs::sign::{any_ecdsa_type, any_supported_type};
 use rustls::pki_types::{
     PrivateKeyDer, PrivatePkcs1KeyDer, PrivatePkcs8KeyDer, PrivateSec1KeyDer, SubjectPublicKeyInfoDer,
 };
@@ -70,8 +70,10 @@ impl LockedKey {
 
 impl SigningKey for LockedKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
+        // `any_supported_type` tries RSA first, which parses and validates an ECDSA key only to discard it.
+        let parse = if self.algorithm == SignatureAlgorithm::ECDSA { any_ecdsa_type } else { any_supported_type };
         // Parsing succeeded in `new`, and the bytes are immutable.
-        any_supported_type(&self.der()).ok()?.choose_scheme(offered)
+        parse(&self.der()).ok()?.choose_scheme(offered)
     }
 
     fn public_key(&self) -> Option<SubjectPublicKeyInfoDer<'_>> {

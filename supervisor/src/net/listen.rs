@@ -53,6 +53,23 @@ pub fn bind_exclusive(addr: SocketAddr) -> io::Result<Socket> {
 
 /// Starts listening on a socket from [`bind`] or [`bind_exclusive`].
 pub fn listen(socket: Socket) -> io::Result<TcpListener> {
+    super::outbound::set_socket_options(&socket)?;
     socket.listen(BACKLOG)?;
     Ok(socket.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn connections_inherit_socket_options() {
+        let listener = listen(bind_exclusive(([127, 0, 0, 1], 0).into()).unwrap()).unwrap();
+        let _client = tokio::net::TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        listener.set_nonblocking(false).unwrap();
+        let accepted = Socket::from(listener.accept().unwrap().0);
+        assert!(accepted.tcp_nodelay().unwrap() && accepted.keepalive().unwrap());
+        assert_eq!(accepted.tcp_keepalive_time().unwrap().as_secs(), 60);
+        assert!(accepted.tcp_user_timeout().unwrap().is_some());
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use nix::libc;
@@ -69,8 +70,7 @@ pub(crate) async fn connect(from: IpAddr, to: SocketAddr) -> Result<TcpStream, C
 }
 
 fn bind_source(from: IpAddr, to: SocketAddr) -> io::Result<TcpSocket> {
-    let socket = Socket::new(Domain::for_address(to), Type::STREAM, Some(Protocol::TCP))?;
-    socket.set_nonblocking(true)?;
+    let socket = Socket::new(Domain::for_address(to), Type::STREAM.nonblocking(), Some(Protocol::TCP))?;
     setsockopt(&socket, IpBindAddressNoPort, &true)?;
     if from.is_ipv6() {
         socket.set_freebind_v6(true)?;
@@ -123,10 +123,11 @@ fn encode_route_request(to: IpAddr) -> Vec<u8> {
     bytes
 }
 
-/// Sets `TCP_NODELAY`, `TCP_USER_TIMEOUT` and keepalive on a data-plane connection.
-pub(crate) fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    socket2::SockRef::from(stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
-    let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_IDLE / 4).with_retries(4);
-    socket2::SockRef::from(stream).set_tcp_keepalive(&keepalive)
+/// Sets `TCP_NODELAY`, `TCP_USER_TIMEOUT` and keepalive on a data-plane connection, or on a listener, whose connections
+/// inherit them.
+pub(crate) fn set_socket_options(socket: &impl AsFd) -> io::Result<()> {
+    let socket = socket2::SockRef::from(socket);
+    socket.set_tcp_nodelay(true)?;
+    socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
+    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_IDLE / 4))
 }

@@ -9,6 +9,8 @@ use super::output::LogFile;
 const MAX_BATCH_BYTES: usize = 1024 * 1024;
 /// Interval between retries of a failed write.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Pause after the queue runs empty. Records that arrive meanwhile share one wakeup and one write.
+const BATCH_DELAY: Duration = Duration::from_millis(2);
 
 /// Text that identifies a log in error messages.
 #[derive(Debug, Clone, Copy)]
@@ -30,7 +32,10 @@ pub(super) enum WriterMessage {
 /// Writes submitted records until every sender has been dropped.
 pub(super) fn run(mut log: LogFile, description: LogDescription, receiver: &Receiver<WriterMessage>) {
     loop {
-        let message = receiver.recv_timeout(RETRY_INTERVAL);
+        let message = receiver.try_recv().or_else(|_| {
+            std::thread::sleep(BATCH_DELAY);
+            receiver.recv_timeout(RETRY_INTERVAL)
+        });
         let is_closed = matches!(message, Err(RecvTimeoutError::Disconnected));
         let flush_request = message.ok().and_then(|message| coalesce(&mut log, message, receiver));
         if let Some(problem) = log.write() {

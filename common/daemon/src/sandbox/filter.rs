@@ -18,7 +18,7 @@ const PR_GET_AUXV: i32 = 0x4155_5856;
 
 /// Allowed with any arguments. The names cover glibc and musl on x86-64 and aarch64; each architecture skips those it lacks.
 pub(super) const ALLOWED: [&str; 9] = [
-    // I/O on open descriptors; `splice` copies from TCP to guests.
+    // I/O on open descriptors; `splice` copies between TCP and guests.
     "read readv pread64 write writev pwrite64 lseek close dup pipe2 splice fsync fdatasync ftruncate flock",
     // Files, within the Landlock rules. `chmod` sets the mode of our sockets.
     "open openat openat2 getdents64 unlink unlinkat rename renameat renameat2 mkdir mkdirat chmod fchmodat",
@@ -57,8 +57,8 @@ pub(super) fn install() -> Result<(), seccompiler::Error> {
 /// Returns the syscalls that are allowed if one of their rules matches.
 fn conditional() -> Result<[(Sysno, Vec<SeccompRule>); 7], BackendError> {
     use libc::{
-        F_ADD_SEALS, F_DUPFD, F_DUPFD_CLOEXEC, F_GETFD, F_GETFL, F_SETFD, F_SETFL, FIOCLEX, FIONBIO, FIONREAD, TCGETS,
-        TIOCGWINSZ, TIOCOUTQ,
+        F_ADD_SEALS, F_DUPFD, F_DUPFD_CLOEXEC, F_GETFD, F_GETFL, F_SETFD, F_SETFL, F_SETPIPE_SZ, FIOCLEX, FIONBIO,
+        FIONREAD, TCGETS, TIOCGWINSZ, TIOCOUTQ,
     };
     let one_of = |index, values: &[i32]| -> Result<Vec<_>, _> { values.iter().map(|v| rule(&[(index, *v)])).collect() };
     let thread = u64::from(libc::CLONE_THREAD.unsigned_abs());
@@ -74,8 +74,11 @@ fn conditional() -> Result<[(Sysno, Vec<SeccompRule>); 7], BackendError> {
         (Sysno::socket, families),
         // abort(3) signals this process. Other processes of the same user cannot be signalled.
         (Sysno::tgkill, one_of(0, &[nix::unistd::getpid().as_raw()])?),
-        // Not F_SETOWN, which is another way to send signals.
-        (Sysno::fcntl, one_of(1, &[F_GETFD, F_SETFD, F_GETFL, F_SETFL, F_DUPFD, F_DUPFD_CLOEXEC, F_ADD_SEALS])?),
+        // F_SETPIPE_SZ sizes the pipes for `splice`. Not F_SETOWN, which is another way to send signals.
+        (
+            Sysno::fcntl,
+            one_of(1, &[F_GETFD, F_SETFD, F_GETFL, F_SETFL, F_DUPFD, F_DUPFD_CLOEXEC, F_ADD_SEALS, F_SETPIPE_SZ])?,
+        ),
         // Socket queues, isatty(3), and if_nametoindex(3) for link-local name servers.
         (Sysno::ioctl, one_of(1, &requests.map(|request| request as _))?),
         // Thread names, and the address of the vDSO for rustix.

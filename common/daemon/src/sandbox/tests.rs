@@ -51,6 +51,12 @@ fn is_permission_denied<T>(result: io::Result<T>) -> bool {
 }
 
 #[test]
+fn allows_resizing_pipes() {
+    let resize = |_| nix::fcntl::fcntl(io::pipe().unwrap().1, nix::fcntl::FcntlArg::F_SETPIPE_SZ(4096));
+    confined(sandbox(), || (), resize).unwrap();
+}
+
+#[test]
 fn denies_exec_ptrace_and_signals() {
     let attempts = |_| {
         // If this succeeded, the test process would exit with a failure.

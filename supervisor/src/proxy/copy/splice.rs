@@ -1,8 +1,7 @@
-//! Zero-copy forwarding of bulk TCP data to a guest with `splice(2)`, at a fraction of the CPU cost of copying. In the
-//! opposite direction a pipe was measured to cost more than it saves, and TLS needs the bytes in user space.
+//! Zero-copy forwarding of bulk data between TCP and a guest with `splice(2)`. TLS and records from a guest need the
+//! bytes in user space.
 //!
-//! A pipe is acquired when a read fills the whole buffer and released as soon as the source would block, so idle and
-//! low-volume tunnels hold none.
+//! A stream splices only after a large read, and holds a pipe only while there is data in it.
 
 use std::cell::RefCell;
 use std::io;
@@ -15,14 +14,18 @@ use std::task::{Context, Poll, ready};
 use nix::fcntl::{FcntlArg, OFlag, SpliceFFlags, fcntl, splice};
 use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::pipe2;
+use nova_daemon::unix::UnixStream;
 use nova_proto::frame::MAX_PAYLOAD;
 use nova_proto::framed::Channel;
 use tokio::io::{AsyncWrite, Interest};
 
+use crate::limits::memory;
 use crate::net::stream::Stream;
 
 /// Pipe capacity in bytes, four times the copy buffer. Larger pipes are no faster.
 const PIPE_SIZE: usize = 256 * 1024;
+/// A whole number of records, so that a full pipe does not end with a tiny one.
+const MAX_SPLICE_LEN: usize = PIPE_SIZE - PIPE_SIZE % MAX_PAYLOAD;
 /// Bounds kernel memory to 16 MiB per thread. A stream that gets no pipe falls back to copying.
 const MAX_PIPES_PER_THREAD: usize = 64;
 /// Process-wide pipe limit. The descriptor budget reserves an eighth of `RLIMIT_NOFILE` for miscellaneous use, and
@@ -37,8 +40,6 @@ static OPEN_PIPES: AtomicUsize = AtomicUsize::new(0);
 pub(super) struct Pipe {
     fds: Option<PipeFds>,
     len: usize,
-    /// For framed guest channels, whether the frame header for the buffered bytes has been written.
-    is_announced: bool,
 }
 
 struct PipeFds {
@@ -63,12 +64,18 @@ thread_local! {
 
 /// Returns whether data can be spliced from `from` to `to`.
 pub(super) fn can_splice(from: &Stream, to: &Stream) -> bool {
-    matches!((from, to), (Stream::Tcp(_) | Stream::Dialled(..), Stream::Guest(..)))
+    match (from, to) {
+        (Stream::Tcp(_) | Stream::Dialled(..), Stream::Guest(..)) => true,
+        (Stream::Guest(guest, _), Stream::Tcp(_) | Stream::Dialled(..)) => {
+            matches!(&**guest, Channel::Raw(unix) if unix.is_splice_source())
+        }
+        _ => false,
+    }
 }
 
 impl Pipe {
     /// Acquires an empty pipe. Returns `None` if a limit is reached or the kernel denies a pipe of this size.
-    pub(super) fn acquire() -> Option<Self> {
+    fn acquire() -> Option<Self> {
         let fds = PIPES.with_borrow_mut(|pipes| {
             if let Some(free) = pipes.free.pop() {
                 return Some(free);
@@ -77,53 +84,67 @@ impl Pipe {
             pipes.total += 1;
             Some(created)
         })?;
-        Some(Self { fds: Some(fds), len: 0, is_announced: false })
+        Some(Self { fds: Some(fds), len: 0 })
     }
 
-    pub(super) fn is_empty(&self) -> bool {
-        self.len == 0
+    pub(super) fn len(&self) -> usize {
+        self.len
     }
 
-    /// Fills the empty pipe from the source. Returns the number of bytes moved, or 0 at EOF.
-    pub(super) fn poll_fill(&mut self, cx: &mut Context<'_>, from: &Stream, to: &Stream) -> Poll<io::Result<usize>> {
-        let (Stream::Tcp(tcp) | Stream::Dialled(tcp, ..), Some(fds)) = (from, &self.fds) else {
-            return Poll::Ready(Err(io::ErrorKind::Unsupported.into()));
+    /// Moves the available data from a source that passed [`can_splice`] into a pipe.
+    ///
+    /// Returns `None` if there is no pipe or no data. The caller must then read, because `splice` stops at TCP urgent
+    /// data and reports that as EOF or `EAGAIN`.
+    pub(super) fn poll_fill(cx: &mut Context<'_>, from: &Stream) -> Poll<io::Result<Option<Self>>> {
+        ready!(memory::poll_budget(cx))?;
+        let (readiness, source) = match from {
+            Stream::Tcp(tcp) | Stream::Dialled(tcp, ..) => (tcp.poll_read_ready(cx), tcp.as_fd()),
+            Stream::Guest(guest, _) => (guest.get_ref().poll_read_ready(cx), guest.get_ref().as_fd()),
+            _ => return Poll::Ready(Ok(None)),
         };
-        let is_framed = matches!(to, Stream::Guest(guest, _) if matches!(**guest, Channel::Framed(_)));
-        let max_len = if is_framed { MAX_PAYLOAD } else { PIPE_SIZE };
-        let try_splice = || tcp.try_io(Interest::READABLE, || splice_nonblocking(tcp, &fds.write, max_len));
-        self.len = ready!(poll_io(cx, |cx| tcp.poll_read_ready(cx), try_splice))?;
-        self.is_announced = !is_framed;
-        Poll::Ready(Ok(self.len))
+        ready!(readiness)?;
+        let Some(mut pipe) = Self::acquire() else { return Poll::Ready(Ok(None)) };
+        pipe.len = match splice_nonblocking(source, &pipe.fds().write, MAX_SPLICE_LEN) {
+            Err(error) if is_transient(&error) => 0,
+            result => result?,
+        };
+        Poll::Ready(Ok((pipe.len > 0).then_some(pipe)))
     }
 
-    /// Moves bytes from the pipe to the guest and returns their number.
+    /// Moves bytes from the pipe to `to` and returns their number.
     pub(super) fn poll_drain(&mut self, cx: &mut Context<'_>, to: &mut Stream) -> Poll<io::Result<usize>> {
-        let (Stream::Guest(guest, _), Some(fds)) = (to, &self.fds) else {
-            return Poll::Ready(Err(io::ErrorKind::Unsupported.into()));
+        let pipe = &self.fds().read;
+        let poll_unix = |cx: &mut Context<'_>, unix: &UnixStream, len| {
+            poll_io(cx, |cx| unix.poll_write_ready(cx), || unix.try_write_with(|| splice_nonblocking(pipe, unix, len)))
         };
-        let unix = match &mut **guest {
-            Channel::Raw(unix) => &*unix,
-            Channel::Framed(framed) => {
-                if !self.is_announced {
-                    ready!(framed.poll_announce(cx, self.len))?;
-                    self.is_announced = true;
-                }
-                ready!(Pin::new(&mut *framed).poll_flush(cx))?;
-                framed.get_ref()
+        let drained = match to {
+            Stream::Tcp(tcp) | Stream::Dialled(tcp, ..) => {
+                let try_splice = || tcp.try_io(Interest::WRITABLE, || splice_nonblocking(pipe, &*tcp, self.len));
+                ready!(poll_io(cx, |cx| tcp.poll_write_ready(cx), try_splice))?
             }
+            Stream::Guest(guest, _) => match &mut **guest {
+                Channel::Raw(unix) => ready!(poll_unix(cx, unix, self.len))?,
+                Channel::Framed(framed) => {
+                    if framed.announced() == 0 {
+                        ready!(framed.poll_announce(cx, self.len.min(MAX_PAYLOAD)))?;
+                    }
+                    ready!(Pin::new(&mut *framed).poll_flush(cx))?;
+                    let drained = ready!(poll_unix(cx, framed.get_ref(), framed.announced()))?;
+                    framed.advance_announced(drained);
+                    drained
+                }
+            },
+            _ => return Poll::Ready(Err(io::ErrorKind::Unsupported.into())),
         };
-        let len = self.len;
-        let try_splice = || unix.try_write_with(|| splice_nonblocking(&fds.read, unix, len));
-        let drained = ready!(poll_io(cx, |cx| unix.poll_write_ready(cx), try_splice))?;
         if drained == 0 {
             return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
         }
         self.len -= drained;
-        if let Channel::Framed(framed) = &mut **guest {
-            framed.advance_announced(drained);
-        }
         Poll::Ready(Ok(drained))
+    }
+
+    fn fds(&self) -> &PipeFds {
+        self.fds.as_ref().expect("present until drop")
     }
 }
 
@@ -180,8 +201,79 @@ fn poll_io(
     loop {
         ready!(ready(cx))?;
         match io() {
-            Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => {}
+            Err(error) if is_transient(&error) => {}
             result => return Poll::Ready(result),
         }
+    }
+}
+
+fn is_transient(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use nova_daemon::guest::GuestStream;
+    use nova_daemon::unix::UnixListener;
+    use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+    use crate::endpoint::table::tests::endpoint;
+    use crate::proxy::copy::copy_bidirectional;
+    use crate::proxy::copy::stream::tests::{copy_limits, tcp_pair};
+
+    fn guest(unix: UnixStream, is_framed: bool) -> Stream {
+        Stream::Guest(Box::new(Channel::new(unix, is_framed)), endpoint("a", "10.0.0.1", 3).link_from_guest())
+    }
+
+    async fn guest_pair(is_framed: bool) -> (GuestStream, Stream) {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = UnixListener::bind(dir.path().join("s")).unwrap();
+        let app = UnixStream::connect(dir.path().join("s")).await.unwrap();
+        (Channel::new(app, is_framed), guest(listener.accept().await.unwrap(), is_framed))
+    }
+
+    /// Sends `data` and returns the bytes that arrive until EOF.
+    async fn exchange(stream: impl AsyncRead + AsyncWrite, data: &[u8]) -> Vec<u8> {
+        let ((mut reader, mut writer), mut received) = (tokio::io::split(stream), Vec::new());
+        let send = async {
+            writer.write_all(data).await?;
+            writer.shutdown().await
+        };
+        tokio::try_join!(send, reader.read_to_end(&mut received)).unwrap();
+        received
+    }
+
+    #[tokio::test]
+    async fn splices_bulk_data_intact() {
+        let data: Vec<u8> = (0..251).cycle().take(8 * PIPE_SIZE).collect();
+        for is_framed in [false, true] {
+            let ((app, caller), (callee, server)) = (guest_pair(is_framed).await, tcp_pair().await);
+            let copy = copy_bidirectional(caller.into(), Stream::Tcp(callee).into(), copy_limits(), pending());
+            let (outcome, down, up) = tokio::join!(copy, exchange(app, &data), exchange(server, &data));
+            assert!(down == data && up == data);
+            assert_eq!([outcome.from_caller, outcome.to_caller], [data.len() as u64; 2]);
+            assert!(!PIPES.take().free.is_empty(), "no pipe was used");
+        }
+    }
+
+    #[tokio::test]
+    async fn urgent_byte_does_not_truncate() {
+        let ((app, caller), (callee, mut server)) = (guest_pair(false).await, tcp_pair().await);
+        server.write_all(&vec![7; 20_000]).await.unwrap();
+        socket2::SockRef::from(&server).send_out_of_band(b"!").unwrap();
+        server.write_all(b"end").await.unwrap();
+        server.shutdown().await.unwrap();
+        let copy = copy_bidirectional(caller.into(), Stream::Tcp(callee).into(), copy_limits(), pending());
+        assert!(tokio::join!(copy, exchange(app, b"")).1.ends_with(b"end"));
+    }
+
+    #[tokio::test]
+    async fn never_splices_from_exposed_socket() {
+        let (exposed, _peer) = tokio::net::UnixStream::pair().unwrap();
+        let exposed = UnixStream::new(OwnedFd::from(exposed.into_std().unwrap()).into()).unwrap();
+        assert!(!can_splice(&guest(exposed, false), &Stream::Tcp(tcp_pair().await.0)));
     }
 }

@@ -36,6 +36,8 @@ use crate::reason::Reason;
 /// Uses a quarter of the CPU per byte of Tokio's 8 KiB default, and larger buffers are no faster. With the frame
 /// header, it totals 64 KiB.
 const BUFFER_SIZE: usize = 64 * 1024 - frame::HEADER_LEN;
+/// A read of at least this many bytes indicates a bulk transfer.
+const MIN_BULK_LEN: usize = 16 * 1024;
 /// A peer that accepts no pending data for this long is considered dead.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time for a peer that is still sending to read the final data from a side that has stopped accepting writes. Many
@@ -179,8 +181,9 @@ struct Transfer<'a> {
     activity: &'a Activity,
     /// Data read but not yet written.
     pending: Bytes,
-    /// The splice pipe, held only during bulk transfer that needs no inspection.
+    /// Data spliced from the source but not yet written.
     pipe: Option<Pipe>,
+    should_splice: bool,
     /// The delay that the bandwidth limit imposes before `pending` is written.
     delay: LazyTimer,
     is_throttled: bool,
@@ -200,6 +203,7 @@ impl<'a> Transfer<'a> {
             activity,
             pending: Bytes::new(),
             pipe: None,
+            should_splice: false,
             delay: LazyTimer::default(),
             is_throttled: false,
             write_timer: LazyTimer::default(),
@@ -277,10 +281,11 @@ impl<'a> Transfer<'a> {
         }
         // An empty `Bytes` would keep its backing allocation alive.
         self.pending = Bytes::new();
-        while let Some(pipe) = self.pipe.as_mut().filter(|pipe| !pipe.is_empty()) {
+        while let Some(pipe) = self.pipe.as_mut().filter(|pipe| pipe.len() > 0) {
             let written = ready!(pipe.poll_drain(cx, to))?;
             self.record_written(written);
         }
+        self.pipe = None;
         if self.needs_flush {
             ready!(Pin::new(&mut *to).poll_flush(cx))?;
             self.needs_flush = false;
@@ -293,17 +298,17 @@ impl<'a> Transfer<'a> {
 
     /// Reads or splices from the source, returning any read error.
     fn poll_recv(&mut self, cx: &mut Context<'_>, from: &mut CopySide, to: &mut CopySide) -> Poll<io::Result<()>> {
-        let Some(pipe) = self.pipe.as_mut().filter(|_| self.limiter.chunk_size().is_none()) else {
-            self.pipe = None;
-            return READ_BUFFER.with_borrow_mut(|buffer| self.poll_copy(cx, from, to, buffer));
-        };
-        let Poll::Ready(filled) = pipe.poll_fill(cx, &from.stream, &to.stream) else {
-            self.pipe = None;
-            return Poll::Pending;
-        };
-        self.activity.touch();
-        self.read_eof = filled? == 0;
-        Poll::Ready(Ok(()))
+        if self.should_splice
+            && self.limiter.chunk_size().is_none()
+            && to.write_error.is_none()
+            && let Some(pipe) = ready!(Pipe::poll_fill(cx, &from.stream))?
+        {
+            self.activity.touch();
+            self.should_splice = pipe.len() >= MIN_BULK_LEN;
+            self.pipe = Some(pipe);
+            return Poll::Ready(Ok(()));
+        }
+        READ_BUFFER.with_borrow_mut(|buffer| self.poll_copy(cx, from, to, buffer))
     }
 
     /// Reads once and immediately attempts one write.
@@ -321,9 +326,7 @@ impl<'a> Transfer<'a> {
         self.activity.touch();
         let bytes = read.filled();
         self.read_eof = bytes.is_empty();
-        if bytes.len() == BUFFER_SIZE && splice::can_splice(&from.stream, &to.stream) {
-            self.pipe = Pipe::acquire();
-        }
+        self.should_splice = bytes.len() >= MIN_BULK_LEN && splice::can_splice(&from.stream, &to.stream);
         let mut written = 0;
         if max_chunk.is_none()
             && !bytes.is_empty()

@@ -45,7 +45,7 @@ impl TunnelOpening {
     pub(super) async fn check(&mut self, expected: ExpectedTls<'_>, limits: &CopyLimits) -> Result<(), OpeningError> {
         let mut tracker = SniTracker::new(expected);
         tracker.client_sent(&std::mem::take(&mut self.caller.prefix))?;
-        let (mut caller_buf, mut callee_buf) = (vec![0; 4096], vec![0; 16 * 1024]);
+        let (mut caller_buf, mut callee_buf) = (Vec::with_capacity(4096), Vec::with_capacity(16 * 1024));
         let (mut callee_closed, mut delay_elapsed) = (false, false);
         while !tracker.is_done() {
             let should_delay = tracker.has_likely_hello_prefix() && !std::mem::take(&mut delay_elapsed);
@@ -57,13 +57,15 @@ impl TunnelOpening {
                     sent => self.from_caller += sent as u64,
                 }
             }
+            caller_buf.clear();
+            callee_buf.clear();
             tokio::select! {
-                read = self.caller.stream.read(&mut caller_buf) => match read? {
+                read = self.caller.stream.read_buf(&mut caller_buf) => match read? {
                     // The copy sees the same EOF again and forwards it.
                     0 => tracker.client_closed()?,
                     read => tracker.client_sent(&caller_buf[..read])?,
                 },
-                read = self.callee.stream.read(&mut callee_buf), if !callee_closed => {
+                read = self.callee.stream.read_buf(&mut callee_buf), if !callee_closed => {
                     let bytes = &callee_buf[..read?];
                     tracker.server_sent(bytes);
                     // Checking continues after either side half-closes: the upstream may still be reading.
