@@ -247,13 +247,24 @@ destination_is_address if trim(input.dest_host, "0123456789.") == ""
 # ---- Request matching
 
 l7_ok(rule) if {
+	method_ok(rule)
+	path_ok(rule, input.path)
+	extras_ok(rule)
+}
+
+l7_ok(rule) if {
 	rule.l4 == true
 	options_ok(rule)
 }
 
-l7_ok(rule) if {
-	method_ok(rule)
-	path_ok(rule, input.path, segments)
+# Redundant fast path: most requests are unambiguous and not upgrades.
+extras_ok(_) if {
+	object.get(input, "upgrade", "") == ""
+	object.get(input, "readings", "") == ""
+	contains(input.path, "%2F") == false
+}
+
+extras_ok(rule) if {
 	upgrade_ok(rule)
 	options_ok(rule)
 	readings_ok(rule)
@@ -284,7 +295,7 @@ readings_ok(_) if count(readings) == 0
 
 readings_ok(rule) if {
 	count(readings) > 0
-	satisfied := [path | some path in readings; path_ok(rule, path, split_path(path))]
+	satisfied := [path | some path in readings; path_ok(rule, path)]
 	count(satisfied) == count(readings)
 }
 
@@ -301,24 +312,33 @@ method_ok(rule) if {
 
 method_ok(rule) if rule.methods["*"]
 
-path_ok(rule, path, _) if rule.exact[path]
+path_ok(rule, path) if rule.exact[path]
 
-path_ok(rule, path, _) if {
+path_ok(rule, path) if {
 	some prefix in rule.prefix
 	startswith(path, prefix)
 }
 
-path_ok(rule, _, path_segments) if {
-	some pattern in rule.segs
+path_ok(rule, path) if {
+	patterns := rule.segs
+	path_segments := segments_of(path)
+	some pattern in patterns
 	count(path_segments) == count(pattern)
 	segments_ok(pattern, path_segments)
 }
 
-path_ok(rule, _, path_segments) if {
-	some pattern in rule.segs_prefix
+path_ok(rule, path) if {
+	patterns := rule.segs_prefix
+	path_segments := segments_of(path)
+	some pattern in patterns
 	count(path_segments) > count(pattern)
 	segments_ok(pattern, path_segments)
 }
+
+# The request path is split at most once, and only if a rule has a pattern.
+segments_of(path) := segments if {
+	path == input.path
+} else := split_path(path)
 
 segments := split_path(input.path)
 
@@ -356,32 +376,16 @@ supported(rule) if {
 	count(satisfied) == count(rule.needs)
 }
 
-usable := {rule.rank | some rule in candidates; supported(rule)}
+usable := {rule.rank: rule | some rule in candidates; supported(rule)}
 
 opaque := {rule.rank: rule | some rule in candidates; rule.l4 == true; supported(rule)}
 
-matched := {rule.rank: rule | some rule in candidates; l7_ok(rule); supported(rule)}
+# Not used by `decision`. Query it with OPA to list every rule that matches a request.
+matched := {rule.rank: rule | some rule in usable; l7_ok(rule)}
 
-# Candidates that accept all of the path's ambiguities.
-accepting := {rule.rank | some rule in candidates; options_ok(rule)}
-
-# The first element determines the denial reason: an option that no candidate enables, or else the
-# first required option.
-denied_options := array.concat(
-	[option | some option in required_options; count([rule | some rule in candidates; rule[option] == true]) == 0],
-	required_options,
-)
-
-reasons := {
-	"literal_paths": "bad_path",
-	"encoded_slash": "escaped_slash",
-	"encoded_percent": "escaped_percent",
-	"empty_segments": "empty_segment",
-}
-
-audited := {rule.rank: rule | some rule in candidates; rule.audit == true}
-
-credentialed := {rule.rank: rule | some rule in candidates; rule.credential != ""}
+# Everything that a request's decision needs from the data. The supervisor caches it for requests
+# without a token, so it must not depend on the method, path or upgrade.
+pair := {"candidates": candidates, "usable": [usable[rank] | some rank in sort(object.keys(usable))]}
 
 decision := {"allow": true, "audit": false, "rule_id": "", "credential": "", "reason": "connect"} if {
 	input.phase == "connect"
@@ -393,50 +397,54 @@ decision := granted(opaque[min(object.keys(opaque))]) if {
 	count(opaque) > 0
 }
 
-decision := {"allow": false, "audit": false, "rule_id": "", "credential": "", "reason": "needs_opaque_grant"} if {
+decision := denied("needs_opaque_grant") if {
 	input.phase == "opaque"
 	count(opaque) == 0
 	count(candidates) > 0
 }
 
-decision := granted(matched[min(object.keys(matched))]) if {
-	input.phase == "request"
-	count(matched) > 0
-}
+decision := decide_request(pair) if input.phase == "request"
 
-# Audit mode allows an unmatched request only if every candidate is a usable audit rule without a
-# credential, the request is not an upgrade, and some candidate accepts the path's ambiguities.
-decision := would_deny(audited[min(object.keys(audited))]) if {
-	input.phase == "request"
-	count(matched) == 0
-	count(accepting) > 0
-	count(audited) > 0
-	count(audited) == count(candidates)
-	count(usable) == count(candidates)
-	count(credentialed) == 0
+# The supervisor's entry point for a request whose `pair` it has already evaluated. It trusts
+# `input.pair`, which `decision` never reads.
+pair_decision := decide_request(input.pair)
+
+decide_request(rules) := granted(matching[0]) if {
+	matching := [rule | some rule in rules.usable; l7_ok(rule)]
+	count(matching) > 0
+} else := denied("no_grant") if {
+	count(rules.candidates) == 0
+} else := would_deny(rules.usable[0]) if {
+	# Audit mode allows an unmatched request only if every candidate is a usable audit rule without a
+	# credential, the request is not an upgrade, and some candidate accepts the path's ambiguities.
+	audited := [rule | some rule in rules.usable; rule.audit == true; object.get(rule, "credential", "") == ""]
+	count(audited) == count(rules.candidates)
 	object.get(input, "upgrade", "") == ""
+	accepts_ambiguities(rules)
+} else := denied("l7_mismatch") if {
+	accepts_ambiguities(rules)
+} else := denied(reasons[options[0]]) if {
+	# The reason is an option that no candidate enables, or else the first required option.
+	missing := [option |
+		some option in required_options
+		count([rule | some rule in rules.candidates; rule[option] == true]) == 0
+	]
+	options := array.concat(missing, required_options)
 }
 
-decision := {"allow": false, "audit": false, "rule_id": "", "credential": "", "reason": reasons[denied_options[0]]} if {
-	input.phase == "request"
-	count(accepting) == 0
-	count(candidates) > 0
+accepts_ambiguities(_) if count(required_options) == 0
+
+accepts_ambiguities(rules) if {
+	some rule in rules.candidates
+	options_ok(rule)
 }
 
-decision := {"allow": false, "audit": false, "rule_id": "", "credential": "", "reason": "l7_mismatch"} if {
-	input.phase == "request"
-	count(matched) == 0
-	count(accepting) > 0
-	enforced
+reasons := {
+	"literal_paths": "bad_path",
+	"encoded_slash": "escaped_slash",
+	"encoded_percent": "escaped_percent",
+	"empty_segments": "empty_segment",
 }
-
-enforced if count(audited) < count(candidates)
-
-enforced if count(usable) < count(candidates)
-
-enforced if count(credentialed) > 0
-
-enforced if object.get(input, "upgrade", "") != ""
 
 granted(rule) := {
 	"allow": true,
@@ -447,3 +455,5 @@ granted(rule) := {
 }
 
 would_deny(rule) := {"allow": true, "audit": true, "rule_id": rule.id, "credential": "", "reason": "would_deny"}
+
+denied(reason) := {"allow": false, "audit": false, "rule_id": "", "credential": "", "reason": reason}

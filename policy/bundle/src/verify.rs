@@ -58,6 +58,11 @@ impl VerifiedBundle {
         &self.data
     }
 
+    /// Takes the merged data documents and leaves `null`, so that the tree can be freed before another one is built.
+    pub fn take_data(&mut self) -> Json {
+        std::mem::replace(&mut self.data, Json::Null)
+    }
+
     /// Returns the Rego modules as `(file name, source)`.
     pub fn modules(&self) -> &[(String, String)] {
         &self.modules

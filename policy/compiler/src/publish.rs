@@ -22,7 +22,7 @@ const REGO_FILE: &str = "nova/authz.rego";
 pub enum EngineKind {
     /// Interpret the Rego with regorus; all threads share the data
     Rego,
-    /// Run OPA-compiled Wasm; faster, but each thread copies the data
+    /// Run OPA-compiled Wasm; each thread copies the data
     Wasm,
 }
 

@@ -5,6 +5,7 @@ use std::fmt::Write;
 use nova_engine::condition;
 use nova_engine::condition::Block;
 use nova_engine::data::EgressTarget;
+use nova_engine::decision::DecisionReason;
 use nova_engine::engine::{Evaluator, Policy};
 use nova_engine::explain::explain;
 use nova_engine::input::{Input, Peer, Token};
@@ -264,6 +265,10 @@ proptest! {
                 let explained = explain(&policy, &input);
                 let decided = evaluator.decide(&policy, &input);
                 prop_assert_eq!(&explained.decision, &decided, "{:?}\n{}", input, text);
+                if input.path().is_some() && decided.reason != DecisionReason::NoGrant {
+                    let in_one_stage = evaluator.evaluate_raw(&policy, &serde_json::json!(input));
+                    prop_assert_eq!(in_one_stage, Some(serde_json::json!(decided)), "{:?}\n{}", input, text);
+                }
                 let any_match = explained.rules.iter().any(|rule| rule.matches);
                 prop_assert_eq!(any_match, decided.allow && !decided.would_deny, "{}", explained);
                 let accepted = text.contains("encoded_slash: true");

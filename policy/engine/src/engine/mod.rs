@@ -178,10 +178,10 @@ impl Policy {
     ///
     /// # Errors
     /// Also returns [`LoadError::TrustDomain`] if the bundle was compiled for a different trust domain.
-    pub fn load_for_trust_domain(bundle: VerifiedBundle, trust_domain: &str) -> Result<Self, LoadError> {
+    pub fn load_for_trust_domain(mut bundle: VerifiedBundle, trust_domain: &str) -> Result<Self, LoadError> {
         let serial = bundle.manifest().serial().ok_or(LoadError::Metadata("serial"))?;
         let expires = bundle.expires().ok_or(LoadError::Metadata("expires"))?;
-        let text = substitute_trust_domain(bundle.data_json(), trust_domain);
+        let text = substitute_trust_domain(bundle.take_data().to_canonical(), trust_domain);
         let data = read_data(&text)?;
         if trust_domain != DEV_TRUST_DOMAIN && data.trust_domain != trust_domain {
             return Err(LoadError::TrustDomain { bundle: data.trust_domain, node: trust_domain.to_owned() });
@@ -380,7 +380,8 @@ fn read_data(text: &str) -> Result<NodeData, LoadError> {
     if !(MIN_SCHEMA..=SCHEMA).contains(&schema) {
         return Err(LoadError::Schema(schema));
     }
-    serde_json::from_str::<Root<NodeData>>(text).map(|root| root.nova).map_err(to_error)
+    // Cloning drops spare capacity: most rule lists have one entry, but are deserialized with room for four.
+    serde_json::from_str::<Root<NodeData>>(text).map(|root| root.nova.clone()).map_err(to_error)
 }
 
 fn decode_cas(data: &NodeData) -> Result<BTreeMap<String, CaCertificates>, LoadError> {

@@ -1,7 +1,10 @@
 //! Runs a bundle's Rego on the regorus VM. Used for bundles without `policy.wasm`.
 //!
-//! The program and data are shared by all threads.
+//! The data is shared by all threads. With the built-in policy, a request is decided in two stages: the Rego rule `pair`
+//! finds the rules for the source and destination, and `pair_decision` matches the request against them. The first
+//! stage does most of the work and is cached. Any other Rego is evaluated through `decision` alone.
 
+use std::collections::HashMap;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
@@ -12,11 +15,20 @@ use regorus::rvm::vm::RegoVM;
 use regorus::utils::limits::ExecutionTimerConfig;
 
 use super::{EVALUATION_TIMEOUT, Engine, EngineInstance, LoadError};
+use crate::REGO;
 use crate::decision::{Decision, DecisionReason};
 use crate::input::{Direction, Input, Phase};
 
-const ENTRY_POINT: &str = "data.nova.authz.decision";
-/// Instruction limit for one decision (about 20 ms), after which it is denied.
+const ENTRY_POINTS: [&str; 3] = ["data.nova.authz.decision", "data.nova.authz.pair", "data.nova.authz.pair_decision"];
+// Indices into `ENTRY_POINTS`.
+const DECISION: usize = 0;
+const PAIR: usize = 1;
+const PAIR_DECISION: usize = 2;
+/// Size limit of a thread's pair cache, in rules and peer names of roughly 100 bytes each. A full cache is cleared.
+const MAX_CACHE_WEIGHT: usize = 16_384;
+/// The weight of a cached pair, apart from its rules and peer names.
+const PAIR_WEIGHT: usize = 12;
+/// Instruction limit for one stage of a decision (about 20 ms), after which it is denied.
 ///
 /// Most decisions need a few hundred. Each rule of the pair adds about 100, and each pattern of the same length as the
 /// path adds 20, plus 10 per segment.
@@ -26,7 +38,7 @@ const TIME_CHECK_INSTRUCTIONS: u32 = 2_000;
 
 /// Engine that runs Rego on the regorus virtual machine.
 pub struct RegoEngine {
-    program: Arc<Program>,
+    program: Program,
     data: Value,
 }
 
@@ -36,6 +48,17 @@ impl RegoEngine {
         let data = Value::from_json_str(data).map_err(|error| LoadError::Data(error.to_string()))?;
         Ok(Self { program: compile(modules)?, data })
     }
+
+    fn new_instance(&self) -> Result<RegoInstance, LoadError> {
+        let mut vm = RegoVM::new();
+        vm.set_max_instructions(MAX_INSTRUCTIONS);
+        let check_interval = NonZeroU32::new(TIME_CHECK_INSTRUCTIONS).unwrap_or(NonZeroU32::MIN);
+        vm.set_execution_timer_config(Some(ExecutionTimerConfig { limit: EVALUATION_TIMEOUT, check_interval }));
+        // The VM clones this `Arc` for every rule body, so threads would contend for a shared one.
+        vm.load_program(Arc::new(self.program.clone()));
+        vm.set_data(self.data.clone()).map_err(|error| LoadError::Compile(error.to_string()))?;
+        Ok(RegoInstance { vm, strings: InternedStrings::default(), pairs: HashMap::new(), cache_weight: 0 })
+    }
 }
 
 impl Engine for RegoEngine {
@@ -44,41 +67,87 @@ impl Engine for RegoEngine {
     }
 
     fn instantiate(&self) -> Result<Box<dyn EngineInstance>, LoadError> {
-        let mut vm = RegoVM::new();
-        vm.set_max_instructions(MAX_INSTRUCTIONS);
-        let check_interval = NonZeroU32::new(TIME_CHECK_INSTRUCTIONS).unwrap_or(NonZeroU32::MIN);
-        vm.set_execution_timer_config(Some(ExecutionTimerConfig { limit: EVALUATION_TIMEOUT, check_interval }));
-        vm.load_program(Arc::clone(&self.program));
-        vm.set_data(self.data.clone()).map_err(|error| LoadError::Compile(error.to_string()))?;
-        Ok(Box::new(RegoInstance { vm, strings: InternedStrings::default() }))
+        Ok(Box::new(self.new_instance()?))
     }
 }
 
-fn compile(modules: &[(String, String)]) -> Result<Arc<Program>, LoadError> {
+fn compile(modules: &[(String, String)]) -> Result<Program, LoadError> {
     let fail = |error: &dyn std::fmt::Display| LoadError::Compile(error.to_string());
     let mut engine = regorus::Engine::new();
     for (name, text) in modules {
         engine.add_policy(name.clone(), text.clone()).map_err(|error| fail(&error))?;
     }
-    let compiled = engine.compile_with_entrypoint(&ENTRY_POINT.into()).map_err(|error| fail(&error))?;
-    Compiler::compile_from_policy(&compiled, &[ENTRY_POINT]).map_err(|error| fail(&error))
+    let compiled = engine.compile_with_entrypoint(&ENTRY_POINTS[DECISION].into()).map_err(|error| fail(&error))?;
+    // Only the built-in policy is known to keep `pair` independent of the request.
+    let is_built_in = matches!(modules, [(_, text)] if text == REGO);
+    let entry_points = if is_built_in { &ENTRY_POINTS[..] } else { &ENTRY_POINTS[..=DECISION] };
+    let program = Compiler::compile_from_policy(&compiled, entry_points).map_err(|error| fail(&error))?;
+    let mut program = Arc::unwrap_or_clone(program);
+    // The VM clones a rule's metadata on every call. Empty the parts that it does not need, so that they do not allocate.
+    for rule in &mut program.rule_infos {
+        rule.name.clear();
+        if let Some(function) = &mut rule.function_info {
+            function.param_names.clear();
+        }
+        if !rule.else_bodies.iter().flatten().any(|is_else| *is_else) {
+            rule.else_bodies.clear();
+        }
+    }
+    Ok(program)
 }
 
 struct RegoInstance {
     vm: RegoVM,
     strings: InternedStrings,
+    /// Values of the Rego rule `pair` for requests without a token, keyed by the connect-phase input.
+    pairs: HashMap<Input, Value>,
+    cache_weight: usize,
+}
+
+impl RegoInstance {
+    /// Returns the value of the Rego rule `pair` for a request.
+    fn pair(&mut self, request: &Input) -> Option<Value> {
+        if request.token().is_some() {
+            return self.execute(PAIR, self.strings.to_value(request));
+        }
+        let key = request.connect();
+        if let Some(pair) = self.pairs.get(&key) {
+            return Some(pair.clone());
+        }
+        // Evaluate the key rather than the request, so that one request cannot influence the decision of another.
+        let mut input = self.strings.to_value(&key);
+        input.as_object_mut().ok()?.insert(self.strings.phase.clone(), self.strings.request.clone());
+        let pair = self.execute(PAIR, input)?;
+        let weight = PAIR_WEIGHT + pair["candidates"].as_set().ok()?.len() + key.peer_dns().len();
+        self.cache_weight += weight;
+        if self.cache_weight > MAX_CACHE_WEIGHT {
+            self.pairs.clear();
+            self.cache_weight = weight;
+        }
+        self.pairs.insert(key, pair.clone());
+        Some(pair)
+    }
+
+    fn execute(&mut self, entry_point: usize, input: Value) -> Option<Value> {
+        self.vm.set_input(input);
+        self.vm.execute_entry_point_by_index(entry_point).ok()
+    }
 }
 
 impl EngineInstance for RegoInstance {
     fn decide(&mut self, input: &Input) -> Option<Decision> {
-        self.vm.set_input(self.strings.to_value(input));
-        let result = self.vm.execute_entry_point_by_index(0).ok()?;
+        let mut value = self.strings.to_value(input);
+        let result = if input.phase() == Phase::Request && self.vm.get_entry_point_count() == ENTRY_POINTS.len() {
+            value.as_object_mut().ok()?.insert(self.strings.pair.clone(), self.pair(input)?);
+            self.execute(PAIR_DECISION, value)?
+        } else {
+            self.execute(DECISION, value)?
+        };
         self.strings.parse_decision(&result)
     }
 
     fn evaluate_raw(&mut self, input: &serde_json::Value) -> Option<serde_json::Value> {
-        self.vm.set_input(Value::from(input.clone()));
-        let result = self.vm.execute_entry_point_by_index(0).ok()?;
+        let result = self.execute(DECISION, Value::from(input.clone()))?;
         serde_json::from_str(&result.to_json_str().ok()?).ok()
     }
 }
@@ -95,6 +164,7 @@ struct InternedStrings {
     opaque: Value,
     request: Value,
     dest_port: Value,
+    pair: Value,
     allow: Value,
     audit: Value,
     rule_id: Value,
@@ -114,6 +184,7 @@ impl Default for InternedStrings {
             opaque: "opaque".into(),
             request: "request".into(),
             dest_port: "dest_port".into(),
+            pair: "pair".into(),
             allow: "allow".into(),
             audit: "audit".into(),
             rule_id: "rule_id".into(),
@@ -164,5 +235,73 @@ impl InternedStrings {
             credential: text(&self.credential)?,
             reason: DecisionReason::from_engine(&text(&self.reason)?)?,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::input::{Peer, Token};
+    use crate::path::CanonicalPath;
+
+    fn instance(modules: &[&str]) -> RegoInstance {
+        let by_address = json!({"id": "address", "rank": 0, "methods": {"GET": true}, "prefix": ["/a/"]});
+        let by_token = json!({"id": "token", "rank": 1, "l4": true, "jwt": {"claims": {}}});
+        let port = json!({"cidr": [{"cidr": "10.0.0.0/8", "rules": [by_address]}], "jwt": {"i": [by_token]}});
+        let data = json!({"nova": {"workloads": {"t/w": {"tenant": "t"}}, "ingress": {"t/w": {"web": port}}}});
+        let modules = modules.iter().enumerate().map(|(index, text)| (format!("{index}.rego"), (*text).to_owned()));
+        RegoEngine::new(&modules.collect::<Vec<_>>(), &data.to_string()).unwrap().new_instance().unwrap()
+    }
+
+    fn get(source: [u8; 4], path: &str) -> Input {
+        let path = CanonicalPath::parse(path.as_bytes()).unwrap();
+        Input::ingress_request("t/w", "web", &Peer::Anonymous, source.into(), "GET", &path)
+    }
+
+    #[test]
+    fn cached_pair_does_not_leak_grants() {
+        let mut instance = instance(&[REGO]);
+        let token = Arc::new(Token { issuer: "i".into(), subject: None, claims: [].into() });
+        let cases = [
+            (get([10; 4], "/b").with_token(token), "token"),
+            (get([10; 4], "/a/1"), "address"),
+            (get([10; 4], "/b"), ""),
+            (get([10; 4], "/a/1").with_method("PUT"), ""),
+            (get([11; 4], "/a/1"), ""),
+        ];
+        for (input, rule) in cases.iter().chain(&cases) {
+            assert_eq!(&*instance.decide(input).unwrap().rule_id, *rule, "{input:?}");
+        }
+        assert_eq!(instance.pairs.len(), 2);
+    }
+
+    #[test]
+    fn cached_pair_needs_few_instructions() {
+        let mut instance = instance(&[REGO]);
+        assert!(instance.decide(&get([10; 4], "/a/1")).unwrap().allow);
+        instance.vm.set_max_instructions(140);
+        assert!(instance.decide(&get([10; 4], "/a/2")).unwrap().allow);
+    }
+
+    #[test]
+    fn clears_full_pair_cache() {
+        let mut instance = instance(&[REGO]);
+        instance.cache_weight = MAX_CACHE_WEIGHT - 2 * PAIR_WEIGHT;
+        for (source, cached) in [(1, 1), (2, 2), (3, 1), (4, 2)] {
+            instance.pair(&get([source; 4], "/")).unwrap();
+            assert_eq!(instance.pairs.len(), cached);
+        }
+    }
+
+    #[test]
+    fn custom_rego_bypasses_pair_cache() {
+        let rule = r#"candidates contains {"id": "open", "rank": 9, "l4": true} if input.path == "/open""#;
+        let (edited, added) = (format!("{REGO}\n{rule}"), format!("package nova.authz\n{rule}"));
+        for mut instance in [instance(&[&edited]), instance(&[REGO, &added])] {
+            assert!(instance.decide(&get([11; 4], "/open")).unwrap().allow);
+            assert!(!instance.decide(&get([11; 4], "/closed")).unwrap().allow);
+        }
     }
 }

@@ -41,6 +41,8 @@ impl Verifier {
         // Each data-plane thread evaluates with its own VM. Create them now, off the request path.
         let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         policy.warm(threads).map_err(BundleLoadError::Load)?;
+        // Parsing needs several times the memory that the policy keeps.
+        nova_daemon::sys::trim_memory();
         Ok(policy)
     }
 
