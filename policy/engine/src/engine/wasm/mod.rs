@@ -138,7 +138,8 @@ impl EngineInstance for WasmInstance {
 ///
 /// The future must not wait on I/O: it only yields each time it has consumed [`YIELD_INTERVAL_FUEL`].
 fn poll_with_timeout<T>(timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
-    let mut future = pin!(future);
+    // opa-wasm locks a Tokio mutex, which would stay pending once the calling task has used its cooperative budget.
+    let mut future = pin!(tokio::task::unconstrained(future));
     let mut context = Context::from_waker(Waker::noop());
     let start = Instant::now();
     loop {

@@ -127,3 +127,12 @@ fn pools_idle_instances() {
     let _ = evaluator.decide(&policy, &input);
     assert_eq!(idle_count(), 2);
 }
+
+#[tokio::test]
+async fn decides_without_cooperative_budget() {
+    let mut instance = new_instance("{}");
+    while tokio::task::coop::has_budget_remaining() {
+        tokio::task::coop::consume_budget().await;
+    }
+    assert!(instance.decide(&Input::egress_connect("t/a", &"a.test".parse().unwrap(), 443)).is_some());
+}
