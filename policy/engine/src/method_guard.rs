@@ -39,7 +39,7 @@ pub fn check(method: &str, query: Option<&str>) -> Result<(), MethodError> {
     if FORBIDDEN_METHODS.iter().any(|forbidden| method.eq_ignore_ascii_case(forbidden)) {
         return Err(MethodError::Forbidden);
     }
-    method_override(method, [], query.unwrap_or_default()).map(drop)
+    query.map_or(Ok(()), |query| method_override(method, [], query).map(drop))
 }
 
 /// Returns the method, in upper case, that a framework may execute instead of `method`.
@@ -53,7 +53,7 @@ pub fn method_override<'a>(
     headers: impl IntoIterator<Item = &'a [u8]>,
     query: &str,
 ) -> Result<Option<&'static str>, MethodError> {
-    let parameters = query.split(['&', ';']).filter_map(|parameter| {
+    let parameters = query.split(['&', ';']).filter(|parameter| !parameter.is_empty()).filter_map(|parameter| {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
         let name = percent_decode(name).to_ascii_lowercase();
         // PHP skips leading spaces and stops at a NUL.
@@ -77,7 +77,8 @@ impl<'a> NormalizedName<'a> {
     /// Normalizes `name`, which must already be lowercase.
     pub fn new(name: &'a str) -> Self {
         let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '-';
-        Self(if name.contains(is_separator) { name.replace(is_separator, "-").into() } else { name.into() })
+        let has_separator = name.bytes().fold(false, |any, byte| any | is_separator(char::from(byte)));
+        Self(if has_separator { name.replace(is_separator, "-").into() } else { name.into() })
     }
 }
 

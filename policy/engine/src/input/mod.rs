@@ -246,7 +246,11 @@ impl Input {
 
     /// Returns a request-phase input for the same pair, sharing the connection's strings.
     pub fn request(&self, method: &str, path: &CanonicalPath) -> Self {
-        Self(Fields { phase: Phase::Request, ..self.connect().0 }).with_method(method).with_path(path)
+        let mut fields = self.0.clone();
+        (fields.phase, fields.method_override, fields.jwt, fields.upgrade) = (Phase::Request, None, None, None);
+        (fields.method, fields.path) = (Some(method.into()), Some(path.path().into()));
+        fields.readings = path.alternates().cloned();
+        Self(fields)
     }
 
     /// Returns the connect-phase input for the same pair.

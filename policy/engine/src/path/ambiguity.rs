@@ -83,7 +83,7 @@ pub(super) fn find_alternates(path: &str) -> Result<Option<Arc<AlternatePaths>>,
 
 /// Expects normalized input, because the digits of the inner escape may themselves have been encoded.
 fn is_double_encoded(path: &str) -> bool {
-    path.match_indices("%25").any(|(offset, _)| hex_pair(&path.as_bytes()[offset + 3..]).is_some())
+    path.split('%').skip(1).any(|escape| escape.as_bytes().strip_prefix(b"25").and_then(hex_pair).is_some())
 }
 
 /// Returns the canonical path as seen by a server that decodes twice.

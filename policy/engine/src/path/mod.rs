@@ -263,7 +263,7 @@ fn is_overlong(first: u8, rest: &[u8]) -> bool {
 }
 
 fn check_segments(path: &str) -> Result<(), PathError> {
-    if path.split('/').map(segment_name).any(is_dot_segment) {
+    if path.contains('.') && path.split('/').map(segment_name).any(is_dot_segment) {
         return Err(PathError::DotSegment);
     }
     if Ambiguity::EscapedSlash.is_in(path) { check_encoded_slashes(path) } else { Ok(()) }
@@ -312,12 +312,12 @@ fn validate_query(query: &[u8]) -> Result<&str, PathError> {
 }
 
 fn is_path_byte(byte: u8) -> bool {
-    byte.is_ascii_graphic() && !b"\\<>".contains(&byte)
+    byte.is_ascii_graphic() && !matches!(byte, b'\\' | b'<' | b'>')
 }
 
 /// Returns whether clients commonly leave `byte` unescaped. All servers treat these bytes like their escapes.
 fn is_commonly_unescaped(byte: u8) -> bool {
-    b"\"^`{|}".contains(&byte)
+    matches!(byte, b'"' | b'^' | b'`' | b'{' | b'|' | b'}')
 }
 
 fn is_unreserved(byte: u8) -> bool {

@@ -113,7 +113,7 @@ impl Input {
         let fields = &AuditFields { workload: if fields.tenant.is_empty() { fields.workload } else { key }, ..*fields };
         InputPatch {
             input: self,
-            strings: Self::STRING_FIELDS.map(|name| implied_string(name, direction, phase, fields, src_ip)),
+            strings: implied_strings(direction, phase, fields, src_ip),
             port: implied_port(direction, fields),
             dns: implied_dns(direction, fields),
             token: implied_token(direction, phase, fields),
@@ -167,9 +167,9 @@ impl InputPatch<'_> {
     }
 
     fn changed_strings(&self) -> impl Iterator<Item = (&'static str, Option<&str>)> {
-        let actual = self.input.string_fields().map(|text| text.map(|text| &**text));
-        let fields = Input::STRING_FIELDS.into_iter().zip(actual).zip(self.strings);
-        fields.filter_map(|((name, actual), implied)| (actual != implied).then_some((name, actual)))
+        let actual = self.input.string_fields().into_iter().map(|text| text.map(|text| &**text));
+        let fields = Input::STRING_FIELDS.iter().zip(actual).zip(&self.strings);
+        fields.filter_map(|((name, actual), implied)| (actual != *implied).then_some((*name, actual)))
     }
 
     fn dns_is_implied(&self) -> bool {
@@ -260,31 +260,25 @@ impl Serialize for InputHash {
     }
 }
 
-/// Returns the implied value of one of [`Input::STRING_FIELDS`].
-fn implied_string<'a>(
-    name: &str,
+/// Returns the implied values of [`Input::STRING_FIELDS`].
+fn implied_strings<'a>(
     direction: Direction,
     phase: Phase,
     fields: &AuditFields<'a>,
     src_ip: Option<&'a str>,
-) -> Option<&'a str> {
+) -> [Option<&'a str>; Input::STRING_FIELDS.len()] {
     let (is_egress, is_request) = (direction == Direction::Egress, phase == Phase::Request);
     let by_certificate = !is_egress && !fields.peer.is_empty() && !fields.peer.starts_with(TOKEN_PREFIX);
-    let (text, applies) = match name {
-        "source" => (fields.workload, is_egress),
-        "target" => (fields.workload, !is_egress),
-        // Connection records carry the port name in `dest_host`.
-        "port" => (fields.dest_host, !is_egress && !is_request),
-        "peer" => (fields.peer, by_certificate && fields.peer.starts_with("spiffe://")),
-        "peer_ca" => (if fields.peer_ca.is_empty() { LOCAL_CA } else { fields.peer_ca }, by_certificate),
-        "peer_cn" => return fields.peer.strip_prefix(CN_PREFIX).filter(|_| by_certificate),
-        "src_ip" => (src_ip?, !is_egress),
-        "dest_host" => (fields.dest_host, is_egress),
-        "method" => (fields.method, is_request),
-        "path" => (fields.path, is_request),
-        _ => return None,
-    };
-    Some(text).filter(|text| applies && !text.is_empty())
+    let when = |applies: bool, text: &'a str| (applies && !text.is_empty()).then_some(text);
+    let (source, target) = (when(is_egress, fields.workload), when(!is_egress, fields.workload));
+    // Connection records carry the port name in `dest_host`.
+    let port = when(!is_egress && !is_request, fields.dest_host);
+    let peer = when(by_certificate && fields.peer.starts_with("spiffe://"), fields.peer);
+    let peer_ca = when(by_certificate, if fields.peer_ca.is_empty() { LOCAL_CA } else { fields.peer_ca });
+    let peer_cn = fields.peer.strip_prefix(CN_PREFIX).filter(|_| by_certificate);
+    let (src_ip, dest_host) = (when(!is_egress, src_ip.unwrap_or_default()), when(is_egress, fields.dest_host));
+    let (method, path) = (when(is_request, fields.method), when(is_request, fields.path));
+    [source, target, port, peer, peer_ca, peer_cn, src_ip, dest_host, None, None, method, None, path, None]
 }
 
 fn implied_port(direction: Direction, fields: &AuditFields<'_>) -> Option<u16> {
@@ -324,8 +318,8 @@ fn implied_input(record: &Value) -> Result<Value, AuditInputError> {
     let mut full = Map::new();
     full.insert("direction".to_owned(), record["direction"].clone());
     full.insert("phase".to_owned(), record["phase"].clone());
-    let text = |name: &str| implied_string(name, direction, phase, &fields, src_ip.as_deref());
-    full.extend(Input::STRING_FIELDS.into_iter().filter_map(|name| Some((name.to_owned(), text(name)?.into()))));
+    let strings = Input::STRING_FIELDS.into_iter().zip(implied_strings(direction, phase, &fields, src_ip.as_deref()));
+    full.extend(strings.filter_map(|(name, text)| Some((name.to_owned(), text?.into()))));
     if let Some(port) = implied_port(direction, &fields) {
         full.insert("dest_port".to_owned(), port.into());
     }
