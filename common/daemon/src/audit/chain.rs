@@ -65,8 +65,10 @@ impl Chain {
     }
 
     /// Appends complete lines to `pending`, adding to each the hash of its predecessor.
-    pub(super) fn link(&mut self, lines: &[u8], pending: &mut Vec<u8>) {
-        for line in lines.split_inclusive(|byte| *byte == b'\n') {
+    pub(super) fn link(&mut self, mut lines: &[u8], pending: &mut Vec<u8>) {
+        while !lines.is_empty() {
+            let (line, rest) = lines.split_at(memchr::memchr(b'\n', lines).map_or(lines.len(), |end| end + 1));
+            lines = rest;
             match strip_newline(line).strip_suffix(b"}") {
                 Some(fields) => self.append(fields, pending),
                 None => pending.extend([strip_newline(line), b"\n"].concat()),
@@ -92,7 +94,9 @@ impl Chain {
     /// Appends a line, given as a JSON object without its closing brace.
     fn append(&mut self, fields: &[u8], pending: &mut Vec<u8>) {
         let start = pending.len();
-        for part in [fields, PREVIOUS_FIELD, hex::encode(self.0).as_bytes(), b"\"}"] {
+        let mut previous = [0; 2 * size_of::<Hash>()];
+        hex::encode_to_slice(self.0, &mut previous).expect("two digits per byte");
+        for part in [fields, PREVIOUS_FIELD, &previous, b"\"}"] {
             pending.extend_from_slice(part);
         }
         self.0 = hash(&pending[start..]);

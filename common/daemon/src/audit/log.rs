@@ -179,7 +179,8 @@ impl AuditLog {
             return;
         }
         let bytes = std::mem::take(&mut buffer.bytes);
-        buffer.capacity_hint = bytes.len().min(FLUSH_BYTES);
+        // The record that fills a batch ends beyond the threshold.
+        buffer.capacity_hint = bytes.len().min(FLUSH_BYTES) * 17 / 16;
         match self.sender.try_send(WriterMessage::Lines(bytes)) {
             Ok(()) => {}
             Err(TrySendError::Full(WriterMessage::Lines(bytes))) => self.retain(buffer, bytes),
