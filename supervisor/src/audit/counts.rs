@@ -3,7 +3,6 @@
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::ops::AddAssign;
-use std::sync::Arc;
 use std::time::Duration;
 
 use nova_daemon::metrics::{Buckets, DecisionLatency, Histogram, MetricsSnapshot, WorkloadCounters};
@@ -25,7 +24,7 @@ const REQUEST_BUCKETS: Buckets = Buckets([
 pub(super) struct TrafficCounters {
     records: WorkloadCounters<CounterKey, Totals>,
     /// Separate from `records`, so that allowed calls do not pay for hashing the rule.
-    denials: WorkloadCounters<(CounterKey, Arc<str>), u64>,
+    denials: WorkloadCounters<(CounterKey, String), u64>,
     decisions: DecisionLatency,
 }
 
@@ -73,7 +72,7 @@ impl TrafficCounters {
             if matches!(verdict, Verdict::Deny | Verdict::WouldDeny) {
                 // The kind is not a label of this metric.
                 let key = CounterKey { kind: RecordKind::Request, ..key };
-                self.denials.update(workload, (key, Arc::clone(&event.rule)), |count| *count += 1);
+                self.denials.update(workload, (key, event.rule.clone()), |count| *count += 1);
             }
         });
     }

@@ -39,14 +39,15 @@ impl Entry {
         direction: Direction,
         endpoint: &Arc<EndpointSpec>,
     ) -> Self {
-        let event = AuditEvent { decision_id: next_decision_id(), ..AuditEvent::new(kind, direction, endpoint) };
+        let mut event = Box::new(AuditEvent::new(kind, direction, endpoint));
+        event.decision_id = next_decision_id();
         Self {
             sink: Arc::clone(sink),
             started: Instant::now(),
             served: Cell::new(false),
             may_report_refusal: false,
             span: RecordSpan::open(&event),
-            event: Box::new(event),
+            event,
         }
     }
 
@@ -100,9 +101,9 @@ impl Entry {
         self.started = started;
     }
 
-    pub(crate) fn set_peer(&mut self, id: &str, ca: Option<&str>) {
-        self.span.record("peer", id);
-        id.clone_into(&mut self.event.peer);
+    pub(crate) fn set_peer(&mut self, id: Arc<str>, ca: Option<&str>) {
+        self.span.record("peer", &*id);
+        self.event.peer = Some(id);
         ca.unwrap_or_default().clone_into(&mut self.event.peer_ca);
     }
 

@@ -1,5 +1,6 @@
 //! The audit record format.
 
+use std::io::Write;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -7,8 +8,7 @@ use std::time::SystemTime;
 use nova_engine::decision::Decision;
 use nova_engine::input::{AuditFields, Direction, Input, Phase};
 use nova_model::host::Authority;
-use serde::ser::SerializeMap;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 
 use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
@@ -109,7 +109,7 @@ pub struct AuditEvent {
     pub phase: Option<Phase>,
     pub endpoint: Arc<EndpointSpec>,
     /// The peer's SPIFFE ID, certificate name or token subject.
-    pub peer: String,
+    pub peer: Option<Arc<str>>,
     /// The external CA or token issuer that authenticated the peer.
     pub peer_ca: String,
     pub src: Option<SocketAddr>,
@@ -120,7 +120,7 @@ pub struct AuditEvent {
     /// Canonical path, without the query. Empty if the path could not be parsed.
     pub path: String,
     /// ID of the deciding rule.
-    pub rule: Arc<str>,
+    pub rule: String,
     pub verdict: Verdict,
     pub reason: Reason,
     /// A detail code that refines `reason`, such as one from the request gate.
@@ -128,7 +128,7 @@ pub struct AuditEvent {
     /// The defect in the request, as reported to its sender.
     pub fault: String,
     /// Name of the credential, never its value.
-    pub credential: Arc<str>,
+    pub credential: String,
     /// Whether the call was upgraded to TLS on port 443, because the app named no port and only 443 has a rule.
     pub upgraded: bool,
     /// The server name of a ClientHello that was rejected because of it.
@@ -170,19 +170,19 @@ impl AuditEvent {
             direction,
             phase: None,
             endpoint: Arc::clone(endpoint),
-            peer: String::new(),
+            peer: None,
             peer_ca: String::new(),
             src: None,
             dest: Dest::default(),
             query: String::new(),
             method: String::new(),
             path: String::new(),
-            rule: Arc::default(),
+            rule: String::new(),
             verdict: Verdict::Deny,
             reason: Reason::Aborted,
             detail: "",
             fault: String::new(),
-            credential: Arc::default(),
+            credential: String::new(),
             upgraded: false,
             sni: String::new(),
             intercepted: false,
@@ -205,7 +205,7 @@ impl AuditEvent {
         AuditFields {
             workload: self.endpoint.workload.id.as_str(),
             tenant: self.endpoint.workload.tenant.as_str(),
-            peer: &self.peer,
+            peer: self.peer.as_deref().unwrap_or_default(),
             peer_ca: &self.peer_ca,
             src: self.src.map(|src| src.ip().to_canonical()),
             dest_host: &self.dest.host,
@@ -221,86 +221,139 @@ impl AuditEvent {
         let expects_path = (self.kind == RecordKind::Request && !has_no_path) || self.reason == Reason::Malformed;
         if self.path.is_empty() && expects_path { UNPARSED } else { &self.path }
     }
-}
 
-/// The field order is part of the format. Unknown values are omitted.
-impl Serialize for AuditEvent {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("time", &format_args!("{}", humantime::format_rfc3339_micros(self.time)))?;
-        map.serialize_entry("kind", &self.kind)?;
-        serialize_non_empty(&mut map, "decision_id", &self.decision_id)?;
-        serialize_non_empty(&mut map, "call_id", &self.call_id)?;
-        serialize_non_empty(&mut map, "revision", &self.revision)?;
-        serialize_non_empty(&mut map, "engine", self.engine)?;
-        map.serialize_entry("direction", &self.direction)?;
-        serialize_optional(&mut map, "phase", self.phase)?;
-        map.serialize_entry("workload", self.endpoint.workload.id.as_str())?;
-        map.serialize_entry("tenant", self.endpoint.workload.tenant.as_str())?;
-        map.serialize_entry("pod_uid", self.endpoint.pod_uid.as_str())?;
-        map.serialize_entry("generation", &self.endpoint.generation)?;
+    /// Appends the record as one line of JSON. The field order is part of the format. Unknown values are omitted.
+    pub(super) fn write_line(&self, out: &mut Vec<u8>) -> serde_json::Result<()> {
+        write!(out, r#"{{"time":"{}""#, humantime::format_rfc3339_micros(self.time)).map_err(serde_json::Error::io)?;
+        let mut line = JsonFields(out);
+        line.value("kind", &self.kind)?;
+        line.text("decision_id", &self.decision_id)?;
+        line.text("call_id", &self.call_id)?;
+        line.text("revision", &self.revision)?;
+        line.text("engine", self.engine)?;
+        line.text("direction", self.direction.as_str())?;
+        line.optional("phase", self.phase)?;
+        line.text("workload", self.endpoint.workload.id.as_str())?;
+        line.text("tenant", self.endpoint.workload.tenant.as_str())?;
+        line.text("pod_uid", self.endpoint.pod_uid.as_str())?;
+        line.value("generation", &self.endpoint.generation)?;
         if let Some(delivery) = &self.endpoint.delivery {
-            map.serialize_entry("delivery", &format_args!("{delivery}"))?;
+            line.value("delivery", &format_args!("{delivery}"))?;
         }
-        serialize_non_empty(&mut map, "peer", &self.peer)?;
-        serialize_non_empty(&mut map, "peer_ca", &self.peer_ca)?;
-        serialize_optional(&mut map, "src", self.src)?;
-        serialize_non_empty(&mut map, "dest_host", &self.dest.host)?;
-        serialize_optional(&mut map, "dest_port", Some(self.dest.port).filter(|port| *port > 0))?;
+        line.text("peer", self.peer.as_deref().unwrap_or_default())?;
+        line.text("peer_ca", &self.peer_ca)?;
+        line.address("src", self.src)?;
+        line.text("dest_host", &self.dest.host)?;
+        line.optional("dest_port", Some(self.dest.port).filter(|port| *port > 0))?;
         if let Some((service, dialed)) = &self.dest.service {
-            map.serialize_entry("dest_service", &format_args!("{service}:{}", dialed.port_or(0)))?;
-            map.serialize_entry("dest_dialed", &format_args!("{dialed}"))?;
+            line.value("dest_service", &format_args!("{service}:{}", dialed.port_or(0)))?;
+            line.value("dest_dialed", &format_args!("{dialed}"))?;
         }
-        serialize_optional(&mut map, "dest_addr", self.dest.addr)?;
-        serialize_non_empty(&mut map, "dest_canonical", &self.dest.canonical)?;
+        line.address("dest_addr", self.dest.addr)?;
+        line.text("dest_canonical", &self.dest.canonical)?;
         // The record's own reason describes the final address.
         let is_other =
             |skipped: &&SkippedAddr| Some(skipped.addr) != self.dest.addr || skipped.action == SkipAction::Retried;
         let skipped: Vec<_> = self.dest.skipped.iter().filter(is_other).collect();
-        serialize_optional(&mut map, "dest_skipped", Some(skipped).filter(|skipped| !skipped.is_empty()))?;
-        serialize_non_empty(&mut map, "query", &self.query)?;
-        serialize_non_empty(&mut map, "method", &self.method)?;
-        serialize_non_empty(&mut map, "path", self.path_or_unparsed())?;
-        serialize_non_empty(&mut map, "rule", &self.rule)?;
-        map.serialize_entry("verdict", self.verdict.as_str())?;
-        map.serialize_entry("reason", self.reason.as_str())?;
-        serialize_non_empty(&mut map, "detail", self.detail)?;
-        serialize_non_empty(&mut map, "fault", &self.fault)?;
-        serialize_non_empty(&mut map, "credential", &self.credential)?;
-        serialize_optional(&mut map, "upgraded", self.upgraded.then_some(true))?;
-        serialize_non_empty(&mut map, "sni", &self.sni)?;
-        serialize_optional(&mut map, "intercepted", self.intercepted.then_some(true))?;
-        serialize_optional(&mut map, "status", self.status)?;
-        serialize_optional(&mut map, "grpc_status", self.grpc_status)?;
+        line.optional("dest_skipped", Some(skipped).filter(|skipped| !skipped.is_empty()))?;
+        line.text("query", &self.query)?;
+        line.text("method", &self.method)?;
+        line.text("path", self.path_or_unparsed())?;
+        line.text("rule", &self.rule)?;
+        line.text("verdict", self.verdict.as_str())?;
+        line.text("reason", self.reason.as_str())?;
+        line.text("detail", self.detail)?;
+        line.text("fault", &self.fault)?;
+        line.text("credential", &self.credential)?;
+        line.optional("upgraded", self.upgraded.then_some(true))?;
+        line.text("sni", &self.sni)?;
+        line.optional("intercepted", self.intercepted.then_some(true))?;
+        line.optional("status", self.status)?;
+        line.optional("grpc_status", self.grpc_status)?;
         let is_single = self.kind != RecordKind::Summary;
-        serialize_optional(&mut map, "bytes_in", is_single.then_some(self.bytes_in))?;
-        serialize_optional(&mut map, "bytes_out", is_single.then_some(self.bytes_out))?;
-        serialize_optional(&mut map, "duration_us", is_single.then_some(self.duration_us))?;
-        serialize_non_empty(&mut map, "close", self.close.map_or("", Reason::as_str))?;
-        serialize_optional(&mut map, "count", self.count)?;
+        line.optional("bytes_in", is_single.then_some(self.bytes_in))?;
+        line.optional("bytes_out", is_single.then_some(self.bytes_out))?;
+        line.optional("duration_us", is_single.then_some(self.duration_us))?;
+        line.text("close", self.close.map_or("", Reason::as_str))?;
+        line.optional("count", self.count)?;
         if let Some(input) = self.input.as_deref() {
             let patch = input.patch_against(&self.input_fields());
-            serialize_optional(&mut map, "input", Some(&patch).filter(|patch| !patch.is_empty()))?;
-            map.serialize_entry("input_hash", &input.audit_hash())?;
+            line.optional("input", Some(&patch).filter(|patch| !patch.is_empty()))?;
+            line.value("input_hash", &input.audit_hash())?;
         }
-        map.end()
+        out.extend_from_slice(b"}\n");
+        Ok(())
     }
 }
 
-fn serialize_non_empty<M: SerializeMap>(map: &mut M, name: &'static str, text: &str) -> Result<(), M::Error> {
-    serialize_optional(map, name, Some(text).filter(|text| !text.is_empty()))
-}
+/// Appends fields to a JSON object. Unlike `serde_json`, it does not scan names and plain strings byte by byte.
+struct JsonFields<'a>(&'a mut Vec<u8>);
 
-fn serialize_optional<M: SerializeMap>(
-    map: &mut M,
-    name: &'static str,
-    value: Option<impl Serialize>,
-) -> Result<(), M::Error> {
-    value.map_or(Ok(()), |value| map.serialize_entry(name, &value))
+impl JsonFields<'_> {
+    #[inline]
+    fn text(&mut self, name: &'static str, text: &str) -> serde_json::Result<()> {
+        if text.is_empty() { Ok(()) } else { self.non_empty_text(name, text) }
+    }
+
+    #[inline(never)]
+    fn non_empty_text(&mut self, name: &'static str, text: &str) -> serde_json::Result<()> {
+        // Without an early exit, this loop vectorizes.
+        let needs_escaping =
+            text.bytes().fold(false, |any, byte| any | (byte < b' ') | (byte == b'"') | (byte == b'\\'));
+        if needs_escaping {
+            return self.value(name, &text);
+        }
+        self.name(name);
+        self.0.push(b'"');
+        self.0.extend_from_slice(text.as_bytes());
+        self.0.push(b'"');
+        Ok(())
+    }
+
+    fn address(&mut self, name: &'static str, addr: Option<SocketAddr>) -> serde_json::Result<()> {
+        let Some(SocketAddr::V4(addr)) = addr else { return self.optional(name, addr) };
+        self.name(name);
+        self.0.push(b'"');
+        let numbers = addr.ip().octets().map(u16::from).into_iter().chain([addr.port()]);
+        for (number, separator) in numbers.zip(*b"...:\"") {
+            serde_json::to_writer(&mut *self.0, &number)?;
+            self.0.push(separator);
+        }
+        Ok(())
+    }
+
+    fn optional(&mut self, name: &'static str, value: Option<impl Serialize>) -> serde_json::Result<()> {
+        value.map_or(Ok(()), |value| self.value(name, &value))
+    }
+
+    fn value(&mut self, name: &'static str, value: &impl Serialize) -> serde_json::Result<()> {
+        self.name(name);
+        serde_json::to_writer(&mut *self.0, value)
+    }
+
+    fn name(&mut self, name: &'static str) {
+        self.0.extend_from_slice(b",\"");
+        self.0.extend_from_slice(name.as_bytes());
+        self.0.extend_from_slice(b"\":");
+    }
 }
 
 pub(super) fn write_json_line(event: &impl Serialize, out: &mut Vec<u8>) -> serde_json::Result<()> {
     serde_json::to_writer(&mut *out, event)?;
     out.push(b'\n');
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn escapes_like_serde() {
+        for character in ('\0'..='\u{ff}').chain(['\u{2028}']) {
+            let (text, mut out) = (format!("a{character}b"), Vec::new());
+            JsonFields(&mut out).text("path", &text).unwrap();
+            assert_eq!(String::from_utf8(out).unwrap(), format!(r#","path":{}"#, serde_json::json!(text)));
+        }
+    }
 }

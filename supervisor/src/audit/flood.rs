@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use foldhash::fast::RandomState;
 use nova_engine::input::Direction;
 use nova_proto::ids::PodUid;
 
@@ -47,7 +48,7 @@ pub(super) fn merge(summaries: &mut Vec<Suppressed>, entry: Suppressed) {
 /// One thread's denial counters, by endpoint.
 #[derive(Default)]
 pub(super) struct FloodControl {
-    by_pod: HashMap<PodUid, EndpointWindow>,
+    by_pod: HashMap<PodUid, EndpointWindow, RandomState>,
     suppressed: Vec<Suppressed>,
 }
 

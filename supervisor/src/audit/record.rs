@@ -54,6 +54,8 @@ impl Record {
         event.engine = policy.engine_name();
         event.phase = Some(input.phase());
         event.input = Some(Arc::clone(input));
+        (*decision.rule_id).clone_into(&mut event.rule);
+        (*decision.credential).clone_into(&mut event.credential);
         if has_decision_log {
             event.decision = Some((SystemTime::now(), decision.clone()));
             event.masked_input = mask(policy, input).map(Box::new);
@@ -73,14 +75,12 @@ impl Record {
     ///
     /// A granted call counts as an error until something has been sent. In the connect phase, which sends nothing, the
     /// verdict applies immediately.
-    pub fn verdict(&mut self, verdict: Verdict, reason: Reason, rule: &Arc<str>, credential: &Arc<str>) {
+    pub fn verdict(&mut self, verdict: Verdict, reason: Reason) {
         let is_granted = verdict != Verdict::Deny && reason != Reason::Connect;
         self.granted = is_granted.then_some((verdict, reason));
         let (verdict, reason) = if is_granted { (Verdict::Error, Reason::Aborted) } else { (verdict, reason) };
         let event = &mut *self.entry.event;
         (event.verdict, event.reason) = (verdict, reason);
-        event.rule = Arc::clone(rule);
-        event.credential = Arc::clone(credential);
     }
 
     pub fn deny(&mut self, reason: Reason) {

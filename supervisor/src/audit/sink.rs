@@ -54,7 +54,8 @@ struct Summaries {
 
 thread_local! {
     static BUFFER: RefCell<ThreadBuffer> = RefCell::default();
-    static IDS: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
+    static ID_PREFIX: String = format!("{:012x}-", random_prefix());
+    static ID_COUNT: Cell<u64> = const { Cell::new(0) };
 }
 
 /// The records that a thread has not yet submitted to the writer.
@@ -164,7 +165,7 @@ impl AuditSink {
             if buffer.flood_control.try_suppress(event, self.denials_per_second) {
                 return;
             }
-            let mut bytes = self.log.append(&mut buffer.records, immediate, |out| write_json_line(event, out));
+            let mut bytes = self.log.append(&mut buffer.records, immediate, |out| event.write_line(out));
             if let Some((encoder, log)) = &self.decision_log {
                 bytes += log.append(&mut buffer.events, immediate, |out| encoder.write(event, out));
             }
@@ -204,7 +205,7 @@ impl AuditSink {
                 count: Some(summary.count),
                 ..AuditEvent::new(RecordKind::Summary, summary.direction, &summary.endpoint)
             };
-            self.log.append(&mut buffer.records, true, |out| write_json_line(&event, out));
+            self.log.append(&mut buffer.records, true, |out| event.write_line(out));
         }
     }
 }
@@ -233,25 +234,19 @@ impl Component for AuditSink {
 
 /// Returns a new decision ID, made of a random per-thread prefix and a counter.
 pub fn next_decision_id() -> String {
-    IDS.with(|ids| {
-        let (mut prefix, count) = ids.get();
-        if prefix == 0 {
-            prefix = random_prefix();
-        }
-        ids.set((prefix, count + 1));
-        // Large enough for most IDs.
-        let mut id = String::with_capacity(24);
-        // Writing to a `String` cannot fail.
-        let _ = write!(id, "{prefix:012x}-{count:x}");
-        id
-    })
+    // Large enough for most IDs.
+    let mut id = String::with_capacity(24);
+    ID_PREFIX.with(|prefix| id.push_str(prefix));
+    // Writing to a `String` cannot fail.
+    let _ = write!(id, "{:x}", ID_COUNT.replace(ID_COUNT.get() + 1));
+    id
 }
 
 fn random_prefix() -> u64 {
     let mut bytes = [0; 8];
     // Without entropy, fall back to the address of a thread-local, which is unique within this process.
     if getrandom::fill(&mut bytes).is_err() {
-        return IDS.with(|ids| std::ptr::from_ref(ids) as u64) | 1;
+        return ID_COUNT.with(|count| std::ptr::from_ref(count) as u64);
     }
-    (u64::from_le_bytes(bytes) & 0xffff_ffff_ffff) | 1
+    u64::from_le_bytes(bytes) & 0xffff_ffff_ffff
 }

@@ -251,7 +251,7 @@ impl Decider {
         if input.direction() == Direction::Egress {
             record.set_detail(denial_hint(&input, reason));
         }
-        record.verdict(verdict, reason, &decision.rule_id, &decision.credential);
+        record.verdict(verdict, reason);
         let endpoint = Some(record.endpoint());
         let credential = match credential::for_decision(&policy, &input, &decision, &self.credentials, endpoint) {
             Ok(credential) => credential,

@@ -16,6 +16,7 @@ use crate::limits::eviction::EvictionHandle;
 use crate::limits::memory;
 use crate::policy::active::PolicyCell;
 use crate::reason::Reason;
+use crate::sync::poll_on_wake;
 use crate::tls::PeerVerifier;
 
 /// Time allowed for a connection to finish after its endpoint is closed or suspended.
@@ -44,10 +45,19 @@ pub enum ConnectionEvent {
     Closed,
 }
 
-/// Resolves when the endpoint has closed and the grace period has elapsed. The connection must then be dropped.
-pub async fn until_close_deadline(endpoint: &Endpoint) {
-    until_closed(endpoint).await;
-    tokio::time::sleep(CLOSE_GRACE_PERIOD).await;
+/// Resolves when the endpoint or `port` has closed and the grace period has elapsed. The connection must then be
+/// dropped.
+pub fn until_close_deadline(endpoint: &Endpoint, port: Option<&OpenPort>) -> impl Future<Output = ()> {
+    poll_on_wake(async move {
+        match port {
+            Some(port) => tokio::select! {
+                () = until_closed(endpoint) => {}
+                () = port.wait_for(PortStage::Closed) => {}
+            },
+            None => until_closed(endpoint).await,
+        }
+        tokio::time::sleep(CLOSE_GRACE_PERIOD).await;
+    })
 }
 
 /// Resolves when the endpoint is closed or suspended.
@@ -56,12 +66,6 @@ pub async fn until_closed(endpoint: &Endpoint) {
     // Skip the initial `Waiting` stage. Connections that arrive during it are rejected by a separate stage check.
     let _ = stage.wait_for(|stage| *stage > EndpointStage::Waiting).await;
     let _ = stage.wait_for(|stage| matches!(stage, EndpointStage::Closed | EndpointStage::Waiting)).await;
-}
-
-/// Resolves when the port has closed and the grace period has elapsed. The connection must then be dropped.
-pub async fn until_port_close_deadline(port: &OpenPort) {
-    port.wait_for(PortStage::Closed).await;
-    tokio::time::sleep(CLOSE_GRACE_PERIOD).await;
 }
 
 thread_local! {
@@ -122,6 +126,7 @@ pub struct CloseWatcher {
     /// The policy has changed and the connection is queued for re-authorization.
     reauthorization_pending: bool,
     last_stage_event: Option<ConnectionEvent>,
+    deferred: Option<ConnectionEvent>,
     peer: Option<PeerWatcher>,
     eviction: Option<EvictionHandle>,
     /// The endpoint whose health is watched, and the time until which the connection is kept regardless.
@@ -174,6 +179,7 @@ impl CloseWatcher {
             is_first_policy_event: true,
             reauthorization_pending: false,
             last_stage_event: None,
+            deferred: None,
             peer: None,
             eviction: None,
             health: None,
@@ -224,6 +230,11 @@ impl CloseWatcher {
         self.last_stage_event = None;
     }
 
+    /// Makes `next` report `event` again.
+    pub(crate) fn defer(&mut self, event: ConnectionEvent) {
+        self.deferred = Some(event);
+    }
+
     /// Maps the current endpoint and port stages to an event.
     fn stage_event(&mut self) -> Option<ConnectionEvent> {
         let stage = *self.stage.borrow_and_update();
@@ -243,8 +254,19 @@ impl CloseWatcher {
         }
     }
 
-    /// Waits for the next event. Cancel-safe.
+    /// Waits for the next event. Cancel-safe, but cheaper to poll again than to restart.
     pub async fn next(&mut self) -> ConnectionEvent {
+        if let Some(event) = self.deferred.take() {
+            return event;
+        }
+        tokio::select! {
+            biased;
+            event = poll_on_wake(self.next_signal()) => event,
+            () = memory::until_over_budget_timeout() => ConnectionEvent::Abort(Reason::LimitMemory),
+        }
+    }
+
+    async fn next_signal(&mut self) -> ConnectionEvent {
         loop {
             let current = self.stage_event();
             if current != self.last_stage_event {
@@ -270,7 +292,6 @@ impl CloseWatcher {
                 event = peer_event(&mut self.peer) => return event,
                 () = eviction_requested(&mut self.eviction) => return ConnectionEvent::Shutdown(Reason::LimitConnections),
                 () = self.lifetime.expired() => return self.lifetime.on_expiry(),
-                () = memory::until_over_budget_timeout() => return ConnectionEvent::Abort(Reason::LimitMemory),
             }
         }
     }
@@ -278,7 +299,7 @@ impl CloseWatcher {
 
 /// Watches a peer's certificate for expiry, revocation and removal of its trust anchor.
 pub struct PeerWatcher {
-    identity: PeerIdentity,
+    identity: Arc<PeerIdentity>,
     verifier: Arc<PeerVerifier>,
     trust: watch::Receiver<u64>,
     /// Certificate expiry, followed by the end of the grace period.
@@ -289,7 +310,7 @@ pub struct PeerWatcher {
 
 impl PeerWatcher {
     /// Creates a watcher. The trust bundle may have changed since the handshake, so the first check runs immediately.
-    pub fn new(identity: PeerIdentity, verifier: Arc<PeerVerifier>) -> Self {
+    pub fn new(identity: Arc<PeerIdentity>, verifier: Arc<PeerVerifier>) -> Self {
         let mut trust = verifier.trust().watch();
         trust.mark_changed();
         let expiry = Deadline::at(identity.not_after);

@@ -14,6 +14,7 @@ mod limits;
 mod registry;
 pub(crate) mod reply;
 mod target;
+mod timer;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -30,13 +31,12 @@ use crate::identity::PeerIdentity;
 use crate::net::stream::PrefixedStream;
 use crate::protocol::framing::io::GatedIo;
 
-pub use close_watcher::{
-    CloseWatcher, ConnectionEvent, PeerWatcher, until_close_deadline, until_closed, until_port_close_deadline,
-};
+pub use close_watcher::{CloseWatcher, ConnectionEvent, PeerWatcher, until_close_deadline, until_closed};
 pub use interim::InterimResponses;
 pub use limits::HttpLimits;
 pub use registry::{ConnectionInfo, ConnectionRegistry, RegistrationGuard};
 pub use target::{canonical_path, literal_path};
+pub use timer::ConnectionTimer;
 
 /// A connection that was admitted under its endpoint's limit, with an open audit record.
 pub struct Accepted {
@@ -86,7 +86,7 @@ impl Accepted {
     /// Advances to the next stage once the caller is known.
     pub fn identify(mut self, caller: Caller) -> Identified {
         if let Some(peer) = &caller.identity {
-            self.record.set_peer(&peer.label(), peer.ca.as_deref());
+            self.record.set_peer(peer.label().into(), peer.ca.as_deref());
         }
         if let Some(addr) = caller.addr {
             self.record.set_src(addr);
@@ -99,7 +99,7 @@ impl Accepted {
 #[derive(Debug, Clone)]
 pub struct Caller {
     /// The identity in the verified client certificate. `None` on `tcp` ports and for guests.
-    pub identity: Option<PeerIdentity>,
+    pub identity: Option<Arc<PeerIdentity>>,
     /// The source address. `None` for guests.
     pub addr: Option<SocketAddr>,
 }

@@ -17,6 +17,10 @@ use crate::conn::body::{H2ResponseBody, RequestBody, UploadTask, UpstreamBody};
 use crate::limits::memory;
 use crate::protocol::framing::OpenedStreams;
 
+/// Number of body frames that are queued without waiting for send capacity, which h2 assigns only once it has written
+/// the head. A unary call, which is one message and possibly an empty last frame, then needs one write and no task.
+const EAGER_FRAMES: usize = 2;
+
 /// A callback that receives interim (1xx) responses in order.
 pub trait InterimHandler: Fn(StatusCode, &HeaderMap) + Clone + Send + Sync + 'static {}
 
@@ -37,18 +41,24 @@ pub(super) enum Http2SendError {
 pub(super) async fn send_request(
     sender: SendRequest<Bytes>,
     streams: OpenedStreams,
-    request: Request<RequestBody>,
+    request: Box<Request<RequestBody>>,
     on_interim: &impl InterimHandler,
 ) -> Result<Response<UpstreamBody>, Http2SendError> {
     let ready = sender.ready().await.inspect_err(|error| log_cause!(error, "upstream HTTP/2 connection has closed"));
-    let Ok(mut sender) = ready else { return Err(Http2SendError::Unsent(Box::new(request))) };
-    let (mut head, body) = request.into_parts();
-    head.extensions.clear();
-    let end_stream = body.is_end_stream();
-    let sent = sender.send_request(Request::from_parts(head, ()), end_stream);
-    let (mut response, stream) = sent.map_err(Http2SendError::Failed)?;
+    let Ok(mut sender) = ready else { return Err(Http2SendError::Unsent(request)) };
+    let (mut response, sending) = {
+        let (mut head, body) = request.into_parts();
+        head.extensions.clear();
+        let end_stream = body.is_end_stream();
+        let sent = sender.send_request(Request::from_parts(head, ()), end_stream);
+        let (response, stream) = sent.map_err(Http2SendError::Failed)?;
+        (response, (!end_stream).then_some((body, stream)))
+    };
     drop(sender);
-    let upload = if end_stream { UploadTask::done() } else { start_upload(body, stream).await };
+    let upload = match sending {
+        Some((body, stream)) => start_upload(body, stream).await,
+        None => UploadTask::done(),
+    };
     let response = poll_fn(|cx| {
         while let Poll::Ready(Some(Ok(interim))) = response.poll_informational(cx) {
             if interim.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -74,17 +84,27 @@ async fn start_upload(body: RequestBody, stream: SendStream<Bytes>) -> UploadTas
 }
 
 async fn send_body(body: RequestBody, mut stream: SendStream<Bytes>) {
-    let mut body = pin!(body);
+    let (mut body, mut sent) = (pin!(body), 0);
     // An error means that the stream has closed. The response future reports the cause.
-    while let Ok(true) = send_next_frame(body.as_mut(), &mut stream).await {}
+    while let Ok(true) = send_next_frame(body.as_mut(), &mut stream, sent >= EAGER_FRAMES).await {
+        sent += 1;
+    }
 }
 
 /// Sends the next body frame. Returns whether more may follow.
-async fn send_next_frame(mut body: Pin<&mut RequestBody>, stream: &mut SendStream<Bytes>) -> Result<bool, h2::Error> {
-    // Apply backpressure: read from the body only when there is send capacity.
-    stream.reserve_capacity(1);
+async fn send_next_frame(
+    mut body: Pin<&mut RequestBody>,
+    stream: &mut SendStream<Bytes>,
+    needs_capacity: bool,
+) -> Result<bool, h2::Error> {
     let frame = poll_fn(|cx| {
-        ready!(poll_send_capacity(stream, cx))?;
+        if let Poll::Ready(reset) = stream.poll_reset(cx) {
+            return Poll::Ready(Err(reset.map_or_else(|error| error, h2::Error::from)));
+        }
+        // Apply backpressure: read from the body only when there is send capacity.
+        if needs_capacity {
+            ready!(poll_send_capacity(stream, cx))?;
+        }
         body.as_mut().poll_frame(cx).map(Ok::<_, h2::Error>)
     });
     let frame = match frame.await? {
@@ -113,11 +133,8 @@ async fn send_next_frame(mut body: Pin<&mut RequestBody>, stream: &mut SendStrea
     }
 }
 
-/// Polls for send capacity. Fails if the stream has been reset.
 fn poll_send_capacity(stream: &mut SendStream<Bytes>, cx: &mut Context<'_>) -> Poll<Result<(), h2::Error>> {
-    if let Poll::Ready(reset) = stream.poll_reset(cx) {
-        return Poll::Ready(Err(reset.map_or_else(|error| error, h2::Error::from)));
-    }
+    stream.reserve_capacity(1);
     while stream.capacity() == 0 {
         match ready!(stream.poll_capacity(cx)) {
             Some(capacity) => drop(capacity?),

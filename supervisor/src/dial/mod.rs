@@ -59,7 +59,7 @@ use crate::tls::{TlsVersions, TrustCell};
 pub use self::balance::Selection;
 pub use self::failure::UpstreamDialError;
 pub use self::health::check_health;
-pub use self::http::{HttpUpstream, SendError, SendMarker, send};
+pub use self::http::{HttpUpstream, ResponseTimeout, SendError, SendMarker, send};
 pub use self::http2::InterimHandler;
 pub use self::key::PoolKey;
 pub use self::parent::{ParentProxies, ParentProxy, ParentProxyError};

@@ -12,13 +12,10 @@ use bytes::Bytes;
 use h2::client::{Builder, Connection, SendRequest};
 use h2::{Ping, PingPong};
 use http::uri::Scheme;
-use http::{Request, Response};
 
 use super::balance::Peer;
-use super::http2::{Http2SendError, InterimHandler, send_request};
 use super::keepalive::{Keepalive, KeepaliveAction, TICK_INTERVAL};
 use crate::cause::log_cause;
-use crate::conn::body::{RequestBody, UpstreamBody};
 use crate::endpoint::quota::Lease;
 use crate::limits::memory;
 use crate::net::liveness::SendBacklog;
@@ -154,12 +151,8 @@ impl Http2Connection {
         Ok(Self { sender, state, max_streams })
     }
 
-    pub(super) async fn send_request(
-        &self,
-        request: Request<RequestBody>,
-        observer: &impl InterimHandler,
-    ) -> Result<Response<UpstreamBody>, Http2SendError> {
-        send_request(self.sender.clone(), self.streams(), request, observer).await
+    pub(super) fn sender(&self) -> SendRequest<Bytes> {
+        self.sender.clone()
     }
 
     /// Reserves a stream if the connection has capacity.
@@ -241,9 +234,9 @@ impl Http2Connection {
         !matches!(readiness, Poll::Ready(Err(_)))
     }
 
-    /// Returns whether the connection is open and either busy or last used within `idle`.
-    pub(super) fn should_keep(&self, idle: Duration) -> bool {
-        self.is_open() && (self.state.active_streams.get() > 0 || self.state.last_used.get().elapsed() < idle)
+    /// Returns whether the connection is busy or was last used within `idle`.
+    pub(super) fn is_fresh(&self, idle: Duration) -> bool {
+        self.state.active_streams.get() > 0 || self.state.last_used.get().elapsed() < idle
     }
 }
 

@@ -9,6 +9,7 @@ use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use foldhash::fast::RandomState;
 use nova_engine::data::EgressTarget;
 use nova_proto::ids::PodUid;
 use tokio::sync::Semaphore;
@@ -42,7 +43,7 @@ const MAX_AGE: Duration = Duration::from_mins(5);
 /// All connection pools of one thread.
 #[derive(Default)]
 pub struct Pools {
-    by_key: RefCell<HashMap<PoolKey, Rc<Pool>>>,
+    by_key: RefCell<HashMap<PoolKey, Rc<Pool>, RandomState>>,
     /// Pools that belong to a single client connection and end with it, each with its target pod and generation.
     private: RefCell<Vec<(PodUid, u64, Weak<Pool>)>>,
 }
@@ -226,7 +227,7 @@ impl Pool {
                 && (is_newer || !selection.tried.contains(&peer.address.addr()))
         };
         let reserve = |shared: &Http2Connection| {
-            let fits = accepts(shared.peer(), Some(shared.opened_at())) && shared.should_keep(idle_timeout);
+            let fits = accepts(shared.peer(), Some(shared.opened_at())) && shared.is_fresh(idle_timeout);
             let upstream = if fits { HttpUpstream::reserve_http2(shared) } else { None };
             upstream.filter(|upstream| now < upstream.expires_at())
         };
@@ -334,9 +335,9 @@ impl Pool {
         self.idle.borrow_mut().retain(|(upstream, since)| {
             is_live(upstream.expires_at(), upstream.peer.as_ref()) && upstream.has_live_client() && is_fresh(*since)
         });
-        self.shared
-            .borrow_mut()
-            .retain(|shared| is_live(shared.expires_at(), shared.peer()) && shared.should_keep(idle_timeout));
+        self.shared.borrow_mut().retain(|shared| {
+            is_live(shared.expires_at(), shared.peer()) && shared.is_open() && shared.is_fresh(idle_timeout)
+        });
     }
 
     fn is_empty(&self) -> bool {

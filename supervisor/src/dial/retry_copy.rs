@@ -9,7 +9,7 @@ use h2::Reason as ErrorCode;
 use http::Request;
 use hyper::body::Body;
 
-use crate::conn::body::{BodyRecorder, InboundBody, RequestBody};
+use crate::conn::body::{BodyRecorder, RequestBody};
 
 /// A copy of a request's head, and the recorder of its body if it has one.
 pub(super) struct RetryCopy(Request<Option<BodyRecorder<RequestBody>>>);
@@ -34,7 +34,7 @@ impl RetryCopy {
     /// Returns the request, or `None` if its body can no longer be replayed.
     pub(super) fn into_request(self) -> Option<Box<Request<RequestBody>>> {
         let (head, recorder) = self.0.into_parts();
-        let body = recorder.map_or_else(|| Some(RequestBody::new(InboundBody::Empty).0), RequestBody::replay)?;
+        let body = recorder.map_or_else(|| Some(RequestBody::default()), RequestBody::replay)?;
         Some(Box::new(Request::from_parts(head, body)))
     }
 }

@@ -54,13 +54,13 @@ pub struct AcceptPermit(#[allow(dead_code, reason = "held for its Drop")] Option
 
 impl AcceptPermit {
     /// Runs the connection's task, releasing the permit after the first poll.
-    pub async fn run(self, task: impl Future<Output = ()>) {
-        let mut task = std::pin::pin!(task);
-        let first_poll = futures_util::poll!(task.as_mut());
-        drop(self);
-        if first_poll.is_pending() {
-            task.await;
-        }
+    pub fn run(self, task: impl Future<Output = ()>) -> impl Future<Output = ()> {
+        // An `async fn` would reserve space for the task twice.
+        let (mut permit, mut task) = (Some(self), Box::pin(task));
+        std::future::poll_fn(move |cx| {
+            let _permit = permit.take();
+            task.as_mut().poll(cx)
+        })
     }
 }
 

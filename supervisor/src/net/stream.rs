@@ -188,7 +188,11 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        delegate!(self, inner => Pin::new(inner).poll_write_vectored(cx, bufs))
+        match bufs {
+            // send(2) is cheaper than writev(2), which goes through the file layer.
+            [buf] => self.poll_write(cx, buf),
+            _ => delegate!(self, inner => Pin::new(inner).poll_write_vectored(cx, bufs)),
+        }
     }
 
     fn is_write_vectored(&self) -> bool {

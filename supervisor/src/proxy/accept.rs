@@ -14,8 +14,8 @@ use nova_daemon::guest::GuestSocket;
 use nova_daemon::pressure::{AcceptBackoff, AcceptPressure};
 use nova_daemon::unix::UnixStream;
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::LocalSet;
 
 use crate::endpoint::port::{OpenPort, PortStage};
 use crate::endpoint::{AcceptPermit, AcceptorGuard, Admission, Endpoint, EndpointStage};
@@ -187,12 +187,11 @@ fn run<S: Service>(
     new_service: impl Fn() -> io::Result<S>,
     started: &SyncSender<io::Result<()>>,
 ) {
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+    let runtime = match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
         Ok(runtime) => runtime,
         Err(error) => return drop(started.send(Err(error))),
     };
-    let local = LocalSet::new();
-    let stopped = local.block_on(&runtime, async {
+    let stopped = runtime.block_on(async {
         let service = match new_service() {
             Ok(service) => Rc::new(service),
             Err(error) => {
@@ -214,7 +213,7 @@ fn run<S: Service>(
         }
     });
     // Drops every task, which writes their audit records to this thread's buffer.
-    drop(local);
+    runtime.shutdown_background();
     if let Some((service, done)) = stopped {
         service.stopped();
         let _ = done.send(());

@@ -7,6 +7,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use super::chain_cache::identify_cached;
 use super::{HandshakeError, PeerIdentity, TrustCell};
 use crate::identity::CertUsage;
+use crate::sync::poll_on_wake;
 
 /// A callee's identity, as established by the TLS handshake.
 pub struct Callee {
@@ -42,5 +43,5 @@ pub async fn until_distrusted(callee: Option<&Callee>) {
     let mut trust = callee.trust.watch();
     // Check immediately, since the trust bundle may have changed since the handshake.
     trust.mark_changed();
-    while trust.changed().await.is_ok() && !callee.is_distrusted() {}
+    poll_on_wake(async { while trust.changed().await.is_ok() && !callee.is_distrusted() {} }).await;
 }

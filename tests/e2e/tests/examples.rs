@@ -178,8 +178,9 @@ fn documents_every_audit_reason() {
 #[test]
 fn documents_every_audit_field() {
     let source = read("supervisor/src/audit/event.rs");
-    let serializer = source.split_once("impl Serialize for AuditEvent").unwrap().1.split("\n}\n").next().unwrap();
-    let mut fields = literals_after(serializer, &[".serialize_entry(\"", "(&mut map, \""]);
+    let serializer = source.split_once("fn write_line").unwrap().1.split("\n}\n").next().unwrap();
+    let mut fields =
+        literals_after(serializer, &["{{\"", "line.text(\"", "line.address(\"", "line.optional(\"", "line.value(\""]);
     // The audit log writer adds this field to every record.
     fields.insert("previous".to_owned());
     assert_eq!(first_cells(&read("docs/reference/audit-log.md"), "Field"), fields);

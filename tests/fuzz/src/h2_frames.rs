@@ -66,7 +66,7 @@ fn run(peer: PeerRole, mut steps: &[u8], read_size: usize) -> Outcome {
     let (mut limiter, mut outcome) = (FrameTracker::new(peer, now), Outcome::default());
     match peer {
         PeerRole::Client => assert_eq!(limiter.on_received(&[0; PREFACE_LEN], now), Ok(())),
-        PeerRole::Server => assert!(!limiter.on_sent(&[0; PREFACE_LEN])),
+        PeerRole::Server => limiter.on_sent(&[0; PREFACE_LEN]),
     }
     while let [step, length, rest @ ..] = steps
         && outcome.received.len() + outcome.sent.len() < MAX_BYTES
@@ -74,7 +74,7 @@ fn run(peer: PeerRole, mut steps: &[u8], read_size: usize) -> Outcome {
         let (unit, rest) = rest.split_at(rest.len().min(usize::from(*length)));
         let bytes = unit.repeat(usize::from(step >> 1) + 1);
         if step & 1 == 1 {
-            bytes.chunks(read_size).for_each(|write| _ = limiter.on_sent(write));
+            bytes.chunks(read_size).for_each(|write| limiter.on_sent(write));
             outcome.rejected.extend(std::iter::from_fn(|| limiter.pop_rejection()));
             outcome.sent.extend(bytes);
         } else if let Err(flood) = bytes.chunks(read_size).try_for_each(|read| limiter.on_received(read, now)) {

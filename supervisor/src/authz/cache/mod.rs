@@ -2,11 +2,13 @@
 //! so entries stay valid until another bundle is activated.
 //!
 //! Clients control request paths, so the cache is bounded and isolates its partitions: one endpoint cannot evict
-//! another's decisions, and denials never evict grants.
+//! another's decisions, and denials never evict grants. The bound also limits the cost of hash collisions, so a fast,
+//! randomly seeded hash is sufficient.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use foldhash::fast::RandomState;
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::engine::Policy;
 use nova_engine::input::Input;
@@ -26,15 +28,15 @@ pub(super) struct DecisionCache {
     shared: Option<Arc<Policy>>,
     /// A clone with a thread-local reference count, which avoids cache-line contention between cores.
     local: Option<Arc<Policy>>,
-    endpoints: HashMap<Box<str>, EndpointDecisions>,
+    endpoints: HashMap<Box<str>, EndpointDecisions, RandomState>,
     /// Number of lookups so far.
     clock: u64,
 }
 
 #[derive(Default)]
 struct EndpointDecisions {
-    granted: HashMap<Arc<Input>, Decision>,
-    denied: HashMap<Arc<Input>, Decision>,
+    granted: HashMap<Arc<Input>, Decision, RandomState>,
+    denied: HashMap<Arc<Input>, Decision, RandomState>,
     /// The value of `clock` at the last lookup.
     last_used: u64,
 }

@@ -53,7 +53,9 @@ impl StreamDrain {
 
     /// Signals that the body was dropped and draining may start.
     pub(super) fn release(&self) {
-        self.released.notify_one();
+        if !self.stream().is_end_stream() {
+            self.released.notify_one();
+        }
     }
 
     /// Drains the stream while driving `respond`, which resolves to whether a complete response was sent.

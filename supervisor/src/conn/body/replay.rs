@@ -21,7 +21,7 @@ const MAX_REPLAY_BYTES: usize = 64 * 1024;
 const MAX_REPLAY_CHUNKS: usize = 64;
 
 /// A body that records the chunks which it yields.
-pub struct RecordedBody<B>(Rc<RefCell<Recording<B>>>);
+pub(super) struct RecordedBody<B>(Rc<RefCell<Recording<B>>>);
 
 /// The handle that takes a [`RecordedBody`] back from its connection. Dropping it ends the recording.
 pub(crate) struct BodyRecorder<B>(Rc<RefCell<Recording<B>>>);

@@ -6,7 +6,6 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::HeaderMap;
@@ -86,9 +85,9 @@ impl RequestBodyMeter {
         self.last_progress.set(Some(Instant::now()));
     }
 
-    /// Returns the time since the request last made progress.
-    pub(crate) fn idle_time(&self) -> Duration {
-        self.last_progress.get().map_or(Duration::ZERO, |last| last.elapsed())
+    /// Returns the time at which the request last made progress.
+    pub(crate) fn last_progress(&self) -> Instant {
+        self.last_progress.get().unwrap_or_else(Instant::now)
     }
 
     /// Returns the validation error that aborted an HTTP/2 body, if any. For HTTP/1, the gate records the error
@@ -102,11 +101,8 @@ impl RequestBodyMeter {
 pub enum InboundBody {
     Http1(Incoming),
     Http2(Http2RequestBody),
-    Empty,
     /// A fully buffered body, with the permit that bounds the number of such buffers.
     Buffered(Bytes, Option<OwnedSemaphorePermit>),
-    /// Another request body, which may be taken back for a retry.
-    Recorded(RecordedBody<RequestBody>),
 }
 
 /// An error from buffering a request body.
@@ -142,8 +138,6 @@ impl InboundBody {
             Self::Http1(body) => body.is_end_stream(),
             Self::Http2(body) => body.first_chunk.is_none() && body.drain.stream().is_end_stream(),
             Self::Buffered(remaining, _) => remaining.is_empty(),
-            Self::Recorded(body) => body.is_end_stream(),
-            Self::Empty => true,
         }
     }
 
@@ -164,14 +158,12 @@ impl InboundBody {
         match self {
             Self::Http1(body) => Pin::new(body).poll_frame(cx).map_err(BodyError::ClientHttp1),
             Self::Http2(body) => body.poll_frame(cx),
-            Self::Empty => Poll::Ready(None),
             Self::Buffered(remaining, _) if remaining.is_empty() => Poll::Ready(None),
             Self::Buffered(remaining, permit) => {
                 // A recorded body lives until the response arrives.
                 drop(permit.take());
                 Poll::Ready(Some(Ok(Frame::data(std::mem::take(remaining)))))
             }
-            Self::Recorded(body) => body.poll_frame(cx),
         }
     }
 
@@ -180,8 +172,6 @@ impl InboundBody {
             Self::Http1(body) => body.size_hint(),
             Self::Http2(body) => body.remaining.map_or_else(SizeHint::default, SizeHint::with_exact),
             Self::Buffered(remaining, _) => SizeHint::with_exact(remaining.len() as u64),
-            Self::Recorded(body) => body.size_hint(),
-            Self::Empty => SizeHint::with_exact(0),
         }
     }
 }
@@ -240,56 +230,64 @@ impl Drop for Http2RequestBody {
     }
 }
 
-/// A metered, rate-limited request body for the upstream.
-pub struct RequestBody {
+/// A request body for the upstream.
+///
+/// It is two words long, because hyper moves each request several times and reserves space for 32 per connection.
+#[derive(Default)]
+pub struct RequestBody(BodyKind);
+
+#[derive(Default)]
+enum BodyKind {
+    #[default]
+    Empty,
+    Metered(Box<MeteredBody>),
+    /// Another body, which may be taken back for a retry.
+    Recorded(RecordedBody<RequestBody>),
+    /// The chunks of an earlier attempt, which are already metered and signed, and the rest of the body.
+    Replayed(Box<(VecDeque<Bytes>, RequestBody)>),
+}
+
+struct MeteredBody {
     inner: InboundBody,
     meter: Rc<RequestBodyMeter>,
     paced: PacedBody,
     signer: Option<Box<ChunkSigner>>,
     continue_wait: Option<ContinueWaiter>,
-    /// Chunks of an earlier attempt, which are sent first. They have already been metered and signed.
-    replayed: VecDeque<Bytes>,
 }
 
 impl RequestBody {
-    /// Wraps `inner` and returns the meter that tracks its progress.
-    pub fn new(inner: impl Into<InboundBody>) -> (Self, Rc<RequestBodyMeter>) {
-        let inner = inner.into();
+    /// Applies `rules` to `inner`, and returns the meter that tracks its progress.
+    pub fn new(inner: InboundBody, rules: BodyRules) -> (Self, Rc<RequestBodyMeter>) {
         let meter = Rc::new(RequestBodyMeter::default());
         meter.done.set(inner.is_complete());
-        (Self::with_meter(inner, &meter), meter)
+        let body = if inner.is_end_stream() { Self::default() } else { Self::metered(inner, &meter, Some(rules)) };
+        (body, meter)
     }
 
-    fn with_meter(inner: InboundBody, meter: &Rc<RequestBodyMeter>) -> Self {
-        let (meter, paced) = (Rc::clone(meter), PacedBody::default());
-        Self { inner, meter, paced, signer: None, continue_wait: None, replayed: VecDeque::new() }
+    fn metered(inner: InboundBody, meter: &Rc<RequestBodyMeter>, rules: Option<BodyRules>) -> Self {
+        let (meter, paced) = (Rc::clone(meter), PacedBody::new(rules));
+        Self(BodyKind::Metered(Box::new(MeteredBody { inner, meter, paced, signer: None, continue_wait: None })))
     }
 
     /// Starts recording the body as it is sent, for [`RequestBody::replay`].
     pub(crate) fn record(&mut self) -> BodyRecorder<Self> {
-        let placeholder = Self::with_meter(InboundBody::Empty, &Rc::default());
-        let (recorded, recorder) = RecordedBody::new(std::mem::replace(self, placeholder));
-        self.inner = InboundBody::Recorded(recorded);
+        let (recorded, recorder) = RecordedBody::new(std::mem::take(self));
+        self.0 = BodyKind::Recorded(recorded);
         recorder
     }
 
     /// Returns a recorded body from its start, or `None` if too much of it has been sent.
     pub(crate) fn replay(recorder: BodyRecorder<Self>) -> Option<Self> {
-        let (mut replayed, mut rest) = recorder.take()?;
-        replayed.append(&mut rest.replayed);
-        Some(Self { replayed, ..rest })
+        Some(Self(BodyKind::Replayed(Box::new(recorder.take()?))))
     }
 
-    /// Applies a bandwidth limit and a progress timeout.
+    /// Replaces the signatures of a new `aws-chunked` body as it streams.
     #[must_use]
-    pub(crate) fn with_rules(self, rules: BodyRules) -> Self {
-        Self { paced: PacedBody::new(Some(rules)), ..self }
-    }
-
-    /// Replaces the signatures of an `aws-chunked` body as it streams.
-    #[must_use]
-    pub fn signed_by(self, signer: ChunkSigner) -> Self {
-        Self { signer: Some(Box::new(signer)), ..self }
+    pub fn signed_by(mut self, signer: ChunkSigner) -> Self {
+        if let BodyKind::Metered(body) = &mut self.0 {
+            body.signer = Some(Box::new(signer));
+        }
+        self
     }
 
     /// Buffers the body, without its trailers.
@@ -304,7 +302,7 @@ impl RequestBody {
         while let Some(frame) = self.frame().await {
             let frame = frame.map_err(|error| {
                 log_cause!(&error, "request body failed");
-                if self.meter.is_timed_out() { BufferBodyError::TimedOut } else { BufferBodyError::Aborted }
+                if matches!(error, BodyError::TimedOut) { BufferBodyError::TimedOut } else { BufferBodyError::Aborted }
             })?;
             let data = frame.into_data().unwrap_or_default();
             if buffer.len() + data.len() > limit {
@@ -323,15 +321,35 @@ impl RequestBody {
     /// may be longer after credential injection.
     pub fn buffered(bytes: Bytes, meter: &Rc<RequestBodyMeter>, permit: OwnedSemaphorePermit) -> Self {
         meter.done.set(bytes.is_empty());
-        Self::with_meter(InboundBody::Buffered(bytes, Some(permit)), meter)
+        Self::metered(InboundBody::Buffered(bytes, Some(permit)), meter, None)
     }
 
-    /// Defers reading the body until `signal` releases it.
-    #[must_use]
-    pub(crate) fn with_continue_signal(self, signal: ContinueSignal) -> Self {
-        // Cannot fail: a new body has no signal yet.
-        let _ = self.meter.continue_signal.set(signal.clone());
-        Self { continue_wait: Some(ContinueWaiter::new(signal)), ..self }
+    /// Defers reading a new body until [`RequestBodyMeter::continue_signal`] releases it.
+    pub(crate) fn wait_for_continue(&mut self) {
+        if let BodyKind::Metered(body) = &mut self.0 {
+            let signal = body.meter.continue_signal.get_or_init(ContinueSignal::default);
+            body.continue_wait = Some(ContinueWaiter::new(signal.clone()));
+        }
+    }
+}
+
+impl MeteredBody {
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        loop {
+            let mut frame = ready!(self.poll_unsigned(cx));
+            let data = frame.as_mut().and_then(|frame| frame.as_mut().ok()?.data_mut());
+            let Some((signer, data)) = self.signer.as_mut().zip(data) else { return Poll::Ready(frame) };
+            let Some(signed) = signer.push(data) else {
+                self.meter.bad_chunks.set(true);
+                self.meter.aborted.set(true);
+                self.meter.done.set(false);
+                return Poll::Ready(Some(Err(BodyError::BadChunks)));
+            };
+            if !signed.is_empty() {
+                *data = signed;
+                return Poll::Ready(frame);
+            }
+        }
     }
 
     fn poll_unsigned(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
@@ -371,34 +389,36 @@ impl Body for RequestBody {
     type Error = BodyError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let this = self.get_mut();
-        if let Some(chunk) = this.replayed.pop_front() {
-            return Poll::Ready(Some(Ok(Frame::data(chunk))));
-        }
-        loop {
-            let mut frame = ready!(this.poll_unsigned(cx));
-            let data = frame.as_mut().and_then(|frame| frame.as_mut().ok()?.data_mut());
-            let Some((signer, data)) = this.signer.as_mut().zip(data) else { return Poll::Ready(frame) };
-            let Some(signed) = signer.push(data) else {
-                this.meter.bad_chunks.set(true);
-                this.meter.aborted.set(true);
-                this.meter.done.set(false);
-                return Poll::Ready(Some(Err(BodyError::BadChunks)));
-            };
-            if !signed.is_empty() {
-                *data = signed;
-                return Poll::Ready(frame);
-            }
+        match &mut self.get_mut().0 {
+            BodyKind::Empty => Poll::Ready(None),
+            BodyKind::Metered(body) => body.poll_frame(cx),
+            BodyKind::Recorded(body) => body.poll_frame(cx),
+            BodyKind::Replayed(body) => match body.0.pop_front() {
+                Some(chunk) => Poll::Ready(Some(Ok(Frame::data(chunk)))),
+                None => Pin::new(&mut body.1).poll_frame(cx),
+            },
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream() && self.paced.is_empty() && self.replayed.is_empty()
+        match &self.0 {
+            BodyKind::Empty => true,
+            BodyKind::Metered(body) => body.inner.is_end_stream() && body.paced.is_empty(),
+            BodyKind::Recorded(body) => body.is_end_stream(),
+            BodyKind::Replayed(body) => body.0.is_empty() && body.1.is_end_stream(),
+        }
     }
 
     fn size_hint(&self) -> SizeHint {
-        let replayed: u64 = self.replayed.iter().map(|chunk| chunk.len() as u64).sum();
-        let remaining = self.inner.size_hint().exact();
-        remaining.map_or_else(SizeHint::default, |remaining| SizeHint::with_exact(remaining.saturating_add(replayed)))
+        match &self.0 {
+            BodyKind::Empty => SizeHint::with_exact(0),
+            BodyKind::Metered(body) => body.inner.size_hint(),
+            BodyKind::Recorded(body) => body.size_hint(),
+            BodyKind::Replayed(body) => {
+                let replayed: u64 = body.0.iter().map(|chunk| chunk.len() as u64).sum();
+                let total = body.1.size_hint().exact().map(|remaining| remaining.saturating_add(replayed));
+                total.map_or_else(SizeHint::default, SizeHint::with_exact)
+            }
+        }
     }
 }

@@ -17,6 +17,7 @@ use crate::audit::SentRecord;
 use crate::cause::log_cause;
 use crate::conn::interim::InterimResponses;
 use crate::conn::limits::{BodyRules, PacedBody};
+use crate::conn::timer::ConnectionTimer;
 use crate::credentials::{EchoError, EchoScanner, Secret};
 use crate::protocol::framing::{InsertQueue, MessageLimits, check_trailers};
 use crate::protocol::headers::strip_trailers;
@@ -29,6 +30,7 @@ pub struct InFlight {
     abort_reason: Cell<Option<Reason>>,
     response_rules: Option<BodyRules>,
     interims: InterimResponses,
+    pub(crate) timer: ConnectionTimer,
 }
 
 impl InFlight {
@@ -119,7 +121,7 @@ pub struct ForwardedBody {
     /// Scans for the request's secret, which must not reach the client.
     scanner: Option<EchoScanner>,
     /// Trailers that arrived while the scanner was withholding data.
-    trailers: Option<Frame<Bytes>>,
+    trailers: Option<Box<Frame<Bytes>>>,
     /// Receives the trailers when hyper would drop them.
     trailer_sink: Option<InsertQueue>,
     /// The error that aborted the response, deferred until the preceding data has been written.
@@ -128,16 +130,17 @@ pub struct ForwardedBody {
 
 impl ForwardedBody {
     /// Wraps an upstream body. `in_flight` is notified when the body ends, and supplies the reason if the connection is
-    /// aborted.
+    /// aborted. The body fails if it contains `secret`.
     pub fn new(
         (inner, is_bodiless): (UpstreamBody, bool),
         request: Rc<RequestBodyMeter>,
         record: SentRecord,
         upstream: Box<dyn ReturnToPool>,
         in_flight: Rc<InFlight>,
-    ) -> Self {
+        secret: Option<Arc<Secret>>,
+    ) -> Box<Self> {
         let paced = PacedBody::new(in_flight.response_rules.clone());
-        Self {
+        Box::new(Self {
             inner: Some(inner),
             is_bodiless,
             request,
@@ -147,18 +150,11 @@ impl ForwardedBody {
             in_flight,
             paced,
             hide_length: false,
-            scanner: None,
+            scanner: secret.map(EchoScanner::new),
             trailers: None,
             trailer_sink: None,
             deferred_error: None,
-        }
-    }
-
-    /// Aborts the body if it contains `secret`.
-    #[must_use]
-    pub(crate) fn with_echo_scanner(mut self, secret: Option<Arc<Secret>>) -> Self {
-        self.scanner = secret.map(EchoScanner::new);
-        self
+        })
     }
 
     fn is_finished(&self) -> bool {
@@ -246,7 +242,7 @@ impl ForwardedBody {
                 return self.poll_checked(cx);
             }
             if let Some(trailers) = self.trailers.take() {
-                return Poll::Ready(Some(Ok(trailers)));
+                return Poll::Ready(Some(Ok(*trailers)));
             }
             let frame = match ready!(self.poll_checked(cx)) {
                 Some(Ok(frame)) => Some(frame),
@@ -258,7 +254,7 @@ impl ForwardedBody {
             let scanned = match frame.map(Frame::into_data) {
                 Some(Ok(data)) => scanner.scan(&data, is_last),
                 Some(Err(trailers)) => {
-                    self.trailers = Some(trailers);
+                    self.trailers = Some(Box::new(trailers));
                     Ok(scanner.finish())
                 }
                 None => Ok(scanner.finish()),

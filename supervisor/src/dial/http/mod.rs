@@ -1,9 +1,12 @@
 //! HTTP client connections to an upstream or a guest's app: HTTP/1.1 behind the gate, one exchange at a time, or
 //! multiplexed HTTP/2.
 
+use std::future::poll_fn;
 use std::net::SocketAddr;
+use std::pin::{Pin, pin};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
 
 use http::{Request, Response};
@@ -12,11 +15,12 @@ use hyper_util::rt::TokioIo;
 use tracing::Instrument;
 
 use super::balance::Peer;
-use super::http2::{Http2SendError, InterimHandler};
+use super::http2::{Http2SendError, InterimHandler, send_request};
 use super::multiplexed::{Http2Connection, StreamReservation, ZERO_STREAMS_TIMEOUT};
 use super::retry_copy::{ExchangeFailureKind, RetryCopy};
 use super::version;
 use crate::cause::log_cause;
+use crate::conn::ConnectionTimer;
 use crate::conn::body::{RequestBody, RequestBodyMeter, UpstreamBody, is_out_of_memory};
 use crate::endpoint::quota::{Lease, SharedLease, UpstreamQuota};
 use crate::limits::addresses::Address;
@@ -137,11 +141,12 @@ impl HttpUpstream {
         self.pinned_to.as_ref().is_none_or(|owner| owner.strong_count() > 0)
     }
 
-    /// Returns whether another exchange can start, now or once hyper has finished the previous one.
+    /// Returns whether another exchange can start, now or once hyper has finished the previous one. A stream reservation
+    /// serves only one.
     pub(crate) fn is_usable(&self) -> bool {
         match &self.kind {
             UpstreamKind::Http1 { sender, gate, .. } => !sender.is_closed() && gate.is_reusable(),
-            UpstreamKind::Http2 { connection, .. } => connection.is_open(),
+            UpstreamKind::Http2 { .. } => false,
         }
     }
 
@@ -214,18 +219,24 @@ pub enum SendError {
     Failed(Reason, &'static str),
 }
 
+/// The time allowed for a response head, counted from the last request byte that `meter` has seen.
+pub struct ResponseTimeout<'a> {
+    pub duration: Duration,
+    pub meter: &'a RequestBodyMeter,
+    pub timer: &'a ConnectionTimer,
+}
+
 /// Sends a request and waits for the response head.
 ///
-/// `timeout` runs from the last body byte seen by `meter`. `was_idle` means that the connection came from a pool, so
-/// the upstream may already have closed it.
+/// `was_idle` means that the connection came from a pool, so the upstream may already have closed it.
 pub async fn send(
     upstream: &mut HttpUpstream,
-    request: Request<RequestBody>,
+    request: Box<Request<RequestBody>>,
     on_interim: &impl InterimHandler,
-    (meter, timeout): (&RequestBodyMeter, Duration),
+    timeout: &ResponseTimeout<'_>,
     was_idle: bool,
 ) -> Result<Response<UpstreamBody>, SendError> {
-    meter.touch();
+    timeout.meter.touch();
     let address = upstream.peer.as_ref().map(|peer| Arc::clone(&peer.address));
     let _pending = address.as_ref().map(Address::start_call);
     let probed = address.as_ref().filter(|address| address.is_ejected());
@@ -234,10 +245,10 @@ pub async fn send(
         UpstreamKind::Http1 { sender, gate, callee, .. } => {
             let may_retry = callee.is_some() || was_idle && request.method().is_safe();
             let copy = may_retry.then_some(&mut copy);
-            send_http1(sender, gate, (request, copy), on_interim, (meter, timeout), was_idle).await
+            send_http1(sender, gate, (request, copy), on_interim, timeout, was_idle).await
         }
         UpstreamKind::Http2 { connection, .. } => {
-            send_http2(connection, (request, &mut copy), on_interim, (meter, timeout), was_idle).await
+            send_http2(connection, (request, &mut copy), on_interim, timeout, was_idle).await
         }
     };
     match sent.as_ref().map(|response| upstream.refusal(response.headers())) {
@@ -261,24 +272,25 @@ pub async fn send(
 async fn send_http1(
     sender: &mut SendRequest<RequestBody>,
     gate: &GateHandle,
-    (mut request, mut copy): (Request<RequestBody>, Option<&mut Option<RetryCopy>>),
+    (mut request, mut copy): (Box<Request<RequestBody>>, Option<&mut Option<RetryCopy>>),
     on_interim: &impl InterimHandler,
-    (meter, timeout): (&RequestBodyMeter, Duration),
+    timeout: &ResponseTimeout<'_>,
     was_idle: bool,
 ) -> Result<Response<UpstreamBody>, SendError> {
     if !sender.is_ready() {
         let ready = tokio::time::timeout(READY_TIMEOUT, sender.ready()).await;
         if !matches!(ready, Ok(Ok(()))) {
-            return Err(SendError::Unsent(Box::new(request)));
+            return Err(SendError::Unsent(request));
         }
     }
     version::to_http1(&mut request).map_err(|reason| SendError::Failed(reason, ""))?;
-    let on_interim = on_interim.clone();
-    hyper::ext::on_informational(&mut request, move |response| on_interim(response.status(), response.headers()));
     if let Some(copy) = &mut copy {
         **copy = Some(RetryCopy::from_request(&mut request));
     }
-    let mut error = match with_progress_timeout(sender.try_send_request(request), meter, timeout).await {
+    let on_interim = on_interim.clone();
+    hyper::ext::on_informational(&mut request, move |response| on_interim(response.status(), response.headers()));
+    let response = pin!(sender.try_send_request(*request));
+    let mut error = match timeout.run(response).await {
         Some(Ok(response)) => return Ok(response.map(UpstreamBody::Http1)),
         Some(Err(error)) => error,
         None => return Err(SendError::Failed(Reason::UpstreamTimeout, "")),
@@ -299,21 +311,21 @@ async fn send_http1(
 
 async fn send_http2(
     connection: &Http2Connection,
-    (mut request, copy): (Request<RequestBody>, &mut Option<RetryCopy>),
+    (mut request, copy): (Box<Request<RequestBody>>, &mut Option<RetryCopy>),
     on_interim: &impl InterimHandler,
-    (meter, timeout): (&RequestBodyMeter, Duration),
+    timeout: &ResponseTimeout<'_>,
     was_idle: bool,
 ) -> Result<Response<UpstreamBody>, SendError> {
     version::to_http2(&mut request, connection.scheme()).map_err(|reason| SendError::Failed(reason, ""))?;
     *copy = Some(RetryCopy::from_request(&mut request));
     let last_stream_id = connection.last_stream_id();
-    let mut response = std::pin::pin!(connection.send_request(request, on_interim));
+    let mut response = pin!(send_request(connection.sender(), connection.streams(), request, on_interim));
     // Most responses arrive within this time, which avoids creating the other timers.
-    let response = match tokio::time::timeout(ZERO_STREAMS_TIMEOUT.min(timeout), response.as_mut()).await {
+    let response = match tokio::time::timeout(ZERO_STREAMS_TIMEOUT.min(timeout.duration), response.as_mut()).await {
         Ok(response) => Some(response),
         Err(_) => tokio::select! {
             biased;
-            response = with_progress_timeout(response, meter, timeout) => response,
+            response = timeout.run(response) => response,
             () = connection.wait_until_stalled(last_stream_id) => {
                 tracing::debug!("upstream allows no concurrent HTTP/2 streams");
                 None
@@ -364,20 +376,18 @@ fn rejection_reason(rejection: RejectReason) -> (Reason, &'static str) {
     (reason, rejection.as_str())
 }
 
-async fn with_progress_timeout<T>(
-    response: impl Future<Output = T>,
-    meter: &RequestBodyMeter,
-    timeout: Duration,
-) -> Option<T> {
-    let mut response = std::pin::pin!(response);
-    loop {
-        let Some(remaining) = timeout.checked_sub(meter.idle_time()) else {
-            tracing::debug!(?timeout, "timed out waiting for the response head");
-            return None;
-        };
-        if let Ok(response) = tokio::time::timeout(remaining, response.as_mut()).await {
-            return Some(response);
-        }
+impl ResponseTimeout<'_> {
+    /// Awaits `response`, or returns `None` on timeout.
+    fn run<T>(&self, mut response: Pin<&mut impl Future<Output = T>>) -> impl Future<Output = Option<T>> {
+        poll_fn(move |cx| {
+            if let Poll::Ready(response) = response.as_mut().poll(cx) {
+                return Poll::Ready(Some(response));
+            }
+            let Some(deadline) = self.meter.last_progress().checked_add(self.duration) else { return Poll::Pending };
+            ready!(self.timer.poll_until(deadline, cx));
+            tracing::debug!(timeout = ?self.duration, "timed out waiting for the response head");
+            Poll::Ready(None)
+        })
     }
 }
 

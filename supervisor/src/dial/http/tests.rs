@@ -2,7 +2,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
-use crate::conn::body::InboundBody;
 use crate::dial::{ConnectionRequirements, Pools, Selection, UpstreamProtocol};
 use crate::endpoint::table::tests::endpoint;
 
@@ -12,10 +11,9 @@ const NO_MORE_STREAMS: [u8; 15] = [0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0];
 /// A HEADERS frame with `:status: 200` that ends stream 1.
 const RESPONSE: [u8; 10] = [0, 0, 1, HEADERS, 5, 0, 0, 0, 1, 0x88];
 
-fn grpc_request() -> (Request<RequestBody>, Rc<RequestBodyMeter>) {
-    let (body, meter) = RequestBody::new(InboundBody::Empty);
+fn grpc_request() -> Box<Request<RequestBody>> {
     let request = Request::post("/a.b/C").header("host", "a").header("content-type", "application/grpc");
-    (request.body(body).unwrap(), meter)
+    Box::new(request.body(RequestBody::default()).unwrap())
 }
 
 fn ignore_interim(_: http::StatusCode, _: &http::HeaderMap) {}
@@ -49,8 +47,9 @@ async fn times_out_early_at_zero_stream_limit() {
         let mut first = pool.open(needs, dial).await.unwrap();
         let (mut app, _) = listener.accept().await.unwrap();
         app.write_all(&SETTINGS).await.unwrap();
-        let (request, meter) = grpc_request();
-        let sending = send(&mut first, request, &ignore_interim, (&meter, Duration::from_hours(1)), false);
+        let (meter, timer) = &Default::default();
+        let timeout = ResponseTimeout { duration: Duration::from_hours(1), meter, timer };
+        let sending = send(&mut first, grpc_request(), &ignore_interim, &timeout, false);
         let responding = async {
             app.read_exact(&mut [0; 24]).await.unwrap();
             read_until_headers(&mut app).await;
@@ -63,9 +62,8 @@ async fn times_out_early_at_zero_stream_limit() {
         while pool.checkout(needs).is_some() {
             tokio::task::yield_now().await;
         }
-        let (request, meter) = grpc_request();
         let started = Instant::now();
-        let sent = send(&mut second, request, &ignore_interim, (&meter, Duration::from_hours(1)), true).await;
+        let sent = send(&mut second, grpc_request(), &ignore_interim, &timeout, true).await;
         assert!(matches!(sent, Err(SendError::Failed(Reason::UpstreamTimeout, ""))));
         // The request's own timeout is far longer than this test's.
         assert!(started.elapsed() >= ZERO_STREAMS_TIMEOUT, "{:?}", started.elapsed());

@@ -11,7 +11,6 @@ use std::time::Instant;
 use bytes::Bytes;
 use nova_daemon::authority_rewrite::AuthorityRewriter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::Notify;
 
 use super::closing::LingeringClose;
 use super::frames::{FloodReason, FrameTracker, PeerActivity, PeerRole, ResetBudget, StreamRejection};
@@ -24,43 +23,26 @@ pub struct CountedIo<S> {
     peer: PeerRole,
     frames: Rc<RefCell<FrameTracker>>,
     flood_signal: FloodSignal,
-    rejection_notify: Rc<Notify>,
     closing: Option<LingeringClose>,
     socket_names: Option<Box<AuthorityRewriter>>,
     #[allow(dead_code, reason = "dropped after the stream")]
     guard: Option<Box<dyn Any>>,
 }
 
-/// A handle for observing flood detection on a connection.
+/// A handle for observing flood detection on a connection. Check it after each poll of that connection.
 #[derive(Clone, Default)]
-pub struct FloodSignal(Rc<(Cell<Option<FloodReason>>, Notify)>);
+pub struct FloodSignal(Rc<Cell<Option<FloodReason>>>);
 
 impl FloodSignal {
     /// Returns the exhausted budget, if any.
     pub fn get(&self) -> Option<FloodReason> {
-        self.0.0.get()
-    }
-
-    /// Resolves when a budget is exhausted. Cancel safe.
-    pub async fn wait(&self) -> FloodReason {
-        loop {
-            if let Some(flood) = self.get() {
-                return flood;
-            }
-            self.0.1.notified().await;
-        }
-    }
-
-    fn set(&self, flood: FloodReason) {
-        self.0.0.set(Some(flood));
-        self.0.1.notify_one();
+        self.0.get()
     }
 }
 
 /// Reports client streams that h2 rejected before they became requests.
 pub struct RejectedStreams {
     frames: Rc<RefCell<FrameTracker>>,
-    rejection_notify: Rc<Notify>,
 }
 
 impl RejectedStreams {
@@ -77,16 +59,6 @@ impl RejectedStreams {
     /// Returns a stream that was neither delivered nor rejected. Call this after the connection has closed.
     pub(crate) fn next_dropped(&self) -> Option<u32> {
         self.frames.borrow_mut().pop_dropped()
-    }
-
-    /// Waits for the next rejection. Cancel safe.
-    pub async fn next(&self) -> StreamRejection {
-        loop {
-            if let Some(rejection) = self.try_next() {
-                return rejection;
-            }
-            self.rejection_notify.notified().await;
-        }
     }
 }
 
@@ -125,8 +97,15 @@ impl OpenedStreams {
 impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
     pub fn new(inner: S, peer: PeerRole) -> Self {
         let frames = Rc::new(RefCell::new(FrameTracker::new(peer, Instant::now())));
-        let (flood_signal, rejection_notify) = (FloodSignal::default(), Rc::default());
-        Self { inner, peer, frames, flood_signal, rejection_notify, closing: None, socket_names: None, guard: None }
+        Self {
+            inner,
+            peer,
+            frames,
+            flood_signal: FloodSignal::default(),
+            closing: None,
+            socket_names: None,
+            guard: None,
+        }
     }
 
     /// Rewrites authorities that contain a socket path, which clients on a Unix socket may send instead of a host.
@@ -148,17 +127,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
     }
 
     pub(crate) fn rejected_streams(&self) -> RejectedStreams {
-        RejectedStreams { frames: Rc::clone(&self.frames), rejection_notify: Rc::clone(&self.rejection_notify) }
+        RejectedStreams { frames: Rc::clone(&self.frames) }
     }
 
     pub(crate) fn opened_streams(&self) -> OpenedStreams {
         OpenedStreams(Rc::clone(&self.frames))
-    }
-
-    fn on_sent(&self, bytes: &[u8]) {
-        if self.frames.borrow_mut().on_sent(bytes) {
-            self.rejection_notify.notify_one();
-        }
     }
 
     pub(crate) fn flood_signal(&self) -> FloodSignal {
@@ -181,7 +154,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CountedIo<S> {
             names.rewrite(&mut buf.filled_mut()[before..]);
         }
         if let Err(flood) = this.frames.borrow_mut().on_received(&buf.filled()[before..], Instant::now()) {
-            this.flood_signal.set(flood);
+            this.flood_signal.0.set(Some(flood));
         }
         Poll::Ready(Ok(()))
     }
@@ -191,7 +164,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CountedIo<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let written = ready!(Pin::new(&mut this.inner).poll_write(cx, buf))?;
-        this.on_sent(&buf[..written]);
+        this.frames.borrow_mut().on_sent(&buf[..written]);
         Poll::Ready(Ok(written))
     }
 
@@ -205,7 +178,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CountedIo<S> {
         let mut remaining = written;
         for buf in bufs {
             let part = &buf[..remaining.min(buf.len())];
-            this.on_sent(part);
+            this.frames.borrow_mut().on_sent(part);
             remaining -= part.len();
         }
         Poll::Ready(Ok(written))

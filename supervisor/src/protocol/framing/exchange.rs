@@ -191,6 +191,11 @@ impl ExchangeTracker {
         self.replacement.take()
     }
 
+    /// Like [`Self::take_replacement`], if the text can be replaced in place.
+    pub(super) fn take_same_length_replacement(&mut self) -> Option<Replacement> {
+        self.replacement.take_if(|replacement| replacement.text.len() == replacement.length)
+    }
+
     pub(crate) fn request_gate(&self) -> &Gate {
         &self.requests
     }

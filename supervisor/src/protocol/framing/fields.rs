@@ -4,7 +4,7 @@
 //! head that passes the gate.
 
 use http::uri::Scheme;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, header, request, response};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, header, request};
 
 use super::head::{MAX_METHOD_LEN, parse_decimal};
 use super::line::{Field, check_text};
@@ -40,17 +40,17 @@ pub fn check_request(head: &request::Parts, limits: &MessageLimits) -> Result<()
 }
 
 /// Validates a response head, returning the violated rule on failure.
-pub fn check_response(head: &response::Parts, limits: &MessageLimits) -> Result<(), RejectReason> {
-    if serialized_len(&head.headers) > limits.head_bytes {
+pub fn check_response(headers: &HeaderMap, limits: &MessageLimits) -> Result<(), RejectReason> {
+    if serialized_len(headers) > limits.head_bytes {
         return Err(RejectReason::HeadTooLarge);
     }
-    if head.headers.len() > limits.fields {
+    if headers.len() > limits.fields {
         return Err(RejectReason::TooManyHeaders);
     }
-    for (name, value) in &head.headers {
+    for (name, value) in headers {
         check_field(name, value, false)?;
     }
-    check_content_length(&head.headers)
+    check_content_length(headers)
 }
 
 /// Validates request or response trailers, returning the violated rule on failure.

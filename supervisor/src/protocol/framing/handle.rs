@@ -12,6 +12,7 @@ struct HandleState {
     outbound_rejection: AtomicU8,
     unusable: AtomicBool,
     awaits_request_body: AtomicBool,
+    is_idle: AtomicBool,
     write_count: AtomicU32,
     diagnostic: OnceLock<RejectionDiagnostic>,
     decision_id: OnceLock<String>,
@@ -53,6 +54,15 @@ impl GateHandle {
     /// A response that starts now must be the connection's last, because later bytes may belong to that request.
     pub(crate) fn awaits_request_body(&self) -> bool {
         self.0.awaits_request_body.load(Relaxed)
+    }
+
+    /// Returns whether every exchange is complete and flushed, and the reader is waiting for the next message.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.0.is_idle.load(Relaxed)
+    }
+
+    pub(super) fn set_idle(&self, is_idle: bool) {
+        self.0.is_idle.store(is_idle, Relaxed);
     }
 
     /// Returns the number of writes to the peer. If it is unchanged, nothing new has been sent.

@@ -320,7 +320,8 @@ impl HeadParser {
 }
 
 fn fixed_case(name: &[u8]) -> Option<&'static [u8]> {
-    FIXED_CASE.into_iter().map(str::as_bytes).find(|fixed| fixed.eq_ignore_ascii_case(name))
+    let mut candidates = FIXED_CASE.iter().map(|fixed| fixed.as_bytes()).filter(|fixed| fixed.len() == name.len());
+    candidates.find(|fixed| fixed.eq_ignore_ascii_case(name))
 }
 
 /// Returns `true` for `HTTP/1.1` and `false` for `HTTP/1.0`, and rejects any other version.

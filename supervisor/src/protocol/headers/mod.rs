@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 pub use names::register_identity_headers;
 use nova_engine::method_guard::is_override_header;
 
-use names::{HOP_BY_HOP_HEADERS, is_identity, is_proxy_header, normalize};
+use names::{is_hop_by_hop, is_identity, is_proxy_header, normalize};
 
 /// The header that carries the caller's verified identity to an app.
 pub const XFCC: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
@@ -126,7 +126,7 @@ fn strip_connection(headers: &mut HeaderMap, trusted: &[HeaderName]) {
             headers.remove(name);
         }
     }
-    for name in HOP_BY_HOP_HEADERS.iter() {
+    while let Some(name) = headers.keys().find(|name| is_hop_by_hop(name)).cloned() {
         headers.remove(name);
     }
 }

@@ -2,19 +2,16 @@
 
 use std::sync::OnceLock;
 
-use http::{HeaderName, header};
+use http::HeaderName;
 use nova_engine::method_guard::NormalizedName;
 
-/// Headers that are hop-by-hop even if `Connection` does not list them.
-pub(super) static HOP_BY_HOP_HEADERS: [HeaderName; 7] = [
-    header::CONNECTION,
-    HeaderName::from_static("keep-alive"),
-    HeaderName::from_static("proxy-connection"),
-    header::TE,
-    header::TRANSFER_ENCODING,
-    header::UPGRADE,
-    HeaderName::from_static("http2-settings"),
-];
+/// Returns whether a header is hop-by-hop even if `Connection` does not list it.
+pub(super) fn is_hop_by_hop(name: &HeaderName) -> bool {
+    matches!(
+        name.as_str(),
+        "connection" | "keep-alive" | "proxy-connection" | "te" | "transfer-encoding" | "upgrade" | "http2-settings"
+    )
+}
 
 /// Returns the normalized form of `name` that is used for matching.
 pub(super) fn normalize(name: &HeaderName) -> NormalizedName<'_> {
@@ -74,7 +71,7 @@ pub(super) fn is_identity(name: &str) -> bool {
         None => name == entry,
     };
     // The only candidate is the last entry that does not sort after `name`.
-    let end = IDENTITY_HEADERS.partition_point(|entry| entry.trim_end_matches('*') <= name);
+    let end = IDENTITY_HEADERS.partition_point(|entry| entry.bytes().take_while(|byte| *byte != b'*').le(name.bytes()));
     let candidate = end.checked_sub(1).and_then(|index| IDENTITY_HEADERS.get(index));
     candidate.is_some_and(|entry| matches_entry(entry))
         || EXTRA_IDENTITY_HEADERS.get().is_some_and(|extra| extra.iter().any(|entry| matches_entry(entry)))

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use http::{HeaderMap, Method, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Body;
 use hyper::ext::ReasonPhrase;
@@ -17,7 +17,8 @@ use crate::conn::reply::{DECISION_ID, decision_id_header};
 use crate::conn::{InterimResponses, into_raw_stream};
 use crate::credentials::Secret;
 use crate::dial::{
-    ConnectionRequirements, HttpUpstream, InterimHandler, Pool, PooledUpstream, Selection, SendError, SendMarker, send,
+    ConnectionRequirements, HttpUpstream, InterimHandler, Pool, PooledUpstream, ResponseTimeout, Selection, SendError,
+    SendMarker, send,
 };
 use crate::endpoint::quota::UpstreamQuota;
 use crate::net::stream::{PrefixedStream, Stream};
@@ -33,7 +34,7 @@ const EMPTY_REASON_PHRASE: ReasonPhrase = ReasonPhrase::from_static(b"");
 /// A permitted request, ready to be forwarded.
 pub struct ForwardRequest {
     /// The request, rebuilt from parsed values with a canonical target and sanitized headers.
-    pub request: Request<RequestBody>,
+    pub request: Box<Request<RequestBody>>,
     pub meter: Rc<RequestBodyMeter>,
     /// The upstream connections that may carry the request.
     pub pool: Rc<Pool>,
@@ -45,86 +46,12 @@ pub struct ForwardRequest {
     pub secret: Option<Arc<Secret>>,
 }
 
-/// The outcome of an upgrade request.
-pub(crate) enum UpgradeOutcome {
-    /// The upstream declined with an ordinary response.
-    Declined(Response<ResponseBody>),
-    /// The upstream switched protocols. `upstream` includes any bytes read after the 101. `record` is still open.
-    Switched { response: Response<ResponseBody>, upstream: PrefixedStream, record: SentRecord },
-}
-
-/// Sends the request on a pooled connection, or on a new one from `open`, and returns the response with a streaming
-/// body.
-///
-/// A request that was not processed is retried on other addresses, or once on the same one. Fails with the audit record
-/// and the reason if there is no valid response. The record notes whether any of the request was sent.
-pub(crate) async fn forward(
-    forward: ForwardRequest,
-    record: Record,
-    open: impl AsyncFn(&Selection, &mut Record) -> Result<Stream, Reason>,
-) -> Result<Response<ResponseBody>, (AttemptRecord, Reason)> {
-    let (response, state) = exchange(forward, record, ExchangeKind::Plain, open).await?;
-    Ok(state.into_response(response))
-}
-
-/// Like [`forward`], for a request that was permitted to upgrade to WebSocket.
-pub(crate) async fn upgrade(
-    forward: ForwardRequest,
-    record: Record,
-    open: impl AsyncFn(&Selection, &mut Record) -> Result<Stream, Reason>,
-) -> Result<UpgradeOutcome, (AttemptRecord, Reason)> {
-    let (mut response, state) = exchange(forward, record, ExchangeKind::Websocket, open).await?;
-    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        return Ok(UpgradeOutcome::Declined(state.into_response(response)));
-    }
-    let Some(upstream) = into_raw_stream(hyper::upgrade::on(&mut response)).await else {
-        return Err((AttemptRecord::Sent(state.fail(Reason::UpstreamClosed)), Reason::UpstreamClosed));
-    };
-    Ok(UpgradeOutcome::Switched { response: switching_protocols(response), upstream, record: state.record })
-}
-
-/// Whether a 101 response is acceptable.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ExchangeKind {
-    Plain,
-    Websocket,
-}
-
-/// State that must live until the response body ends.
-struct ResponseState {
-    upstream: HttpUpstream,
-    is_head: bool,
-    quota: Rc<UpstreamQuota>,
-    meter: Rc<RequestBodyMeter>,
-    record: SentRecord,
-    pool: Rc<Pool>,
-    in_flight: Rc<InFlight>,
-    secret: Option<Arc<Secret>>,
-}
-
-impl ResponseState {
-    fn fail(mut self, reason: Reason) -> SentRecord {
-        self.in_flight.end();
-        self.record.add_bytes(self.meter.bytes(), 0);
-        self.record.set_close_reason(reason);
-        self.record
-    }
-
-    fn into_response(mut self, response: Response<UpstreamBody>) -> Response<ResponseBody> {
-        let is_bodiless = self.is_head || is_bodiless(response.status());
-        if is_bodiless && declares_body(response.headers()) {
-            // Some servers send the body anyway, and late, so do not share the connection with other clients.
-            self.upstream.pin_to(&self.quota);
-        }
-        let id = self.upstream.is_supervisor_error(response.headers()).then(|| decision_id_header(&self.record));
-        let lease = PooledUpstream::new(self.upstream, self.pool);
-        let forwarded = |body| ForwardedBody::new((body, is_bodiless), self.meter, self.record, lease, self.in_flight);
-        let mut response = client_response(response, |body| forwarded(body).with_echo_scanner(self.secret));
-        if let Some(id) = id {
-            response.headers_mut().insert(DECISION_ID, id);
-        }
-        response
-    }
+/// An upstream connection that has switched to WebSocket.
+pub(crate) struct SwitchedUpstream {
+    /// Includes any bytes read after the 101.
+    pub stream: PrefixedStream,
+    /// The handshake's record, which is still open.
+    pub record: SentRecord,
 }
 
 /// Drop guard held while awaiting the response. If the exchange is aborted or the client disconnects, it notes that in
@@ -159,12 +86,17 @@ impl Drop for PendingGuard<'_> {
     }
 }
 
-async fn exchange(
+/// Sends the request on a pooled connection, or on a new one from `open`, and returns the response with a streaming
+/// body. A 101 response is valid only if `is_websocket` is set, and comes with its connection.
+///
+/// A request that was not processed is retried on other addresses, or once on the same one. Fails with the audit record
+/// and the reason if there is no valid response. The record notes whether any of the request was sent.
+pub(crate) async fn forward(
     forward: ForwardRequest,
     mut record: Record,
-    kind: ExchangeKind,
+    is_websocket: bool,
     open: impl AsyncFn(&Selection, &mut Record) -> Result<Stream, Reason>,
-) -> Result<(Response<UpstreamBody>, ResponseState), (AttemptRecord, Reason)> {
+) -> Result<(Response<ResponseBody>, Option<Box<SwitchedUpstream>>), (AttemptRecord, Reason)> {
     let ForwardRequest { request, meter, pool, quota, in_flight, secret } = forward;
     in_flight.start();
     let is_head = request.method() == Method::HEAD;
@@ -183,22 +115,33 @@ async fn exchange(
     };
     // After a failure or an error status, a body waiting for `100 Continue` is not sent.
     meter.on_response(!result.as_ref().is_ok_and(|(response, _)| response.status().as_u16() < 400));
-    let (response, upstream) = match result {
+    let (mut response, mut upstream) = match result {
         Ok(result) => result,
         Err(reason) => return Err(record_failure(record.after_attempt(was_sent), reason, &meter, &in_flight)),
     };
     let mut record = record.into_sent();
-    let validated = validate_response(response, kind, pool.limits(), &mut record).and_then(|response| {
-        let phrase = response.extensions().get::<ReasonPhrase>().map_or(&b""[..], ReasonPhrase::as_bytes);
-        let is_echoed = |secret: &Secret| secret.appears_in_headers(response.headers()) || secret.appears_in(phrase);
-        if secret.as_deref().is_some_and(is_echoed) { Err(Reason::CredentialEchoed) } else { Ok(response) }
-    });
-    match validated {
-        Ok(response) => {
-            Ok((response, ResponseState { upstream, is_head, quota, meter, record, pool, in_flight, secret }))
-        }
-        Err(reason) => Err(record_failure(AttemptRecord::Sent(record), reason, &meter, &in_flight)),
+    let fail = |record, reason| Err(record_failure(AttemptRecord::Sent(record), reason, &meter, &in_flight));
+    if let Err(reason) = validate_response(&response, is_websocket, pool.limits(), secret.as_deref(), &mut record) {
+        return fail(record, reason);
     }
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        return match into_raw_stream(hyper::upgrade::on(&mut response)).await {
+            Some(stream) => Ok((switching_protocols(response), Some(Box::new(SwitchedUpstream { stream, record })))),
+            None => fail(record, Reason::UpstreamClosed),
+        };
+    }
+    let is_bodiless = is_head || is_bodiless(response.status());
+    if is_bodiless && declares_body(response.headers()) {
+        // Some servers send the body anyway, and late, so do not share the connection with other clients.
+        upstream.pin_to(&quota);
+    }
+    let id = upstream.is_supervisor_error(response.headers()).then(|| decision_id_header(&record));
+    sanitize_response(&mut response, id);
+    let forwarded = |body| {
+        let upstream = PooledUpstream::new(upstream, pool);
+        ResponseBody::Forwarded(ForwardedBody::new((body, is_bodiless), meter, record, upstream, in_flight, secret))
+    };
+    Ok((response.map(forwarded), None))
 }
 
 fn record_failure(
@@ -243,14 +186,14 @@ fn interim_handler(
         strip_response_headers(&mut interim.headers);
         interim.headers.remove(header::CONTENT_LENGTH);
         // HTTP/2 interim responses have not been validated by a gate.
-        if check_response(&interim, &MessageLimits::default()).is_ok() {
+        if check_response(&interim.headers, &MessageLimits::default()).is_ok() {
             interims.push(Response::from_parts(interim, ()));
         }
     }
 }
 
 async fn send_with_retries(
-    (mut request, on_interim): (Request<RequestBody>, impl InterimHandler),
+    (mut request, on_interim): (Box<Request<RequestBody>>, impl InterimHandler),
     meter: &RequestBodyMeter,
     (pool, quota): (&Rc<Pool>, &Rc<UpstreamQuota>),
     pending: &mut PendingGuard<'_>,
@@ -278,7 +221,8 @@ async fn send_with_retries(
         }
         pending.start_attempt(&upstream);
         upstream.set_call_id(request.headers_mut(), pending.record.decision_id());
-        let timeout = (meter, pending.in_flight.response_timeout());
+        let timeout =
+            &ResponseTimeout { duration: pending.in_flight.response_timeout(), meter, timer: &pending.in_flight.timer };
         let error = match send(&mut upstream, request, &on_interim, timeout, was_idle).await {
             Ok(response) => return Ok((response, upstream)),
             Err(error) => error,
@@ -313,7 +257,7 @@ async fn send_with_retries(
             return Err(reason);
         }
         pending.record.add_skipped(upstream.addr(), SkipAction::Retried, reason, detail);
-        request = *retry;
+        request = retry;
     }
 }
 
@@ -325,27 +269,29 @@ fn with_detail(record: &mut Record, reason: Reason, detail: &'static str) -> Rea
 }
 
 fn validate_response(
-    response: Response<UpstreamBody>,
-    kind: ExchangeKind,
+    response: &Response<UpstreamBody>,
+    is_websocket: bool,
     limits: &MessageLimits,
+    secret: Option<&Secret>,
     record: &mut Entry,
-) -> Result<Response<UpstreamBody>, Reason> {
+) -> Result<(), Reason> {
     // An upgrade that was not permitted would let traffic bypass HTTP authorization.
     if response.status() == StatusCode::SWITCHING_PROTOCOLS
-        && !(kind == ExchangeKind::Websocket && is_websocket_upgrade(response.headers()))
+        && !(is_websocket && is_websocket_upgrade(response.headers()))
     {
         record.set_detail(RejectReason::UnsolicitedUpgrade.as_str());
         return Err(Reason::UpstreamMalformed);
     }
-    let (head, body) = response.into_parts();
-    if head.version == http::Version::HTTP_2
-        && let Err(rejection) = check_response(&head, limits)
+    if response.version() == http::Version::HTTP_2
+        && let Err(rejection) = check_response(response.headers(), limits)
     {
         record.set_detail(rejection.as_str());
         return Err(Reason::UpstreamMalformed);
     }
-    record.set_status(head.status.as_u16());
-    Ok(Response::from_parts(head, body))
+    record.set_status(response.status().as_u16());
+    let phrase = || response.extensions().get::<ReasonPhrase>().map_or(&b""[..], ReasonPhrase::as_bytes);
+    let is_echoed = |secret: &Secret| secret.appears_in_headers(response.headers()) || secret.appears_in(phrase());
+    if secret.is_some_and(is_echoed) { Err(Reason::CredentialEchoed) } else { Ok(()) }
 }
 
 /// Returns whether the headers declare a body. Some responses, such as those to HEAD, declare one without having it.
@@ -354,21 +300,19 @@ fn declares_body(headers: &HeaderMap) -> bool {
     length.is_some_and(|length| length != "0") || headers.contains_key(header::TRANSFER_ENCODING)
 }
 
-fn client_response(
-    response: Response<UpstreamBody>,
-    body: impl FnOnce(UpstreamBody) -> ForwardedBody,
-) -> Response<ResponseBody> {
-    let (mut head, incoming) = response.into_parts();
-    strip_response_headers(&mut head.headers);
-    head.version = http::Version::HTTP_11;
-    if head.status == StatusCode::NO_CONTENT {
+fn sanitize_response(response: &mut Response<UpstreamBody>, decision_id: Option<HeaderValue>) {
+    strip_response_headers(response.headers_mut());
+    *response.version_mut() = http::Version::HTTP_11;
+    if response.status() == StatusCode::NO_CONTENT {
         // RFC 9110 section 8.6. Some clients would wait for the declared length.
-        head.headers.remove(header::CONTENT_LENGTH);
+        response.headers_mut().remove(header::CONTENT_LENGTH);
     }
-    if head.status.canonical_reason().is_none() {
-        head.extensions.get_or_insert(EMPTY_REASON_PHRASE);
+    if response.status().canonical_reason().is_none() {
+        response.extensions_mut().get_or_insert(EMPTY_REASON_PHRASE);
     }
-    Response::from_parts(head, ResponseBody::Forwarded(Box::new(body(incoming))))
+    if let Some(id) = decision_id {
+        response.headers_mut().insert(DECISION_ID, id);
+    }
 }
 
 /// Builds the 101 response for the client, with sanitized headers.

@@ -6,6 +6,6 @@ mod side;
 mod splice;
 pub(crate) mod stream;
 
-pub(crate) use exchange::{ForwardRequest, UpgradeOutcome, forward, upgrade};
+pub(crate) use exchange::{ForwardRequest, SwitchedUpstream, forward};
 pub(crate) use side::CopySide;
 pub(crate) use stream::{CopyLimits, copy_bidirectional};

@@ -73,7 +73,7 @@ pub(super) async fn complete_injection(
     };
     let bytes = bytes.map_err(|error| reject(error, record))?;
     let body = RequestBody::buffered(bytes, &forward.meter, buffer_permit);
-    Ok(ForwardRequest { request: Request::from_parts(head, body), ..forward })
+    Ok(ForwardRequest { request: Box::new(Request::from_parts(head, body)), ..forward })
 }
 
 /// Returns the secret that the response must not echo, and disables response compression, which would hide it.

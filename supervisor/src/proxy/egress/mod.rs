@@ -29,7 +29,7 @@ mod tunnel;
 mod udp;
 
 use std::cell::Cell;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -137,7 +137,7 @@ impl Egress {
         tokio::select! {
             biased;
             () = account.run(serving) => {}
-            () = until_close_deadline(&endpoint) => {}
+            () = until_close_deadline(&endpoint, None) => {}
         }
     }
 
@@ -178,29 +178,31 @@ impl Egress {
         } else if !rate_delay.is_zero() {
             tokio::time::sleep(rate_delay).await;
         }
-        accepted.record.verdict(Verdict::Allow, Reason::Connect, &Arc::default(), &Arc::default());
+        accepted.record.verdict(Verdict::Allow, Reason::Connect);
         let stream = Stream::Guest(Box::new(stream), link);
-        match kind {
+        // Boxed, so that a connection holds only the state of its own kind.
+        let handler: Pin<Box<dyn Future<Output = ()>>> = match kind {
             // Not a denial: the relay will retry.
-            HelloKind::Presence if !is_ready => accepted.record.set_close_reason(Reason::EndpointNotReady),
-            HelloKind::Presence => self.serve_presence(&endpoint, accepted, stream).await,
-            HelloKind::Trust => trust::serve(&self, accepted, stream).await,
+            HelloKind::Presence if !is_ready => return accepted.record.set_close_reason(Reason::EndpointNotReady),
+            HelloKind::Presence => Box::pin(self.serve_presence(&endpoint, accepted, stream)),
+            HelloKind::Trust => Box::pin(trust::serve(&self, accepted, stream)),
             HelloKind::Proxy => {
-                serve_proxy(self.register(accepted, "proxy", app_socket), stream, HttpMode::Proxy).await
+                Box::pin(serve_proxy(self.register(accepted, "proxy", app_socket), stream, HttpMode::Proxy))
             }
             HelloKind::Dependency => {
-                serve_dependency(self.register(accepted, &target, app_socket), stream, &target).await
+                Box::pin(serve_dependency(self.register(accepted, &target, app_socket), stream, &target))
             }
             HelloKind::Unix => {
-                serve_proxy(self.register(accepted, "egress socket", app_socket), stream, HttpMode::Socket).await
+                Box::pin(serve_proxy(self.register(accepted, "egress socket", app_socket), stream, HttpMode::Socket))
             }
-            HelloKind::Icmp => icmp::serve(self.register(accepted, "pings", app_socket), stream).await,
+            HelloKind::Icmp => Box::pin(icmp::serve(self.register(accepted, "pings", app_socket), stream)),
             HelloKind::Udp => {
-                udp::serve(self.register(accepted, &format!("{target}/udp"), app_socket), stream, &target).await
+                Box::pin(udp::serve(self.register(accepted, &format!("{target}/udp"), app_socket), stream, &target))
             }
-            HelloKind::Dns => dns::serve(self.register(accepted, "DNS query", app_socket), stream).await,
-            _ => accepted.record.deny(Reason::Unsupported),
-        }
+            HelloKind::Dns => Box::pin(dns::serve(self.register(accepted, "DNS query", app_socket), stream)),
+            _ => return accepted.record.deny(Reason::Unsupported),
+        };
+        handler.await;
     }
 
     /// Returns whether the endpoint can serve a connection of this kind, waiting briefly if it is still starting.
@@ -371,9 +373,9 @@ async fn serve_proxy(guest: Rc<GuestConnection>, mut stream: Stream, mode: HttpM
     first.truncate(read);
     let stream = PrefixedStream::new(Bytes::from(first), stream);
     if stream.prefix().first() == Some(&crate::protocol::socks5::VERSION) {
-        socks::serve(guest, stream).await;
+        Box::pin(socks::serve(guest, stream)).await;
     } else {
-        http::serve(guest, stream, mode).await;
+        Box::pin(http::serve(guest, stream, mode)).await;
     }
 }
 

@@ -31,19 +31,18 @@ use crate::audit::AuditSink;
 use crate::authz::Decider;
 use crate::conn::{
     Accepted, Caller, CloseWatcher, ConnectionInfo, ConnectionRegistry, Identified, PeerWatcher, until_close_deadline,
-    until_closed, until_port_close_deadline,
+    until_closed,
 };
 use crate::dial::{Dialer, UpstreamProtocol};
 use crate::endpoint::port::{OpenPort, PortStage};
 use crate::endpoint::{Endpoint, EndpointStage};
 use crate::jwt::TokenIssuers;
 use crate::limits::memory::MemoryAccount;
-use crate::net::outbound;
 use crate::net::stream::Stream;
 use crate::policy::active::PolicyCell;
 use crate::proxy::serve::WorkerContext;
 use crate::reason::Reason;
-use crate::tls::{Certificates, PeerIdentity, PeerVerifier};
+use crate::tls::{Certificates, PeerVerifier};
 
 /// The inbound proxy for one data-plane thread.
 pub(crate) struct Ingress {
@@ -97,21 +96,19 @@ impl Ingress {
         tcp: TcpStream,
         peer_addr: SocketAddr,
     ) {
-        let watched_port = port.clone();
         let peer_addr = self.nominal_addr(&port, peer_addr);
         tokio::select! {
             biased;
-            () = self.admit(&endpoint, port, tcp, peer_addr) => {}
-            () = until_close_deadline(&endpoint) => {}
-            () = until_port_close_deadline(&watched_port) => {}
+            () = self.admit(&endpoint, &port, tcp, peer_addr) => {}
+            () = until_close_deadline(&endpoint, Some(&port)) => {}
         }
     }
 
     /// Waits for admission, then serves the connection.
     ///
     /// The future is boxed and charged to the memory budget only after admission, so queued connections stay small.
-    async fn admit(self: Rc<Self>, endpoint: &Arc<Endpoint>, port: OpenPort, tcp: TcpStream, peer_addr: SocketAddr) {
-        let Some(accepted) = Accepted::new(endpoint, &self.audit, Direction::Ingress, peer_addr).await else {
+    async fn admit(self: Rc<Self>, endpoint: &Arc<Endpoint>, port: &OpenPort, tcp: TcpStream, peer_addr: SocketAddr) {
+        let Some(accepted) = Box::pin(Accepted::new(endpoint, &self.audit, Direction::Ingress, peer_addr)).await else {
             return Stream::Tcp(tcp).abort().await;
         };
         let account = MemoryAccount::open(&endpoint.memory, Some(peer_addr.ip()));
@@ -122,7 +119,7 @@ impl Ingress {
     async fn serve_admitted(
         self: Rc<Self>,
         mut accepted: Accepted,
-        open_port: OpenPort,
+        open_port: &OpenPort,
         tcp: TcpStream,
         peer_addr: SocketAddr,
     ) {
@@ -133,8 +130,6 @@ impl Ingress {
             accepted.record.deny(Reason::EndpointNotReady);
             return Stream::Tcp(tcp).abort().await;
         }
-        // Best effort: these options only fail on a dead socket, which the next I/O call reports.
-        let _ = outbound::set_socket_options(&tcp);
         let (client, identity) = if port.mode.properties().tls {
             let handshake = self.tls.accept(&endpoint, port, tcp, peer_addr, &mut accepted.record);
             let result = tokio::select! {
@@ -163,7 +158,7 @@ impl Ingress {
     async fn authorize_and_proxy(
         &self,
         mut conn: Identified,
-        open_port: OpenPort,
+        open_port: &OpenPort,
         client: PendingClient,
         peer_addr: SocketAddr,
     ) {
@@ -178,15 +173,16 @@ impl Ingress {
             decision_id: conn.record.decision_id().to_owned(),
             direction: Direction::Ingress,
             workload: conn.spec.workload.key(),
-            peer: conn.caller.identity.as_ref().map_or_else(|| peer_addr.to_string(), PeerIdentity::label),
+            peer: conn.caller.identity.as_ref().map_or_else(|| peer_addr.to_string(), |peer| peer.label()),
             target: port.name.to_string(),
             opened_at: std::time::Instant::now(),
         });
-        match port.protocol {
-            Protocol::Tcp => tcp::proxy(self, conn, &open_port, permit, client, peer_addr).await,
-            Protocol::Http => http::serve(self, conn, &open_port, permit, client, UpstreamProtocol::Http1).await,
-            Protocol::Grpc => http::serve(self, conn, &open_port, permit, client, UpstreamProtocol::Http2).await,
-        }
+        let protocol = match port.protocol {
+            Protocol::Tcp => return Box::pin(tcp::proxy(self, conn, open_port, permit, client, peer_addr)).await,
+            Protocol::Http => UpstreamProtocol::Http1,
+            Protocol::Grpc => UpstreamProtocol::Http2,
+        };
+        http::serve(self, &mut conn, open_port, &permit, client, protocol).await;
     }
 }
 

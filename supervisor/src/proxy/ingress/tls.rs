@@ -95,7 +95,7 @@ impl TlsTerminator {
         tcp: TcpStream,
         peer_addr: SocketAddr,
         record: &mut Record,
-    ) -> Option<(PendingClient, Option<PeerIdentity>)> {
+    ) -> Option<(PendingClient, Option<Arc<PeerIdentity>>)> {
         let config = match self.config(endpoint, port) {
             Ok(config) => config,
             Err(error) => {
@@ -125,7 +125,7 @@ impl TlsTerminator {
         mutual: bool,
         tcp: TcpStream,
         source: IpAddr,
-    ) -> Result<(PendingClient, Option<PeerIdentity>), TlsAcceptError> {
+    ) -> Result<(PendingClient, Option<Arc<PeerIdentity>>), TlsAcceptError> {
         let _in_flight = endpoint.handshake_stats.start(HandshakeKind::Ingress);
         let hello = read_client_hello(endpoint, tcp, source).await?;
         let Ok(permit) = timeout(HANDSHAKE_QUEUE_TIMEOUT, endpoint.acquire_handshake(source)).await else {
@@ -156,7 +156,7 @@ impl TlsTerminator {
             }
             _ => None,
         };
-        Ok((PendingClient { stream, hello }, identity))
+        Ok((PendingClient { stream, hello }, identity.map(Arc::new)))
     }
 
     fn config(&self, endpoint: &Arc<Endpoint>, port: &Port) -> Result<Arc<ServerConfig>, rustls::Error> {

@@ -80,7 +80,7 @@ impl BearerAuth {
             Ok(Some(token)) => self.verify(&token).map_err(|error| deny(record, error))?,
         };
         let (peer, issuer) = verified.audit_labels();
-        record.set_peer(&peer, Some(&issuer));
+        record.set_peer(peer.into(), Some(&issuer));
         let issuer_rules =
             port_tables(policy.data(), &input).filter_map(|port| port.jwt.get(verified.issuer())).flatten();
         let claims = issuer_rules.filter_map(|rule| rule.jwt.as_ref()).flat_map(|jwt| jwt.claims.keys());

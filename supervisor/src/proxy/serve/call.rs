@@ -3,10 +3,10 @@
 use std::cell::{Cell, Ref, RefCell};
 use std::rc::Rc;
 
+use futures_util::task::AtomicWaker;
 use http::StatusCode;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::sync::Notify;
 
 use super::{ProtocolViolation, ProxySide};
 use crate::audit::{AttemptRecord, SentRecord};
@@ -37,12 +37,12 @@ pub struct CallState {
     gate: Option<GateHandle>,
     /// Whether a rejected request body has already been written to that request's audit record.
     violation_recorded: Cell<bool>,
-    /// Signals an HTTP/2 stream to abort.
-    pub(super) abort_signal: Notify,
+    /// Wakes an HTTP/2 stream once it is aborted.
+    pub(super) abort_waker: AtomicWaker,
     /// Set once the upstream has switched protocols. Taken after the 101 has been sent to the client.
-    pub(super) pending_upgrade: RefCell<Option<PendingUpgrade>>,
-    /// The client's connection, if its last request asked for an upgrade that was not granted.
-    denied_upgrade: RefCell<Option<OnUpgrade>>,
+    pub(super) pending_upgrade: RefCell<Option<Box<PendingUpgrade>>>,
+    /// The client's connection, if its last request asked for an upgrade that has not taken place.
+    pub(super) client_upgrade: RefCell<Option<OnUpgrade>>,
 }
 
 /// An upgrade that the upstream has accepted. The client's half resolves once hyper has written the 101.
@@ -64,7 +64,8 @@ impl PendingUpgrade {
 impl CallState {
     pub(super) fn new(side: &impl ProxySide, gate: Option<GateHandle>) -> Self {
         let in_flight = Rc::new(InFlight::with_response_rules(side.limits().response_body.clone()));
-        Self { in_flight, gate, ..Self::default() }
+        let (permit, is_closing, violation_recorded, abort_waker, pending_upgrade, client_upgrade) = Default::default();
+        Self { permit, in_flight, is_closing, gate, violation_recorded, abort_waker, pending_upgrade, client_upgrade }
     }
 
     /// Stores the current request's permit so that it can be re-evaluated on policy changes.
@@ -85,9 +86,9 @@ impl CallState {
         self.is_closing.get() || !status.is_success() && self.gate.as_ref().is_some_and(GateHandle::awaits_request_body)
     }
 
-    /// Stores the handle for a denied upgrade. hyper hands such a connection over instead of closing it.
-    pub(crate) fn set_denied_upgrade(&self, on_upgrade: OnUpgrade) {
-        self.denied_upgrade.replace(Some(on_upgrade));
+    /// Stores the handle for an upgrade. Even if that is denied, hyper hands the connection over instead of closing it.
+    pub(crate) fn set_client_upgrade(&self, on_upgrade: OnUpgrade) {
+        self.client_upgrade.replace(Some(on_upgrade));
     }
 
     /// Gracefully closes a connection that hyper handed over for a denied upgrade.
@@ -95,7 +96,7 @@ impl CallState {
     /// Simply dropping it could send a reset that discards the last response. This runs on the connection's own task,
     /// which keeps its reservation until the file descriptor is closed.
     pub(super) async fn close_denied_upgrade(&self) {
-        let Some(on_upgrade) = self.denied_upgrade.take() else { return };
+        let Some(on_upgrade) = self.client_upgrade.take() else { return };
         let Ok(upgraded) = on_upgrade.await else { return };
         if let Ok(parts) = upgraded.downcast::<TokioIo<GatedIo<PrefixedStream>>>() {
             // Errors are caused by the client, and the connection is closing anyway.
@@ -116,7 +117,7 @@ impl CallState {
     /// Aborts the exchange immediately.
     pub(super) fn abort(&self, reason: Reason) {
         self.in_flight.abort(reason);
-        self.abort_signal.notify_one();
+        self.abort_waker.wake();
     }
 
     /// Records why a request was not forwarded: either its body failed while being buffered, or it was denied.

@@ -4,16 +4,20 @@
 //! Revoking the connection itself, or reaching the drain deadline, closes the connection.
 
 use std::collections::HashMap;
-use std::pin::{Pin, pin};
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::rc::Rc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use foldhash::fast::RandomState;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use h2::server::{Builder, Connection, SendResponse};
 use h2::{Reason as ErrorCode, RecvStream};
-use http::{Method, Request, StatusCode, header, request};
+use http::{Request, StatusCode};
+use tokio::task::coop;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::graceful::drain_grace_period;
@@ -28,6 +32,7 @@ use crate::protocol::framing::{
     CountedIo, FloodReason, FloodSignal, PeerRole, RejectReason, RejectedStreams, ResetBudget, StreamRejection,
 };
 use crate::reason::Reason;
+use crate::sync::WakeFilter;
 
 /// Matches the default of Go's HTTP/2 server. Some clients, such as Java's, fail instead of queueing when they reach
 /// the limit.
@@ -56,7 +61,7 @@ struct Http2Server<'a, S> {
     flood_signal: FloodSignal,
     rejected: RejectedStreams,
     open_streams: FuturesUnordered<Pin<Box<dyn Future<Output = u32> + 'a>>>,
-    calls: HashMap<u32, Rc<CallState>>,
+    calls: HashMap<u32, Rc<CallState>, RandomState>,
     idle_timer: Pin<Box<Sleep>>,
     /// Set once GOAWAY has been sent. Requests that arrive after this deadline are refused.
     goaway_deadline: Option<Instant>,
@@ -71,7 +76,7 @@ struct Http2Server<'a, S> {
 pub(super) async fn serve(
     side: &impl ProxySide,
     stream: PrefixedStream,
-    mut close_watcher: CloseWatcher,
+    close_watcher: &mut CloseWatcher,
 ) -> ServeOutcome {
     let resets = if side.is_authenticated() { ResetBudget::AUTHENTICATED } else { ResetBudget::DEFAULT };
     let stream = CountedIo::new(stream, PeerRole::Client).with_reset_budget(resets);
@@ -79,7 +84,7 @@ pub(super) async fn serve(
     let (flood_signal, rejected) = (stream.flood_signal(), stream.rejected_streams());
     let conn = tokio::select! {
         biased;
-        reason = sniff::until_close_required(side, &mut close_watcher) => return ServeOutcome::new(reason),
+        reason = sniff::until_close_required(side, close_watcher) => return ServeOutcome::new(reason),
         handshake = timeout(PREFACE_TIMEOUT, builder(side, resets).handshake(stream)) => match handshake {
             Ok(Ok(conn)) => conn,
             Ok(Err(error)) => return error_outcome(&error),
@@ -93,7 +98,7 @@ pub(super) async fn serve(
         flood_signal,
         rejected,
         open_streams: FuturesUnordered::new(),
-        calls: HashMap::new(),
+        calls: HashMap::default(),
         idle_timer: Box::pin(sleep(side.limits().idle_timeout)),
         goaway_deadline: None,
         has_request: false,
@@ -101,7 +106,7 @@ pub(super) async fn serve(
         client_closed: false,
         graceful_reason: Reason::Done,
     };
-    let outcome = server.run(&mut close_watcher).await;
+    let outcome = server.run(close_watcher).await;
     server.end(&outcome).await;
     outcome
 }
@@ -128,7 +133,8 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
     async fn run(&mut self, close_watcher: &mut CloseWatcher) -> ServeOutcome {
         let set_busy = close_watcher.activity();
         loop {
-            set_busy(!self.open_streams.is_empty());
+            // h2 does not wake its task after `graceful_shutdown`, so each event starts with a new filter.
+            let mut filter = WakeFilter::default();
             tokio::select! {
                 biased;
                 event = close_watcher.next() => match event {
@@ -146,28 +152,54 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
                     ConnectionEvent::PolicyChanged if self.side.is_still_allowed() => self.abort_revoked(),
                     ConnectionEvent::PolicyChanged => return ServeOutcome::new(Reason::PolicyRevoked),
                 },
-                flood = self.flood_signal.wait() => return flood_outcome(flood),
-                Some(id) = self.open_streams.next(), if !self.open_streams.is_empty() => self.on_stream_end(id),
-                // Polled before `accept`, so that a steady flow of requests cannot postpone the shutdown.
-                () = self.idle_timer.as_mut(), if self.open_streams.is_empty() => {
-                    if self.goaway_deadline.is_some() {
-                        let was_idle = self.graceful_reason == Reason::Done;
-                        return ServeOutcome::new(if was_idle { Reason::IdleTimeout } else { self.graceful_reason });
-                    }
-                    self.go_away(Reason::Done);
-                }
-                accepted = self.conn.accept() => match accepted {
-                    Some(Ok(incoming)) => self.start_stream(incoming),
-                    Some(Err(error)) => return error_outcome(&error),
-                    None => {
-                        self.client_closed = true;
-                        return ServeOutcome::new(self.graceful_reason);
-                    }
-                },
-                // Polled after `accept`, which marks the valid requests as delivered. Only rejected streams remain.
-                rejection = self.rejected.next() => self.record_rejected(rejection),
+                outcome = poll_fn(|cx| {
+                    let outcome = self.poll_streams(&mut filter, cx);
+                    set_busy(!self.open_streams.is_empty());
+                    outcome
+                }) => return outcome,
             }
         }
+    }
+
+    /// Accepts and serves streams until the connection ends. Many wakeups concern only a stream, so `filter` guards the
+    /// connection's own poll.
+    fn poll_streams(&mut self, filter: &mut WakeFilter, cx: &mut Context<'_>) -> Poll<ServeOutcome> {
+        while self.flood_signal.get().is_none() {
+            while let Poll::Ready(Some(id)) = self.open_streams.poll_next_unpin(cx) {
+                self.on_stream_end(id);
+            }
+            // Polled before accepting, so that a steady flow of requests cannot postpone the shutdown.
+            while self.open_streams.is_empty() && self.idle_timer.as_mut().poll(cx).is_ready() {
+                if self.goaway_deadline.is_some() {
+                    let was_idle = self.graceful_reason == Reason::Done;
+                    return Poll::Ready(ServeOutcome::new(if was_idle {
+                        Reason::IdleTimeout
+                    } else {
+                        self.graceful_reason
+                    }));
+                }
+                self.go_away(Reason::Done);
+                *filter = WakeFilter::default();
+            }
+            // Accepting from h2's buffer does no I/O, so yield if the streams have used up the task's budget.
+            drop(ready!(coop::poll_proceed(cx)));
+            match filter.poll(cx, |cx| self.conn.poll_accept(cx)) {
+                Poll::Ready(Some(Ok(incoming))) => self.start_stream(incoming),
+                Poll::Ready(Some(Err(error))) => return Poll::Ready(error_outcome(&error)),
+                Poll::Ready(None) => {
+                    self.client_closed = true;
+                    return Poll::Ready(ServeOutcome::new(self.graceful_reason));
+                }
+                Poll::Pending => {
+                    // All valid requests are marked as delivered by now, so only rejected streams remain.
+                    while let Some(rejection) = self.rejected.try_next() {
+                        self.record_rejected(rejection);
+                    }
+                    break;
+                }
+            }
+        }
+        self.flood_signal.get().map_or(Poll::Pending, |flood| Poll::Ready(flood_outcome(flood)))
     }
 
     /// Sends GOAWAY and sets a deadline.
@@ -203,27 +235,11 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
         }
         let call = Rc::new(CallState::new(self.side, None));
         self.calls.insert(id, Rc::clone(&call));
+        let pending = UnservedGuard::new(self.side, &call, request.method());
         let (head, body) = request.into_parts();
         let (body, body_drain) = InboundBody::from_h2(body, &head.headers);
-        let expects_no_body = usually_has_no_body(&head);
-        let mut request = Request::from_parts(head, body);
-        let side = self.side;
-        let pending = UnservedGuard::new(side, &call, request.method());
-        self.open_streams.push(Box::pin(async move {
-            if expects_no_body {
-                // On timeout, assume that the request has a body.
-                let _ = timeout(side.limits().request_head.head_timeout, request.body_mut().wait_for_start()).await;
-            }
-            side.audit().throttle(side.spec(), side.client_addr()).await;
-            pending.disarm();
-            // Pinned in place to avoid moving a large future.
-            let exchange = pin!(async {
-                stream::serve(side, request, respond, &call, &body_drain).await;
-                !call.in_flight.is_aborted()
-            });
-            body_drain.drain_during(exchange).await;
-            id
-        }));
+        let request = Box::new(Request::from_parts(head, body));
+        self.open_streams.push(Box::pin(stream::serve(self.side, (request, body_drain), respond, call, pending)));
     }
 
     /// Audits a stream that h2 rejected itself, because it was malformed or exceeded the stream limit.
@@ -271,7 +287,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
         }
         let flooded = self.flood_signal.get().is_some();
         self.conn.abrupt_shutdown(if flooded { ErrorCode::ENHANCE_YOUR_CALM } else { ErrorCode::NO_ERROR });
-        let flush = std::future::poll_fn(|cx| self.conn.poll_closed(cx));
+        let flush = poll_fn(|cx| self.conn.poll_closed(cx));
         // Best effort: the client may have stopped reading.
         let _ = timeout(FLUSH_TIMEOUT, flush).await;
         while let Some(rejection) = self.rejected.try_next() {
@@ -282,14 +298,6 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
             unserved::record_unserved(self.side, outcome.reason, "");
         }
     }
-}
-
-/// Returns whether a request like this usually has no body.
-///
-/// Returns `false` if it has `Expect`, since the body then arrives only after a response.
-fn usually_has_no_body(head: &request::Parts) -> bool {
-    let has_body = [Method::POST, Method::PUT, Method::PATCH].contains(&head.method);
-    !has_body && !head.headers.contains_key(header::EXPECT)
 }
 
 fn flood_outcome(flood: FloodReason) -> ServeOutcome {

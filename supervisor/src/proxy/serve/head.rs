@@ -90,7 +90,11 @@ pub fn scheme_uses_tls(uri: &Uri, is_websocket: bool) -> Option<bool> {
 /// Returns [`Reason::BadPath`] if the path is not a valid URI.
 pub fn rewrite_target(head: &mut request::Parts, authority: HeaderValue, path: &CanonicalPath) -> Result<(), Reason> {
     head.headers.insert(header::HOST, authority);
-    head.uri = Uri::try_from(&*escape_target(path.path_and_query())).map_err(|_| Reason::BadPath)?;
+    head.uri = match head.uri.path_and_query() {
+        // `as_str` also returns "/" for an empty path.
+        Some(target) if target.as_str() == path.path_and_query() && target.as_str() != "/" => target.clone().into(),
+        _ => Uri::try_from(&*escape_target(path.path_and_query())).map_err(|_| Reason::BadPath)?,
+    };
     head.version = Version::HTTP_11;
     Ok(())
 }

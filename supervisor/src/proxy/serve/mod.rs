@@ -25,13 +25,14 @@ mod unserved;
 mod upgrade;
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use http::{Method, Request, Response, Uri};
-use hyper::body::Incoming;
 use tracing::Instrument;
 
+use self::call::PendingUpgrade;
 use self::sniff::HttpVersion;
 use crate::audit::{AttemptRecord, AuditSink, Entry, Record};
 use crate::authz::{Decider, Permit};
@@ -45,7 +46,7 @@ use crate::limits::flow::Flow;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::policy::active::PolicyCell;
 use crate::protocol::framing::{RejectionDiagnostic, unescape_target};
-use crate::proxy::copy::{self, ForwardRequest};
+use crate::proxy::copy::{self, ForwardRequest, SwitchedUpstream};
 use crate::reason::Reason;
 
 pub use self::authority::{AuthorityCache, ParsedAuthority};
@@ -116,15 +117,13 @@ pub trait ProxySide {
         call: &CallState,
     ) -> Result<PreparedRequest, Box<Response<ResponseBody>>>;
 
-    /// Handles a request addressed to the supervisor itself, such as a proxy CONNECT.
-    ///
-    /// Any other request is returned as `Err` to be forwarded.
-    fn respond_locally(
+    /// Handles an HTTP/1 CONNECT request, or returns `None` if this side is not a forward proxy.
+    fn open_tunnel(
         &self,
-        request: Request<Incoming>,
+        _request: &mut Request<InboundBody>,
         _call: &CallState,
-    ) -> impl Future<Output = Result<Response<ResponseBody>, Request<Incoming>>> {
-        std::future::ready(Err(request))
+    ) -> impl Future<Output = Option<Response<ResponseBody>>> {
+        std::future::ready(None)
     }
 
     /// Processes the body of an authorized request, if that is required before forwarding it.
@@ -165,7 +164,7 @@ pub struct PreparedRequest {
     /// Whether the client waits for `100 Continue` before sending the body.
     pub expects_continue: bool,
     /// The request summary to echo in error responses, if it may be disclosed.
-    pub summary: Option<RequestSummary>,
+    pub summary: Option<Box<RequestSummary>>,
 }
 
 /// A request's method and target, formatted lazily because only error responses need them.
@@ -175,8 +174,8 @@ pub struct RequestSummary {
 }
 
 impl RequestSummary {
-    pub(crate) fn from_request<B>(request: &Request<B>) -> Self {
-        Self { method: request.method().clone(), uri: request.uri().clone() }
+    pub(crate) fn from_request<B>(request: &Request<B>) -> Box<Self> {
+        Box::new(Self { method: request.method().clone(), uri: request.uri().clone() })
     }
 
     /// Formats the method and up to 512 characters of the target. The query is omitted because it may be sensitive.
@@ -185,13 +184,6 @@ impl RequestSummary {
         let target = unescape_target(&target);
         let target = target.split(['?', '#']).next().unwrap_or_default();
         format!("{} {}", self.method, target.chars().take(512).collect::<String>())
-    }
-}
-
-impl PreparedRequest {
-    /// Returns whether this is an authorized WebSocket upgrade.
-    fn is_upgrade(&self) -> bool {
-        self.permit.input().upgrade().is_some()
     }
 }
 
@@ -238,8 +230,8 @@ impl ServeOutcome {
 }
 
 /// Detects the HTTP version and serves the connection until it ends, the endpoint closes or the policy revokes it.
-pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, mut close_watcher: CloseWatcher) -> ServeOutcome {
-    let version = sniff::detect_version(side, stream, &mut close_watcher).await;
+pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, close_watcher: &mut CloseWatcher) -> ServeOutcome {
+    let version = sniff::detect_version(side, stream, close_watcher).await;
     close_watcher.replay_stage();
     match version {
         Ok((HttpVersion::Http1, stream)) => serve_http1(side, stream, close_watcher).await,
@@ -253,54 +245,50 @@ fn still_allows(side: &impl ProxySide, call: &CallState) -> bool {
     call.active_permit().is_none_or(|permit| side.decider().still_allows(&permit))
 }
 
-/// Buffers the request body if its credential depends on it. On failure, returns the response for the client.
-async fn buffer_body(
+/// Forwards an authorized request and returns the upstream's response, or an error response if that fails. After a 101,
+/// both connections are stored in `call`.
+async fn forward(
     side: &impl ProxySide,
-    mut prepared: PreparedRequest,
+    prepared: PreparedRequest,
     call: &CallState,
-) -> Result<PreparedRequest, Result<Response<ResponseBody>, NoResponseError>> {
-    let meter = Rc::clone(&prepared.forward.meter);
-    let span = prepared.record.span();
-    let processing = side.process_body(&prepared.permit, prepared.forward, prepared.body, &mut prepared.record);
-    match processing.instrument(span).await {
-        Ok(forward) => Ok(PreparedRequest { forward, ..prepared }),
-        Err(reason) => {
-            let mut record = AttemptRecord::Unsent(prepared.record);
-            let reason = call.record_unsent(&mut record, reason, &meter).map_err(Err)?;
-            side.audit().throttle_denial(&side.spec().pod_uid).await;
-            let summary = prepared.summary.map(|summary| summary.format());
-            Err(Ok(error_response(&mut record, reason, summary.as_deref(), prepared.error_format)))
+) -> Result<Response<ResponseBody>, NoResponseError> {
+    let PreparedRequest { permit, mut forward, body, mut record, error_format, summary, .. } = prepared;
+    let meter = Rc::clone(&forward.meter);
+    let respond = |record: &mut AttemptRecord, reason| {
+        Ok(error_response(record, reason, summary.map(|summary| summary.format()).as_deref(), error_format))
+    };
+    if body.requires_buffering() {
+        let span = record.span();
+        // Boxed because buffering a body is rare and its future is large.
+        forward = match Box::pin(side.process_body(&permit, forward, body, &mut record).instrument(span)).await {
+            Ok(forward) => forward,
+            Err(reason) => {
+                let mut record = AttemptRecord::Unsent(record);
+                let reason = call.record_unsent(&mut record, reason, &meter)?;
+                side.audit().throttle_denial(&side.spec().pod_uid).await;
+                return respond(&mut record, reason);
+            }
+        };
+    }
+    let (span, is_websocket) = (record.span(), permit.input().upgrade().is_some());
+    let connect = async |selection: &Selection, record: &mut Record| side.connect(&permit, selection, record).await;
+    let result = pin!(copy::forward(forward, record, is_websocket, connect)).instrument(span).await;
+    match result {
+        Ok((response, None)) => Ok(response),
+        Ok((response, Some(switched))) => {
+            let SwitchedUpstream { stream: upstream, record } = *switched;
+            let client = call.client_upgrade.take().ok_or(NoResponseError)?;
+            call.pending_upgrade.replace(Some(Box::new(PendingUpgrade { client, upstream, permit, record })));
+            Ok(response)
         }
+        Err((mut record, reason)) => match call.record_failure(&mut record, reason, &meter)? {
+            // Propagate the reset, as a direct connection would. Often the client's own deadline has passed and the app
+            // noticed first.
+            Reason::UpstreamCancelled if error_format == ErrorFormat::Grpc => Err(NoResponseError),
+            reason => respond(&mut record, reason),
+        },
     }
 }
 
-/// Forwards an authorized request and returns the upstream's response, or an error response if that fails.
-async fn forward(
-    side: &impl ProxySide,
-    mut prepared: PreparedRequest,
-    call: &CallState,
-) -> Result<Response<ResponseBody>, NoResponseError> {
-    if prepared.body.requires_buffering() {
-        // Boxed because buffering a body is rare and its future is large.
-        prepared = match Box::pin(buffer_body(side, prepared, call)).await {
-            Ok(prepared) => prepared,
-            Err(response) => return response,
-        };
-    }
-    let PreparedRequest { permit, forward, record, error_format, summary, .. } = prepared;
-    let meter = Rc::clone(&forward.meter);
-    let span = record.span();
-    let connect = async |selection: &Selection, record: &mut Record| side.connect(&permit, selection, record).await;
-    match copy::forward(forward, record, connect).instrument(span).await {
-        Ok(response) => Ok(response),
-        Err((mut record, reason)) => {
-            let reason = call.record_failure(&mut record, reason, &meter)?;
-            if reason == Reason::UpstreamCancelled && error_format == ErrorFormat::Grpc {
-                // Propagate the reset, as a direct connection would. Often the client's own deadline has passed and the
-                // app noticed first.
-                return Err(NoResponseError);
-            }
-            Ok(error_response(&mut record, reason, summary.map(|summary| summary.format()).as_deref(), error_format))
-        }
-    }
-}
+#[cfg(test)]
+pub(super) mod tests;

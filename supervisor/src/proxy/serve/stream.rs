@@ -11,9 +11,9 @@ use h2::server::SendResponse;
 use h2::{Reason as ErrorCode, SendStream};
 use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::Body;
-use tokio::sync::futures::Notified;
 use tokio::time::timeout;
 
+use super::unserved::UnservedGuard;
 use super::{CallState, NoResponseError, ProxySide, forward};
 use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody, StreamDrain, is_bodiless};
@@ -24,19 +24,38 @@ const MAX_CHUNK_LEN: usize = 16 * 1024;
 /// How long a client may withhold flow-control credit from a pending response before the stream is reset.
 const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Serves a stream until it completes or is aborted. Aborting resets the stream.
-pub(super) async fn serve(
-    side: &impl ProxySide,
-    request: Request<InboundBody>,
+/// Serves a stream until it completes or is aborted, and returns its ID. Aborting resets the stream.
+pub(super) async fn serve<S: ProxySide>(
+    side: &S,
+    (mut request, body_drain): (Box<Request<InboundBody>>, Rc<StreamDrain>),
     respond: SendResponse<Bytes>,
-    call: &CallState,
-    body_drain: &StreamDrain,
-) {
-    let mut watcher =
-        StreamWatcher { call, body_drain: Some(body_drain), aborted: Box::pin(call.abort_signal.notified()) };
-    if let Err(error) = handle_request(side, request, respond, &mut watcher).await {
-        log_cause!(&error, "HTTP/2 client stream failed");
+    call: Rc<CallState>,
+    pending: UnservedGuard<'_, S>,
+) -> u32 {
+    let id = respond.stream_id().as_u32();
+    if usually_has_no_body(&request) {
+        // On timeout, assume that the request has a body.
+        let _ = timeout(side.limits().request_head.head_timeout, request.body_mut().wait_for_start()).await;
     }
+    side.audit().throttle(side.spec(), side.client_addr()).await;
+    pending.disarm();
+    let mut watcher = StreamWatcher { call: &call, body_drain: Some(&body_drain) };
+    let exchange = pin!(async {
+        if let Err(error) = handle_request(side, request, respond, &mut watcher).await {
+            log_cause!(&error, "HTTP/2 client stream failed");
+        }
+        !call.in_flight.is_aborted()
+    });
+    body_drain.drain_during(exchange).await;
+    id
+}
+
+/// Returns whether a request like this usually has no body.
+///
+/// Returns `false` if it has `Expect`, since the body then arrives only after a response.
+fn usually_has_no_body(request: &Request<InboundBody>) -> bool {
+    let has_body = [Method::POST, Method::PUT, Method::PATCH].contains(request.method());
+    !has_body && !request.headers().contains_key(header::EXPECT)
 }
 
 /// Watches for a client reset or a local abort of the stream.
@@ -44,7 +63,6 @@ struct StreamWatcher<'a> {
     call: &'a CallState,
     /// Reports whether a reset was caused by a client protocol error.
     body_drain: Option<&'a StreamDrain>,
-    aborted: Pin<Box<Notified<'a>>>,
 }
 
 /// The reason a stream ended early.
@@ -57,12 +75,12 @@ enum InterruptedError {
 
 async fn handle_request(
     side: &impl ProxySide,
-    request: Request<InboundBody>,
+    request: Box<Request<InboundBody>>,
     mut respond: SendResponse<Bytes>,
     watcher: &mut StreamWatcher<'_>,
 ) -> Result<(), h2::Error> {
     let is_head = request.method() == Method::HEAD;
-    let response = match side.prepare(request, watcher.call) {
+    let response = match side.prepare(*request, watcher.call) {
         Ok(mut prepared) => {
             // Set a provisional close reason, since a stream that is already reset is dropped without being forwarded.
             if respond.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
@@ -192,7 +210,8 @@ impl StreamWatcher<'_> {
         cx: &mut Context<'_>,
         poll_inner: impl FnOnce(&mut Context<'_>) -> Poll<T>,
     ) -> Poll<Result<T, InterruptedError>> {
-        if self.aborted.as_mut().poll(cx).is_ready() {
+        self.call.abort_waker.register(cx.waker());
+        if self.call.in_flight.is_aborted() {
             return Poll::Ready(Err(InterruptedError::Aborted));
         }
         if reset.is_ready() {
@@ -245,8 +264,7 @@ mod tests {
         tokio::spawn(async move { while server.accept().await.is_some() {} });
         let mut stream = respond.send_response(Response::new(()), false).unwrap();
         let call = CallState::default();
-        let mut watcher =
-            StreamWatcher { call: &call, body_drain: None, aborted: Box::pin(call.abort_signal.notified()) };
+        let mut watcher = StreamWatcher { call: &call, body_drain: None };
         let body = ResponseBody::Text(Full::new(Bytes::from_static(b"never taken")));
         let interrupt = send_body(body, &mut stream, &mut watcher, Duration::from_millis(50)).await;
         assert!(matches!(interrupt, Err(InterruptedError::Aborted)));

@@ -191,9 +191,8 @@ impl FrameTracker {
         Ok(())
     }
 
-    /// Processes bytes sent to the peer. Returns `true` if they reject a stream that was never delivered as a request.
-    pub fn on_sent(&mut self, mut bytes: &[u8]) -> bool {
-        let before = self.rejected.len();
+    /// Processes bytes sent to the peer, and notes the streams that they reject before delivery as a request.
+    pub fn on_sent(&mut self, mut bytes: &[u8]) {
         while let Some(Frame { kind, stream, code, .. }) = self.sent.next(&mut bytes) {
             let rejection = match kind {
                 RST_STREAM => Some(StreamRejection::Reset(code)),
@@ -217,7 +216,6 @@ impl FrameTracker {
                 self.headers_budget = self.headers_budget.saturating_add(HEADERS_PER_REQUEST);
             }
         }
-        self.rejected.len() > before
     }
 
     /// Returns the peer's activity, and starts a new sample.

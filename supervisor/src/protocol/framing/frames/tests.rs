@@ -191,7 +191,8 @@ fn reports_rejection_during_partial_frame() {
     let now = Instant::now();
     let mut frames = client_tracker(now);
     frames.on_received(&[&frame(HEADERS, END_HEADERS, 3)[..], &[0]].concat(), now).unwrap();
-    assert!(frames.on_sent(&frame(RST_STREAM, 0, 4)));
+    frames.on_sent(&frame(RST_STREAM, 0, 4));
+    assert_eq!(frames.rejected.len(), 1);
 }
 
 #[test]

@@ -18,8 +18,9 @@ mod timeouts;
 mod write;
 
 use std::io;
+use std::mem::MaybeUninit;
 use std::pin::Pin;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -30,6 +31,9 @@ use super::{
     ExchangeTracker, Gate, GateHandle, InsertQueue, MessageLimits, ReadState, RejectReason, RejectionDiagnostic,
     rejection_response,
 };
+
+/// Size of the first read after an idle period. Most request heads fit.
+const PEEK_LEN: usize = 2048;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
@@ -166,6 +170,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         std::future::poll_fn(|cx| closing.poll(&mut self.inner, cx)).await
     }
 
+    /// Polls until a read would complete, without keeping a buffer meanwhile. A failed connection counts as
+    /// readable, and then reports an error or EOF. Between messages, hyper treats both alike.
+    pub(crate) fn poll_readable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut bytes = [MaybeUninit::uninit(); PEEK_LEN];
+        let mut buf = ReadBuf::uninit(&mut bytes);
+        let _ = ready!(Pin::new(&mut *self).poll_read(cx, &mut buf));
+        self.unread(buf.filled());
+        Poll::Ready(())
+    }
+
+    /// Puts back `bytes`, which must be the last ones that were read.
+    pub(crate) fn unread(&mut self, bytes: &[u8]) {
+        let rest = std::mem::replace(&mut self.read_buf, bytes.into());
+        self.read_buf.unsplit(rest);
+        self.released += bytes.len();
+    }
+
+    fn is_idle(&self) -> bool {
+        let is_done = self.exchange.outstanding() == 0 && self.inbound().between_messages();
+        is_done && !self.write_blocked && self.closing.is_none()
+    }
+
     fn inbound(&self) -> &Gate {
         match self.role {
             Role::Server => self.exchange.request_gate(),
@@ -225,7 +251,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
 
     /// Copies released bytes from the read buffer into `buf`. Returns `false` if there are none.
     fn deliver_buffered(&mut self, buf: &mut ReadBuf<'_>) -> bool {
-        if self.released == 0 && !self.read_buf.is_empty() && self.handle.rejection().is_none() {
+        if self.read_buf.is_empty() {
+            return false;
+        }
+        if self.released == 0 && self.handle.rejection().is_none() {
             let read_buf = std::mem::take(&mut self.read_buf);
             self.released = self.scan_inbound(&read_buf).unwrap_or(0);
             self.read_buf = read_buf;
@@ -249,7 +278,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
         if self.read_buf.is_empty() {
             release = self.scan_inbound(&buf.filled()[before..]).unwrap_or(0);
         }
-        if self.exchange.has_replacement() {
+        if let Some(replacement) = self.exchange.take_same_length_replacement() {
+            buf.filled_mut()[before + release - replacement.length..before + release]
+                .copy_from_slice(&replacement.text);
+        } else if self.exchange.has_replacement() {
             self.read_buf.extend_from_slice(&buf.filled()[before..]);
             buf.set_filled(before);
             self.released = release;
@@ -305,6 +337,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GatedIo<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        this.handle.set_idle(false);
         if this.exchange.is_raw() && this.read_buf.is_empty() {
             return Pin::new(&mut this.inner).poll_read(cx, buf);
         }
@@ -330,7 +363,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for GatedIo<S> {
                 }
                 Poll::Ready(Ok(())) if this.may_be_half_close() => return this.poll_half_close(cx),
                 Poll::Ready(result) => return Poll::Ready(result),
-                Poll::Pending => return this.poll_head_timeout(cx),
+                Poll::Pending => {
+                    let polled = this.poll_head_timeout(cx);
+                    this.handle.set_idle(this.is_idle());
+                    return polled;
+                }
             }
         }
     }

@@ -261,6 +261,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GatedIo<S> {
         let this = self.get_mut();
         // hyper shuts down only after a complete response. After a failed one it drops the stream.
         this.set_close_delimited(false);
+        this.handle.set_idle(false);
         let still_sending = this.is_client_still_sending();
         let closing = this.closing.get_or_insert_with(|| {
             if still_sending { LingeringClose::with_response(Bytes::new()) } else { LingeringClose::shutdown_only() }

@@ -5,13 +5,12 @@ use std::sync::Arc;
 
 use http::{HeaderValue, Request, Response, header};
 use http_body_util::Full;
-use hyper::body::Incoming;
 use nova_model::host::Authority;
 use tracing::Instrument;
 
 use super::prepare::record_host_mismatch;
 use super::run_tunnel;
-use crate::conn::body::ResponseBody;
+use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::reply::{ErrorFormat, error_response};
 use crate::conn::{into_raw_stream, until_close_deadline};
 use crate::limits::memory;
@@ -22,7 +21,7 @@ use crate::reason::Reason;
 /// Authorizes a CONNECT request by its target (`Host` is ignored), dials, responds, and spawns a task for the tunnel.
 pub(super) async fn handle(
     guest: &Rc<GuestConnection>,
-    request: Request<Incoming>,
+    request: &mut Request<InboundBody>,
     call: &CallState,
 ) -> Response<ResponseBody> {
     let mut record = guest.open_record();
@@ -42,7 +41,7 @@ pub(super) async fn handle(
         Ok(opened) => opened,
         Err(reason) => {
             guest.throttle_denial().await;
-            call.set_denied_upgrade(hyper::upgrade::on(request));
+            call.set_client_upgrade(hyper::upgrade::on(request));
             let summary = format!("CONNECT {target}");
             let mut response = error_response(&mut record, reason, Some(&summary), ErrorFormat::Problem);
             // Bytes that follow a denied CONNECT were meant for the tunnel and must not be parsed as another request.
@@ -66,7 +65,7 @@ pub(super) async fn handle(
         tokio::select! {
             biased;
             () = tunneling => {}
-            () = until_close_deadline(&endpoint) => {}
+            () = until_close_deadline(&endpoint, None) => {}
         }
     };
     tokio::task::spawn_local(memory::with_current_account(task.in_current_span()));

@@ -9,8 +9,7 @@ mod prepare;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use http::{Method, Request, Response};
-use hyper::body::Incoming;
+use http::{Request, Response};
 use tracing::Instrument;
 
 use super::tunnel::{self, OpenTunnel, TunnelTarget};
@@ -65,7 +64,7 @@ pub(super) async fn run_tunnel(guest: Rc<GuestConnection>, opened: OpenTunnel, c
 
 /// Serves HTTP until the connection or its endpoint closes, or an in-flight request is revoked.
 pub(super) async fn serve(guest: Rc<GuestConnection>, stream: PrefixedStream, mode: HttpMode) {
-    let close_watcher =
+    let mut close_watcher =
         CloseWatcher::new(&guest.endpoint, &guest.egress.policy).with_eviction(guest.endpoint.register_evictable(None));
     let limits = HttpLimits::new(&guest.endpoint, &guest.spec.limits, Flow::FromGuest);
     let opened_while_draining = guest.endpoint.stage() >= EndpointStage::Draining;
@@ -80,8 +79,8 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, stream: PrefixedStream, mo
     };
     let outcome = match connection.mode {
         // Clients use HTTP/1 with a forward proxy.
-        HttpMode::Proxy => serve::serve_http1(&connection, stream, close_watcher).await,
-        HttpMode::Socket | HttpMode::Tunnel(_) => serve::serve(&connection, stream, close_watcher).await,
+        HttpMode::Proxy => serve::serve_http1(&connection, stream, &mut close_watcher).await,
+        HttpMode::Socket | HttpMode::Tunnel(_) => serve::serve(&connection, stream, &mut close_watcher).await,
     };
     connection.guest.set_close_reason(outcome.reason);
     if let Some(rejection) = outcome.violation {
@@ -147,15 +146,15 @@ impl ProxySide for Connection {
         self.authorize(request, call)
     }
 
-    async fn respond_locally(
+    async fn open_tunnel(
         &self,
-        request: Request<Incoming>,
+        request: &mut Request<InboundBody>,
         call: &CallState,
-    ) -> Result<Response<ResponseBody>, Request<Incoming>> {
-        if request.method() == Method::CONNECT && matches!(self.mode, HttpMode::Proxy | HttpMode::Socket) {
-            return Ok(connect::handle(&self.guest, request, call).await);
+    ) -> Option<Response<ResponseBody>> {
+        match self.mode {
+            HttpMode::Proxy | HttpMode::Socket => Some(connect::handle(&self.guest, request, call).await),
+            HttpMode::Tunnel(_) => None,
         }
-        Err(request)
     }
 
     async fn process_body(
@@ -170,5 +169,13 @@ impl ProxySide for Connection {
 
     async fn connect(&self, permit: &Permit, selection: &Selection, record: &mut Record) -> Result<Stream, Reason> {
         self.guest.egress.dialer.connect_selected(permit, &self.guest.endpoint, selection, record).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn futures_are_small() {
+        super::serve::tests::assert_future_sizes::<super::Connection>();
     }
 }

@@ -11,7 +11,7 @@ use nova_model::host::{Authority, Host};
 use super::{Connection, HttpMode};
 use crate::audit::Record;
 use crate::authz::Permit;
-use crate::conn::body::{ContinueSignal, InboundBody, RequestBody, ResponseBody};
+use crate::conn::body::{InboundBody, RequestBody, ResponseBody};
 use crate::conn::reply::{ErrorFormat, error_response};
 use crate::conn::{canonical_path, literal_path};
 use crate::credentials::BodyAction;
@@ -112,14 +112,15 @@ impl Connection {
         let rules = body_rules(&self.limits, &body, protocol);
         let can_await_continue =
             expects_continue && protocol != UpstreamProtocol::Http2 && matches!(body, InboundBody::Http1(_));
-        let (body, meter) = RequestBody::new(body);
-        let (body, body_action) = credential::inject(&permit, &mut head, body.with_rules(rules), record)?;
+        let (body, meter) = RequestBody::new(body, rules);
+        let (body, body_action) = credential::inject(&permit, &mut head, body, record)?;
         let secret = credential::prepare_leak_check(&permit, &mut head);
         let pool = self.guest.egress.dialer.pool(&permit, &self.guest.endpoint, protocol, self.limits.response_head);
-        let mut request = Request::from_parts(head, body);
+        let mut request = Box::new(Request::from_parts(head, body));
         // A body that is buffered here does not wait for the upstream's `100 Continue`.
         if can_await_continue && !body_action.requires_buffering() {
-            request = with_expect_continue(request);
+            request.body_mut().wait_for_continue();
+            request.headers_mut().insert(header::EXPECT, HeaderValue::from_static(headers::CONTINUE));
         }
         let (quota, in_flight) = (Rc::clone(&self.quota), call.in_flight());
         let forward = ForwardRequest { request, meter, pool, quota, in_flight, secret };
@@ -320,11 +321,4 @@ fn finalize_head(
         None => Ok(destination.canonical.clone()),
     };
     rewrite_target(head, authority.map_err(|_| Reason::BadDestination)?, path)
-}
-
-/// Forwards the app's `Expect: 100-continue`, holding back the body until the upstream asks for it.
-fn with_expect_continue(request: Request<RequestBody>) -> Request<RequestBody> {
-    let mut request = request.map(|body| body.with_continue_signal(ContinueSignal::default()));
-    request.headers_mut().insert(header::EXPECT, HeaderValue::from_static(headers::CONTINUE));
-    request
 }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use http::{HeaderValue, Request, Response};
 use nova_daemon::clock::Deadline;
 use nova_engine::input::Direction;
+use nova_model::Port;
 
 use super::client::PendingClient;
 use super::origin::ForwardedHeaders;
@@ -41,7 +42,10 @@ struct Connection<'a> {
     caller: Caller,
     /// Present if the client is a supervisor.
     hello: Option<Hello>,
-    connect_permit: Permit,
+    /// The caller's name in audit records.
+    peer_label: Option<Arc<str>>,
+    port: &'a Port,
+    connect_permit: &'a Permit,
     bearer: BearerAuth,
     /// The app's HTTP version.
     protocol: UpstreamProtocol,
@@ -58,21 +62,21 @@ struct Connection<'a> {
 /// Serves the connection until it ends, the endpoint closes or the policy revokes it.
 pub(super) async fn serve(
     ingress: &Ingress,
-    mut conn: Identified,
+    conn: &mut Identified,
     port: &OpenPort,
-    connect_permit: Permit,
+    connect_permit: &Permit,
     client: PendingClient,
     protocol: UpstreamProtocol,
 ) {
-    let close_watcher = ingress.close_watcher(&conn, port).with_health(&conn.endpoint);
     let eviction = conn.endpoint.register_evictable(conn.caller.addr.map(|addr| addr.ip()));
+    let mut close_watcher = ingress.close_watcher(conn, port).with_health(&conn.endpoint).with_eviction(eviction);
     let limits = HttpLimits::new(&conn.endpoint, &conn.spec.limits, Flow::ToGuest);
     let connection = Connection {
-        pool: pool_for(ingress, &conn, &connect_permit, protocol, limits.response_head),
-        xfcc: xfcc::header(&conn),
-        origin: origin(&conn, &connect_permit),
+        pool: pool_for(ingress, conn, connect_permit, protocol, limits.response_head),
+        xfcc: xfcc::header(conn),
+        origin: origin(conn, connect_permit),
         limits,
-        bearer: BearerAuth::new(&ingress.authn.tokens, &conn.spec, &connect_permit),
+        bearer: BearerAuth::new(&ingress.authn.tokens, &conn.spec, connect_permit),
         protocol,
         ingress,
         quota: UpstreamQuota::new(&conn.endpoint),
@@ -80,6 +84,8 @@ pub(super) async fn serve(
         spec: Arc::clone(&conn.spec),
         caller: conn.caller.clone(),
         hello: client.hello.clone(),
+        peer_label: conn.caller.identity.as_ref().map(|peer| peer.label().into()),
+        port: &port.spec,
         connect_permit,
         served: Cell::new(false),
         authority_cache: AuthorityCache::default(),
@@ -87,7 +93,7 @@ pub(super) async fn serve(
     // From here on the requests have the call ID, so that a search for it does not find the connection instead.
     conn.record.set_call_id("");
     let stream = client.accept(Reply::Http).await;
-    let outcome = serve::serve(&connection, stream.into(), close_watcher.with_eviction(eviction)).await;
+    let outcome = serve::serve(&connection, stream.into(), &mut close_watcher).await;
     conn.record.set_close_reason(outcome.reason);
     let has_served = connection.served.get();
     if has_served {
@@ -138,13 +144,12 @@ impl ProxySide for Connection<'_> {
     }
 
     fn is_still_allowed(&self) -> bool {
-        self.ingress.decider.still_allows(&self.connect_permit)
+        self.ingress.decider.still_allows(self.connect_permit)
     }
 
     fn new_record(&self) -> Record {
-        let (port, number) = self.local_port();
         let mut record = self.open_record();
-        record.set_dest(port, number);
+        record.set_dest(self.port.name.as_str(), self.port.port);
         record
     }
 
@@ -179,8 +184,8 @@ impl ProxySide for Connection<'_> {
 impl Connection<'_> {
     fn open_record(&self) -> Record {
         let mut record = Record::open(&self.ingress.audit, RecordKind::Request, Direction::Ingress, &self.spec);
-        if let Some(peer) = &self.caller.identity {
-            record.set_peer(&peer.label(), peer.ca.as_deref());
+        if let (Some(peer), Some(label)) = (&self.caller.identity, &self.peer_label) {
+            record.set_peer(Arc::clone(label), peer.ca.as_deref());
         }
         if let Some(addr) = self.caller.addr {
             record.set_src(addr);
@@ -216,4 +221,12 @@ fn origin(conn: &Identified, connect_permit: &Permit) -> ForwardedHeaders {
     let port = connect_permit.input().port().and_then(|name| conn.spec.workload.port(name));
     let is_tls = port.is_some_and(|port| port.mode.properties().tls);
     ForwardedHeaders::new(&conn.caller, is_tls, port.map(|port| port.trusted_proxies.as_slice()).unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn futures_are_small() {
+        super::serve::tests::assert_future_sizes::<super::Connection<'_>>();
+    }
 }

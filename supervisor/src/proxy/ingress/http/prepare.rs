@@ -62,7 +62,7 @@ impl Connection<'_> {
         let (mut head, body) = request.into_parts();
         record.set_request(head.method.as_str(), "");
         check_fields(&head, &body, &self.limits.request_head, record)?;
-        let (port_name, port) = self.local_port();
+        let (port_name, port) = (self.port.name.as_str(), self.port.port);
         let authority = self.request_authority(&head, record).inspect_err(|_| record.set_dest(port_name, port))?;
         // Record the host from the request, but the port that the connection arrived on.
         record.set_dest(authority.authority.host().as_str(), port);
@@ -85,8 +85,8 @@ impl Connection<'_> {
         headers::join_cookies(&mut head.headers);
         rewrite_target(&mut head, authority.canonical.clone(), &path)?;
         let rules = body_rules(&self.limits, &body, self.protocol);
-        let (body, meter) = RequestBody::new(body);
-        let request = Request::from_parts(head, body.with_rules(rules));
+        let (body, meter) = RequestBody::new(body, rules);
+        let request = Box::new(Request::from_parts(head, body));
         let (pool, quota) = (Rc::clone(&self.pool), Rc::clone(&self.quota));
         Ok((permit, ForwardRequest { request, meter, pool, quota, in_flight: call.in_flight(), secret: None }))
     }
@@ -116,12 +116,5 @@ impl Connection<'_> {
         }
         record.set_detail("authority_mismatch");
         Err(Reason::BadDestination)
-    }
-
-    /// Returns the name and number of the port that accepted the connection.
-    pub(super) fn local_port(&self) -> (&str, u16) {
-        let name = self.connect_permit.input().port().unwrap_or_default();
-        let number = self.spec.workload.port(name).map(|port| port.port);
-        (name, number.unwrap_or_default())
     }
 }
