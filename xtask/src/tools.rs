@@ -71,6 +71,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Interop], Package("/usr/lib/python3/dist-packages/aiohttp/client.py", "python3-aiohttp")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/grpc/__init__.py", "python3-grpcio")),
     (&[Interop], Package("faketime", "faketime")),
+    (&[Interop], Package("strace", "strace")),
     (&[Interop], Package("ntpdig", "ntpsec-ntpdig")),
     (&[Interop], Package("dig", "bind9-dnsutils")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/statsd/__init__.py", "python3-statsd")),
