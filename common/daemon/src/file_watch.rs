@@ -29,7 +29,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A watcher of unchanged files skips one poll for every this many files.
 const FILES_PER_POLL: usize = 64;
 /// Limits the time between two scans to five seconds.
-const MAX_SKIPPED_POLLS: usize = 24;
+const MAX_IDLE_POLLS: usize = 24;
 
 static CHECK_REQUESTS: LazyLock<watch::Sender<()>> = LazyLock::new(|| watch::Sender::new(()));
 
@@ -197,7 +197,7 @@ impl FileWatcher {
     /// Waits until the files must be scanned again. Returns `true` if [`check_now`] requested that.
     async fn wait_for_scan(&mut self, directories: &FileVersions) -> bool {
         let unchanged = self.previous.as_ref().filter(|_| self.previous == self.reported).map_or(0, Vec::len);
-        for _ in 0..=(unchanged / FILES_PER_POLL).min(MAX_SKIPPED_POLLS) {
+        for _ in 0..=(unchanged / FILES_PER_POLL).min(MAX_IDLE_POLLS) {
             if self.timer.wait().await {
                 return true;
             }
