@@ -44,7 +44,7 @@ fn mtls_request() {
 fn uncached_request() {
     let node = start();
     let (mut client, mut ids) = (node.connect_https(), 1000..);
-    let budget = Cost { allocations: 340, allocated_bytes: 47_000, syscalls: 4 };
+    let budget = Cost { allocations: 78, allocated_bytes: 33_000, syscalls: 4 };
     assert_cost(&node, &budget, || assert_eq!(client.round_trip(get_order(ids.next().unwrap())).status, 200));
 }
 
