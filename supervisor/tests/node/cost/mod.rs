@@ -97,10 +97,13 @@ fn idle_connections_release_buffers_and_resume() {
     );
     assert_eq!([(); 2].map(|()| read_response(&mut clients[1]).unwrap().status), [403, 400]);
     assert_eq!(clients[2].round_trip("GET / HTTP/1.1\r\nHost : a\r\n\r\n").status, 400);
+    // Rejected connections linger, and would otherwise be revoked too.
+    clients.drain(1..3);
+    node.expect_records(2, &[("kind", "connection"), ("reason", "malformed")]);
     node.publish(RULES);
     assert_eq!(clients[3].round_trip(get_order(1)).status, 200);
     node.publish("rules: []");
-    node.expect_records(clients.len() - 2, &[("kind", "connection"), ("close", "policy_revoked")]);
+    node.expect_records(clients.len(), &[("kind", "connection"), ("close", "policy_revoked")]);
 }
 
 #[test]
