@@ -6,8 +6,6 @@ use sha2::{Digest, Sha256};
 pub const NODE_READY_LABEL: &str = "nova.io/ready";
 /// Node label that the class `nova` also selects. It is `true` if the node is ready and has Kata.
 pub const NODE_KATA_LABEL: &str = "nova.io/kata";
-/// Namespace label. If `true`, every pod in the namespace must use a nova RuntimeClass.
-pub const REQUIRE_CLASS_LABEL: &str = "nova.io/require-runtime-class";
 /// Namespace label. If `true`, every container in the namespace needs a syscall profile, and exec is refused.
 pub const REQUIRE_PROFILES_LABEL: &str = "nova.io/require-syscall-profiles";
 /// Pod annotation: `shared` (the default) or `dedicated`.

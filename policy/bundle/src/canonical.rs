@@ -65,14 +65,6 @@ impl Json {
         out
     }
 
-    /// Returns a string's contents without quotes, or the canonical form of any other value.
-    pub fn to_plain(&self) -> String {
-        match self {
-            Self::String(text) => text.clone(),
-            other => other.to_canonical(),
-        }
-    }
-
     fn write(&self, out: &mut String) {
         match self {
             Self::Null => out.push_str("null"),

@@ -68,7 +68,7 @@ fn decide_and_explain_print_text_and_json() {
     let input = r#"{"direction":"egress","phase":"request","source":"x","dest_host":"service-a.t.nova","dest_port":443,"method":"DELETE","path":"/v1/orders/42"}"#;
     let decided = run(dir, &["decide", "--bundle", "b.tar.gz", "--input", input]);
     assert_rejected(&decided, "l7_mismatch");
-    let allowed = run(dir, &["eval", "--bundle", "b.tar.gz", "--input", &input.replace("DELETE", "GET")]);
+    let allowed = run(dir, &["decide", "--bundle", "b.tar.gz", "--input", &input.replace("DELETE", "GET")]);
     assert_field(&allowed, 0, "/rule_id", "x-to-a");
     let newline = run(dir, &["keygen", "-o", "o.pem", "--public", "o.json", "--key-id", "a\nb"]);
     assert!(exit_code(&newline) == Some(1) && !dir.join("o.pem").exists(), "{newline:?}");
@@ -260,12 +260,12 @@ fn eval_reads_argument_file_or_stdin() {
         r#"{"direction":"egress","phase":"opaque","source":"service-a","dest_host":"db.t.nova","dest_port":5432}"#;
     std::fs::write(dir.join("input.json"), input).unwrap();
     for input_arg in [input, "input.json"] {
-        let output = run(dir, &["eval", "--bundle", "b.tar.gz", "--input", input_arg]);
+        let output = run(dir, &["decide", "--bundle", "b.tar.gz", "--input", input_arg]);
         assert_field(&output, 0, "/rule_id", "a-to-db");
     }
     let mut child = Command::new(env!("CARGO_BIN_EXE_nova-policy"))
         .current_dir(dir)
-        .args(["eval", "--bundle", "b.tar.gz", "--input", "-"])
+        .args(["decide", "--bundle", "b.tar.gz", "--input", "-"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -274,7 +274,7 @@ fn eval_reads_argument_file_or_stdin() {
     child.stdin.take().unwrap().write_all(denied_input.as_bytes()).unwrap();
     assert_rejected(&child.wait_with_output().unwrap(), "no_grant");
     for bad in ["{}", "nothing.json", r#"{"direction":"sideways"}"#] {
-        let output = run(dir, &["eval", "--bundle", "b.tar.gz", "--input", bad]);
+        let output = run(dir, &["decide", "--bundle", "b.tar.gz", "--input", bad]);
         assert_eq!(exit_code(&output), Some(1), "{bad}: {output:?}");
     }
 }

@@ -23,17 +23,15 @@ enum VsockKind {
 /// Options for microVMs.
 #[derive(Debug, Clone, Args)]
 pub struct VmOptions {
-    /// Guest kernel [default: newest cloud kernel in /boot]
+    /// Guest kernel [default: the installed one, or the newest in /boot]
     #[arg(long)]
     kernel: Option<PathBuf>,
     /// Module directory of the guest kernel
     ///
-    /// Defaults to `/lib/modules/<version>`, with the version taken from the kernel's file name.
+    /// Defaults to `lib/modules/<version>` beside the kernel's directory or in `/`, with the version taken from the
+    /// kernel's file name.
     #[arg(long)]
     modules: Option<PathBuf>,
-    /// Extra module to include in the image without loading it (repeatable)
-    #[arg(long)]
-    extra_module: Vec<String>,
     /// Extra file to include in the image, with its libraries (repeatable)
     ///
     /// FROM is the host path. TO is the guest path, if different.
@@ -77,7 +75,7 @@ impl VmOptions {
             ping: self.ping.exists().then(|| self.ping.clone()),
             modules: self.modules()?,
             machine: self.machine,
-            extra_modules: self.extra_module.clone(),
+            extra_modules: Vec::new(),
             extra_files: self.extra_file.clone(),
         })
     }
@@ -92,12 +90,14 @@ impl VmOptions {
         Ok(MicrovmOptions { self_exe, qemu, vsock, kernel, machine: self.machine, accel: self.accel })
     }
 
-    /// Returns the configured guest kernel, or the newest cloud kernel in `/boot`.
+    /// Returns the configured guest kernel, the installed one, or the newest cloud kernel in `/boot`.
     fn kernel(&self) -> anyhow::Result<PathBuf> {
         if let Some(kernel) = &self.kernel {
             return Ok(kernel.clone());
         }
-        host::newest_kernel(Path::new("/boot"))
+        let installed = std::env::current_exe()?.with_file_name("kernel/boot");
+        host::newest_kernel(&installed)
+            .or_else(|| host::newest_kernel(Path::new("/boot")))
             .context("no guest kernel in /boot: install linux-image-6.12-cloud-amd64, or pass --kernel")
     }
 
@@ -109,7 +109,10 @@ impl VmOptions {
         let kernel = self.kernel()?;
         let name = kernel.file_name().unwrap_or_default().to_string_lossy();
         match name.strip_prefix("vmlinuz-") {
-            Some(version) => Ok(Path::new("/lib/modules").join(version)),
+            Some(version) => {
+                let beside = kernel.ancestors().nth(2).map(|root| root.join("lib/modules").join(version));
+                Ok(beside.filter(|dir| dir.is_dir()).unwrap_or_else(|| Path::new("/lib/modules").join(version)))
+            }
             None => bail!("failed to determine the version of {}: set --modules", kernel.display()),
         }
     }

@@ -70,7 +70,6 @@ enum Command {
     /// Generate a signing key
     Keygen(keys::KeygenArgs),
     /// Evaluate an input and print the decision
-    #[command(visible_alias = "eval")]
     Decide(decide::DecideArgs),
     /// Print the decision for an input and why each rule did not match
     Explain(decide::DecideArgs),

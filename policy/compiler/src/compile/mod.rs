@@ -123,13 +123,6 @@ pub fn compile(rules: &RuleSet, table: &Table, options: &CompileOptions) -> Resu
     compiled.report().into_result().map(|()| compiled.node_data(&options.node))
 }
 
-/// Compiles for every node in the table. Fails if any rule has a problem.
-pub fn compile_all(rules: &RuleSet, table: &Table) -> Result<BTreeMap<String, NodeData>, Report> {
-    let compiled = Compiled::new(rules, table);
-    compiled.report().into_result()?;
-    Ok(compiled.nodes().map(|node| (node.to_owned(), compiled.node_data(node))).collect())
-}
-
 /// Parses and compiles the rules and workload files. On failure, returns the diagnostics of both in one report.
 pub fn compile_texts(
     rules: SourceText<'_>,

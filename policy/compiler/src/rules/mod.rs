@@ -265,7 +265,7 @@ pub fn parse_update(
     proposal
 }
 
-/// Rebuilds objects that were valid before, in the given order. See [`RuleSet::drop_dangling`] for their references.
+/// Rebuilds objects that were valid before, in the given order. Their references are not checked.
 pub fn restore<'a>(declarations: impl IntoIterator<Item = &'a Declaration>) -> Proposal {
     let mut collector = file::Collector::new(true, &|_| Err(std::io::ErrorKind::NotFound.into()));
     for Declaration { file, source } in declarations {

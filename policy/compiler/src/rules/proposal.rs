@@ -121,26 +121,9 @@ impl PartialRuleId {
 impl RuleSet {
     /// Returns whether the set has the credential and the external CAs of `rule`, and they permit it.
     pub(crate) fn permits(&self, rule: &Rule) -> bool {
-        self.reference_errors(rule).is_none()
-    }
-
-    /// Removes the rules whose credential or external CA is missing from the set or does not permit them, and returns
-    /// their errors.
-    pub fn drop_dangling(&mut self) -> BTreeMap<ObjectId, Report> {
-        let (mut rules, mut dangling) = (std::mem::take(&mut self.rules), BTreeMap::new());
-        rules.retain(|rule| {
-            let Some(report) = self.reference_errors(rule) else { return true };
-            dangling.insert(rule.object_id(), report);
-            false
-        });
-        self.rules = rules;
-        dangling
-    }
-
-    fn reference_errors(&self, rule: &Rule) -> Option<Report> {
-        let (subject, mut report) = (format!("rule {}", rule.entry.id), Report::default());
-        check::references(&mut Reader { file: &rule.file, subject, report: &mut report }, rule, self);
-        report.into_result().err()
+        let mut report = Report::default();
+        check::references(&mut Reader { file: &rule.file, subject: String::new(), report: &mut report }, rule, self);
+        report.into_result().is_ok()
     }
 }
 
