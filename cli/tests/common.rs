@@ -22,7 +22,7 @@ use serde_json::Value;
 /// The address of all [`HOSTS`]. The SSRF guard treats it as public, and it exists only in the test's namespaces.
 pub(crate) const UPSTREAM: Ipv4Addr = Ipv4Addr::new(11, 0, 0, 2);
 /// The names that the simulated internet resolves and has a certificate for.
-pub(crate) const HOSTS: [&str; 8] = [
+pub(crate) const HOSTS: [&str; 9] = [
     "api.example.com",
     "other.example.com",
     "files.example.com",
@@ -30,6 +30,7 @@ pub(crate) const HOSTS: [&str; 8] = [
     "files.pythonhosted.org",
     "registry.npmjs.org",
     "github.com",
+    "api.github.com",
     "deb.debian.org",
 ];
 /// Covers several boots under emulation on a loaded machine.

@@ -16,4 +16,5 @@ mod run;
 mod share_modes;
 mod shares;
 mod terminal;
+mod tutorial;
 mod udp;

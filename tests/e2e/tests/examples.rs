@@ -75,18 +75,11 @@ fn standalone_example_runs_unprivileged() {
 
 #[test]
 #[ignore = "e2e: needs user namespaces, curl and openssl"]
-fn node_example_and_readme_commands_run() {
-    let guide = read("examples/node/README.md");
-    let (example, example_commands) = (code_blocks(&guide, "sh").concat(), commands(&guide).join("\n"));
-    // Also run the README's commands for operating a live node, unless the example already does.
-    let readme = read("README.md");
-    let usage = readme.split_once("## Usage").unwrap().1.split("\n## ").next().unwrap_or_default();
-    let extra_commands: Vec<String> =
-        commands(usage).into_iter().filter(|line| !example_commands.contains(line.as_str())).collect();
-    assert!(extra_commands.len() >= 4, "{extra_commands:?}");
+fn node_example_runs() {
+    let example = code_blocks(&read("examples/node/README.md"), "sh").concat();
     // On a loaded machine a relay may not be listening yet, so curl retries.
     let curl = "curl() { command curl --retry 6 --retry-connrefused \"$@\"; }";
-    let stdout = run_guide(&format!("{curl}\n{example}\n{}", extra_commands.join("\n")));
+    let stdout = run_guide(&format!("{curl}\n{example}"));
     assert!(stdout.contains("configuration is valid\n"), "{stdout}");
 }
 
@@ -94,6 +87,59 @@ fn node_example_and_readme_commands_run() {
 #[ignore = "e2e: needs user namespaces, curl, openssl and Python"]
 fn two_node_guide_runs() {
     run_guide(&code_blocks(&read("docs/guides/two-nodes.md"), "sh").concat());
+}
+
+#[test]
+#[ignore = "e2e: needs user namespaces, curl, openssl and Python"]
+fn ghostunnel_guide_runs() {
+    run_guide(&code_blocks(&read("docs/guides/ghostunnel.md"), "sh").concat());
+}
+
+#[test]
+#[ignore = "e2e: needs user namespaces"]
+fn own_agent_guide_runs() {
+    let stdout = run_guide(&code_blocks(&read("docs/guides/own-node-agent.md"), "sh").concat());
+    assert!(stdout.contains("passed") && !stdout.contains("not exercised"), "{stdout}");
+}
+
+#[test]
+fn cookbook_verdicts_hold() {
+    let (page, dir) = (read("docs/guides/cookbook.md"), tempfile::tempdir().unwrap());
+    let shell = |script: &str| {
+        let mut shell = Command::new("/bin/sh");
+        shell.args(["-ec", script]).env("PATH", programs()).current_dir(dir.path()).output().unwrap()
+    };
+    let (files, verdicts, commands) = (code_blocks(&page, "yaml"), code_blocks(&page, "text"), commands(&page));
+    assert!(verdicts.len() >= 10 && files.len() == verdicts.len() + 1, "a recipe lacks its rules or verdicts");
+    std::fs::write(dir.path().join("endpoints.yaml"), &files[0]).unwrap();
+    let lint = "nova-policy lint --rules rules.yaml --workloads endpoints.yaml";
+    for (index, (rules, verdicts)) in files[1..].iter().zip(verdicts).enumerate() {
+        std::fs::write(dir.path().join("rules.yaml"), rules).unwrap();
+        // The key and the sample query belong to the first recipe.
+        let build = if index == 0 { commands.join("\n") } else { commands[1].clone() };
+        let output = shell(&format!("{lint}\n{build}"));
+        assert!(output.status.success(), "{rules}{output:?}");
+        for (verdict, pair) in verdicts.lines().map(|line| line.split_once(' ').unwrap()) {
+            let output = shell(&format!("nova-policy decide --bundle bundle.tar.gz --pair '{}'", pair.trim()));
+            assert_eq!(output.status.code(), Some(if verdict == "allow" { 0 } else { 2 }), "{pair}: {output:?}");
+        }
+    }
+}
+
+#[test]
+fn command_reference_is_current() {
+    let mut stale = Vec::new();
+    for program in ["nova", "nova-supervisor", "nova-policy", "nova-agent", "nova-syscall-supervisor"] {
+        let path = root().join(format!("docs/reference/commands/{program}.md"));
+        let mut page = String::from("<!-- Generated from --help; see docs/testing.md. -->\n");
+        write_help(program, &[], &mut page);
+        if std::env::var_os("NOVA_UPDATE_DOCS").is_some() {
+            std::fs::write(path, page).unwrap();
+        } else if std::fs::read_to_string(path).ok() != Some(page) {
+            stale.push(program);
+        }
+    }
+    assert!(stale.is_empty(), "{stale:?} changed; run `NOVA_UPDATE_DOCS=1 cargo xtask test command_reference`");
 }
 
 #[test]
@@ -260,8 +306,9 @@ fn documents_syscall_keys_and_reasons() {
 }
 
 #[test]
-fn readme_has_non_goals_and_valid_paths() {
+fn readme_is_short_and_valid() {
     let readme = read("README.md");
+    assert!(readme.lines().count() < 120, "move details to docs/");
     for goal in ["inbound UDP", "GPUs", "storage traffic"] {
         assert!(readme.contains(goal), "{goal}");
     }
@@ -280,13 +327,10 @@ fn documents_static_guest_builds() {
     let manifest = read("relay-guest/Cargo.toml");
     let programs = manifest.split("[[bin]]\nname = \"").skip(1).filter_map(|rest| rest.split('"').next());
     let programs: BTreeSet<&str> = programs.collect();
-    for document in ["README.md", "docs/kata.md"] {
-        let text = read(document);
-        let (built, loop_body) =
-            text.split_once("for program in ").and_then(|split| split.1.split_once("; do\n")).expect(document);
-        assert_eq!(built.split(' ').collect::<BTreeSet<_>>(), programs, "{document}");
-        assert!(loop_body.split("done").next().unwrap_or_default().contains("+crt-static"), "{document}");
-    }
+    let guide = read("docs/kata.md");
+    let (built, loop_body) = guide.split_once("for program in ").unwrap().1.split_once("; do\n").unwrap();
+    assert_eq!(built.split(' ').collect::<BTreeSet<_>>(), programs);
+    assert!(loop_body.split("done").next().unwrap_or_default().contains("+crt-static"));
 }
 
 /// Runs documented commands as root of a private host, and returns their output. Panics if one fails.
@@ -356,7 +400,24 @@ fn check_command(line: &str) -> Option<String> {
 
 fn help(program: &str, subcommand: &[&str]) -> Output {
     let path = programs().join(program);
-    Command::new(&path).args(subcommand).arg("--help").stdin(Stdio::null()).output().unwrap()
+    Command::new(&path).args(subcommand).arg("--help").env_remove("COLUMNS").stdin(Stdio::null()).output().unwrap()
+}
+
+/// Appends a section with the help of a command, and one for each of its subcommands.
+fn write_help(program: &str, subcommand: &[&str], page: &mut String) {
+    let output = help(program, subcommand);
+    assert!(output.status.success(), "{output:?}");
+    let text = String::from_utf8(output.stdout).unwrap();
+    let (level, name) = ("#".repeat(subcommand.len() + 1), [&[program], subcommand].concat().join(" "));
+    let lines: Vec<&str> = text.lines().map(str::trim_end).filter(|line| !line.is_empty()).collect();
+    *page += &format!("\n{level} {name}\n\n```text\n{}\n```\n", lines.join("\n"));
+    let listed = text.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    // Wrapped descriptions are indented further, so their first word is empty.
+    for child in listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()) {
+        if !["", "help"].contains(&child) {
+            write_help(program, &[subcommand, &[child]].concat(), page);
+        }
+    }
 }
 
 /// Returns the text of every Markdown file in the workspace, by relative path.

@@ -29,7 +29,17 @@ fn chart_fails_closed() -> anyhow::Result<()> {
     confines_agents(&cluster)?;
     grants_least_privilege(&cluster)?;
     components_have_expected_privileges(&cluster)?;
+    accepts_documented_manifests(&cluster)?;
     upgrade_keeps_certificate_and_applies_values(&cluster)
+}
+
+fn accepts_documented_manifests(cluster: &Cluster) -> anyhow::Result<()> {
+    for page in ["README.md", "docs/guides/kubernetes.md"] {
+        let text = crate::source::document(page);
+        let manifests: Vec<_> = text.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+        cluster.kubectl_input("apply --dry-run=server --filename=-", &manifests.join("---\n")).context(page)?;
+    }
+    Ok(())
 }
 
 /// Then removes the webhook, so that the other cases reach the admission policies unchanged.
