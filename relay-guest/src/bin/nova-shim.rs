@@ -80,7 +80,7 @@ fn forward() -> Result<(), Box<dyn std::error::Error>> {
         tracing::warn!(
             "nova-shim is dynamically linked: control of the environment of `nova-shim exec` or of its \
              container's libraries allows running code before the filter is installed; build it statically as \
-             described in the README"
+             described in docs/kata.md"
         );
     }
     let config = ForwardConfig::read(std::io::stdin())?;
