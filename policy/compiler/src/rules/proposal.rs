@@ -121,9 +121,13 @@ impl PartialRuleId {
 impl RuleSet {
     /// Returns whether the set has the credential and the external CAs of `rule`, and they permit it.
     pub(crate) fn permits(&self, rule: &Rule) -> bool {
-        let mut report = Report::default();
-        check::references(&mut Reader { file: &rule.file, subject: String::new(), report: &mut report }, rule, self);
-        report.into_result().is_ok()
+        self.reference_errors(rule).is_none()
+    }
+
+    fn reference_errors(&self, rule: &Rule) -> Option<Report> {
+        let (subject, mut report) = (format!("rule {}", rule.entry.id), Report::default());
+        check::references(&mut Reader { file: &rule.file, subject, report: &mut report }, rule, self);
+        report.into_result().err()
     }
 }
 
