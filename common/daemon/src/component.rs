@@ -87,18 +87,30 @@ impl ComponentRegistry {
 
     /// Returns the reload errors and warnings of all components.
     pub fn warnings(&self, now: SystemTime) -> Vec<String> {
+        self.warnings_by_component(now).into_iter().map(|(_, warning)| warning).collect()
+    }
+
+    /// Like [`Self::warnings`], but pairs each warning with the name of its component.
+    pub fn warnings_by_component(&self, now: SystemTime) -> Vec<(String, String)> {
         let entry_warnings = |entry: &Entry| {
             let reload_error = entry.reload_error.load();
             let reload_error = reload_error.as_deref().map(|error| format!("{}: {error}", entry.component.name()));
-            reload_error.into_iter().chain(entry.component.warnings(now)).collect::<Vec<_>>()
+            let warnings = reload_error.into_iter().chain(entry.component.warnings(now));
+            warnings.map(|warning| (entry.component.name(), warning)).collect::<Vec<_>>()
         };
         self.0.iter().flat_map(entry_warnings).collect()
     }
 
-    /// Collects the metrics of all components.
+    /// Collects the metrics of all components, and the readiness of the required ones.
     pub fn collect_metrics(&self) -> MetricsSnapshot {
         let mut snapshot = MetricsSnapshot::default();
         self.0.iter().for_each(|entry| entry.component.collect_metrics(&mut snapshot));
+        for (name, problem) in self.required() {
+            // Some components are named after their configuration section.
+            let check = name.trim_matches(['[', ']']);
+            let help = "Whether the readiness check passes.";
+            snapshot.gauge("nova_ready", help, &[("check", &check)], problem.is_none().into());
+        }
         snapshot
     }
 

@@ -129,6 +129,7 @@ fn ready(state: &AdminState) -> ReadyView {
         message: problem.unwrap_or_default(),
     };
     let checks: Vec<_> = state.components.required().map(check).collect();
+    let (warning_components, warnings) = state.components.warnings_by_component(SystemTime::now()).into_iter().unzip();
     ReadyView {
         node: state.node.clone(),
         ready: checks.iter().all(|check| check.ok),
@@ -136,7 +137,8 @@ fn ready(state: &AdminState) -> ReadyView {
         connections: budget(state),
         memory: memory(state),
         identity: identity(state),
-        warnings: state.components.warnings(SystemTime::now()),
+        warnings,
+        warning_components,
     }
 }
 

@@ -143,6 +143,9 @@ pub struct ReadyView {
     pub identity: IdentityView,
     /// Problems that do not prevent the node from serving.
     pub warnings: Vec<String>,
+    /// The component that reported each of the `warnings`, in the same order.
+    #[serde(default)]
+    pub warning_components: Vec<String>,
 }
 
 /// The state of the identity source.

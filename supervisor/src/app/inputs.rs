@@ -14,6 +14,7 @@ use crate::credentials::Credentials;
 use crate::dial::ParentProxies;
 use crate::identity::{DevCa, IdentityError, IdentitySource, PodCaIssuer};
 use crate::jwt::{JwksError, RefreshTiming, TokenIssuers};
+use crate::net::dns_health::DnsHealth;
 use crate::net::hosts::StaticHosts;
 use crate::net::ssrf_guard::AddressGuard;
 use crate::tls::Certificates;
@@ -28,6 +29,7 @@ pub(super) struct Inputs {
     pub(super) credentials: Arc<Credentials>,
     pub(super) parents: Arc<ParentProxies>,
     pub(super) hosts: Arc<StaticHosts>,
+    pub(super) dns_health: Arc<DnsHealth>,
 }
 
 /// An error in the input that a configuration section names.
@@ -71,6 +73,7 @@ impl Inputs {
                 credentials: credentials?.into(),
                 parents: parents?.into(),
                 hosts: hosts?.into(),
+                dns_health: DnsHealth::new(&config.resolver).into(),
             })
         };
         assemble().ok_or(diagnostics.0)
@@ -84,6 +87,7 @@ impl Inputs {
         components.extend(self.tokens.iter().map(|issuer| Arc::clone(issuer) as _));
         components.extend(self.parents.iter().map(|parent| Arc::clone(parent) as _));
         components.push(Arc::clone(&self.pod_cas) as _);
+        components.push(Arc::clone(&self.dns_health) as _);
         components
     }
 

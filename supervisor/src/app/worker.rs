@@ -105,7 +105,7 @@ impl WorkerService {
             versions: shared.versions,
             addressing: shared.addressing,
             guard: shared.guard,
-            resolver: Resolver::new(&shared.resolver, inputs.hosts)?,
+            resolver: Resolver::new(&shared.resolver, inputs.hosts, inputs.dns_health)?,
         };
         let dialer = Rc::new(Dialer::new(endpoints, shared.links, egress_config));
         let context = WorkerContext {

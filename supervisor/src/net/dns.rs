@@ -15,6 +15,7 @@ use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
 
+use super::dns_health::DnsHealth;
 use super::hosts::StaticHosts;
 use crate::cause::log_cause;
 use crate::config::{DnsSource, ResolverConfig};
@@ -36,6 +37,7 @@ const STAGGER_DIVISOR: u32 = 10;
 #[derive(Clone)]
 pub struct Resolver {
     hosts: Arc<StaticHosts>,
+    health: Arc<DnsHealth>,
     /// One client per server, in configured order. A shared hickory client would query two servers at once and take the
     /// first response, even a failure.
     servers: Vec<TokioResolver>,
@@ -102,14 +104,15 @@ impl LookupError {
 
 impl Resolver {
     /// Creates a resolver tied to the current Tokio runtime.
-    pub fn new(config: &ResolverConfig, hosts: Arc<StaticHosts>) -> io::Result<Self> {
+    pub fn new(config: &ResolverConfig, hosts: Arc<StaticHosts>, health: Arc<DnsHealth>) -> io::Result<Self> {
         let (shared, workload_servers, bind) = match config.bind {
             None => (&config.servers[..], Arc::default(), None),
             Some(DnsSource::Address(source)) => (&config.servers[..], Arc::default(), Some(source)),
             Some(DnsSource::Workload) => (&[][..], config.servers[..].into(), None),
         };
         let servers = shared.iter().map(|server| build_client(*server, bind, config.timeout));
-        Ok(Self { hosts, servers: servers.collect::<io::Result<_>>()?, workload_servers, timeout: config.timeout })
+        let servers = servers.collect::<io::Result<_>>()?;
+        Ok(Self { hosts, health, servers, workload_servers, timeout: config.timeout })
     }
 
     /// Returns the resolver for one workload. `source` returns the workload's address in the family of a server.
@@ -144,7 +147,7 @@ impl Resolver {
             to_addresses(name, &self.query(name, record_type).await?)
         };
         let (v4, v6) = join_families(query(RecordType::A, families.v4), query(RecordType::AAAA, families.v6)).await;
-        match (v4, v6) {
+        let result = match (v4, v6) {
             (Ok(v4), Ok(v6)) => {
                 let addresses = [v6.addresses, v4.addresses].concat();
                 Ok(ResolvedAddrs { addresses, canonical: v4.canonical.or(v6.canonical), ttl: v4.ttl.min(v6.ttl) })
@@ -154,7 +157,10 @@ impl Resolver {
             }
             (Ok(partial), Err(_)) | (Err(_), Ok(partial)) => Ok(partial),
             (Err(v4), Err(v6)) => Err(if families.v4 { v4 } else { v6 }),
-        }
+        };
+        let failure = result.as_ref().err().copied().filter(|error| error.is_server_error());
+        self.health.record(name, failure.map(LookupError::as_str));
+        result
     }
 
     /// Returns the records of `name` that have `record_type`, without aliases or additional records.

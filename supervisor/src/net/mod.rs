@@ -5,6 +5,7 @@ pub(crate) mod apps;
 mod backlog;
 pub(crate) mod direct;
 pub(crate) mod dns;
+pub mod dns_health;
 pub mod guest;
 pub(crate) mod hosts;
 pub(crate) mod http_client;

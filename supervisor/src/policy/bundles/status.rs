@@ -8,6 +8,10 @@ use serde::Serialize;
 
 use super::rejection::BundleLoadError;
 
+/// Bounds of the period before a bundle's expiry in which operators are warned.
+const MIN_EXPIRY_WARNING: Duration = Duration::from_secs(5 * 60);
+const MAX_EXPIRY_WARNING: Duration = Duration::from_secs(7 * 24 * 3600);
+
 pub(super) struct ActiveBundle {
     pub(super) serial: u64,
     pub(super) revision: String,
@@ -16,6 +20,16 @@ pub(super) struct ActiveBundle {
     pub(super) expires: Option<SystemTime>,
     pub(super) grace: Duration,
     pub(super) activated: SystemTime,
+}
+
+impl ActiveBundle {
+    /// Returns whether the last quarter of the time from activation to expiry is running. Controllers renew a bundle
+    /// within the first half of its lifetime.
+    fn expires_soon(&self, now: SystemTime) -> bool {
+        let left_at = |time| self.expires?.duration_since(time).ok();
+        let period = (left_at(self.activated).unwrap_or_default() / 4).clamp(MIN_EXPIRY_WARNING, MAX_EXPIRY_WARNING);
+        left_at(now).is_some_and(|left| !left.is_zero() && left < period)
+    }
 }
 
 #[derive(Default)]
@@ -81,6 +95,7 @@ impl FeedState {
             activated: active.map(|active| rfc3339(active.activated)),
             expires: expires.map(rfc3339),
             denies_at: denies_at.map(rfc3339),
+            expires_soon: active.is_some_and(|active| active.expires_soon(now)),
             stale: expires.is_some_and(|expiry| now >= expiry),
             last_error: self.last_error.clone(),
             failures: self.failures.clone(),
@@ -102,6 +117,8 @@ pub struct FeedStatus {
     pub expires: Option<String>,
     /// End of the grace period, after which everything is denied.
     pub denies_at: Option<String>,
+    /// Whether the active bundle is still valid, but overdue for renewal.
+    pub expires_soon: bool,
     /// Whether the active bundle is past its expiry.
     pub stale: bool,
     /// The most recent rejection, unless the feed has recovered since.

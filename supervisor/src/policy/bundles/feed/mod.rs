@@ -159,7 +159,10 @@ impl BundleFeed {
         if let Some(policy) = is_active.then(|| self.cell.load()).flatten() {
             return Some(policy);
         }
-        let serials = self.store.serials().ok()?;
+        let mut serials = self.store.serials().ok()?;
+        // The compiler's revisions end with the serial, which usually saves reading the other bundles.
+        let likely = revision.rsplit('@').next().and_then(|serial| serial.parse().ok());
+        serials.sort_by_key(|serial| Some(*serial) != likely);
         serials.into_iter().find_map(|serial| {
             let bytes = self.store.read(serial).ok()?;
             let bundle = self.verifier.verify(&bytes, now, Duration::MAX).ok()?;
@@ -175,7 +178,7 @@ impl BundleFeed {
         // A wiped store has lost the highest serial, which the operator can supply as `min_serial`.
         lock(&self.state).highest_serial = serials.first().copied().unwrap_or_default().max(self.min_serial);
         let mut outcome = FeedOutcome::Unchanged;
-        for serial in serials {
+        for serial in serials.into_iter().take(super::store::MIN_STORED_BUNDLES) {
             match self.read_stored(serial, now) {
                 Ok(policy) => {
                     self.activate(policy, now);
@@ -329,6 +332,8 @@ impl Component for BundleFeed {
 
     fn warnings(&self, now: SystemTime) -> Vec<String> {
         let status = self.status(now);
+        let expiry = status.expires.filter(|_| status.expires_soon);
+        let expiring = expiry.map(|expiry| format!("the policy bundle expires soon, at {expiry}; publish a fresh one"));
         let until = status.denies_at.filter(|_| status.stale);
         let stale = until.map(|until| {
             format!("the policy bundle has expired and remains in effect only until {until}; publish a fresh one")
@@ -336,7 +341,7 @@ impl Component for BundleFeed {
         let rejected = status.last_error;
         let rejected =
             rejected.map(|error| format!("the last bundle was rejected ({}): {}", error.reason, error.message));
-        stale.into_iter().chain(rejected).collect()
+        expiring.into_iter().chain(stale).chain(rejected).collect()
     }
 
     fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {

@@ -1,0 +1,68 @@
+//! Tracks whether the DNS servers respond, for the warnings of `ready`.
+
+use std::net::SocketAddr;
+use std::sync::Mutex;
+use std::time::{Duration, SystemTime};
+
+use nova_daemon::component::Component;
+
+use crate::config::ResolverConfig;
+use crate::sync::lock;
+
+/// How long a failure is reported if no other lookup follows it.
+const FAILURE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The outcome of recent lookups on all threads. The supervisor sends no queries of its own.
+pub struct DnsHealth {
+    servers: Vec<SocketAddr>,
+    outage: Mutex<Option<Outage>>,
+}
+
+/// The failures since the last response.
+struct Outage {
+    count: u64,
+    name: String,
+    reason: &'static str,
+    time: SystemTime,
+}
+
+impl DnsHealth {
+    pub fn new(config: &ResolverConfig) -> Self {
+        Self { servers: config.servers.clone(), outage: Mutex::default() }
+    }
+
+    /// Records a lookup of `name`, with the reason if no server gave a definitive response.
+    pub(super) fn record(&self, name: &str, failure: Option<&'static str>) {
+        let mut outage = lock(&self.outage);
+        let count = outage.as_ref().map_or(0, |outage| outage.count) + 1;
+        *outage = failure.map(|reason| Outage { count, name: name.to_owned(), reason, time: SystemTime::now() });
+    }
+}
+
+impl Component for DnsHealth {
+    fn name(&self) -> String {
+        "[resolver] servers".to_owned()
+    }
+
+    fn warnings(&self, now: SystemTime) -> Vec<String> {
+        let describe = |Outage { count, name, reason, .. }: &Outage| {
+            let servers = self.servers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            format!("DNS lookups at {servers} are failing: {count} in a row, most recently for {name} ({reason})")
+        };
+        let is_recent = |outage: &&Outage| !self.servers.is_empty() && now < outage.time + FAILURE_TIMEOUT;
+        lock(&self.outage).iter().filter(is_recent).map(describe).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forgets_old_failures() {
+        let health = DnsHealth { servers: vec!["192.0.2.1:53".parse().unwrap()], outage: Mutex::default() };
+        health.record("a.test", Some("dns_timeout"));
+        assert_eq!(health.warnings(SystemTime::now()).len(), 1);
+        assert!(health.warnings(SystemTime::now() + FAILURE_TIMEOUT).is_empty());
+    }
+}
