@@ -32,13 +32,17 @@ pub(crate) struct Home(PathBuf);
 impl Home {
     /// Opens the directory, creating it on first use.
     pub(crate) fn open() -> anyhow::Result<Self> {
+        Self::at(&Self::locate()?)
+    }
+
+    /// Returns the path of the directory, which may not exist.
+    pub(crate) fn locate() -> anyhow::Result<PathBuf> {
         let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let dir = variable(VARIABLE)
+        variable(VARIABLE)
             .or_else(|| geteuid().is_root().then(|| "/var/lib/nova".into()))
             .or_else(|| variable("XDG_DATA_HOME").map(|dir| dir.join("nova")))
             .or_else(|| variable("HOME").map(|dir| dir.join(".local/share/nova")))
-            .context("no state directory: set NOVA_HOME")?;
-        Self::at(&dir)
+            .context("no state directory: set NOVA_HOME")
     }
 
     pub(crate) fn at(dir: &Path) -> anyhow::Result<Self> {

@@ -1,84 +1,328 @@
-//! Checks of the running node.
+//! Queries a node's daemons, and traces the problems that they report to their root causes.
 
+use std::io::ErrorKind;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
+use std::{fs, thread};
 
-use nova_agent::admin::NodeStatus;
-use nova_agent::pods::Phase;
-use serde_json::Value;
+use anyhow::anyhow;
+use nix::sys::socket::{getsockopt, sockopt};
+use nova_agent::admin::{AdminRequest, NodeStatus, SOCKET_NAME, client};
+use nova_agent::failure::FailureReason;
+use nova_agent::pods::{Phase, PodStatus};
+use nova_supervisor::admin::protocol::{EndpointView, ReadyView};
+use nova_supervisor::config::Config;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::json;
 
-use super::{Check, Outcome, Scope, problem};
-use crate::home::Home;
-use crate::node::{self, Instance};
-use crate::workload::TENANT;
+use super::causes::{CAUSES, classify};
+use super::discover::{Agent, Daemon, LOCAL_SUPERVISOR, Node, Supervisor};
+use super::{Check, Scope, Status};
 
-/// How long to wait for a node that may still be starting.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(15);
-const RESTART: &str = "nova node stop && nova node start";
+/// A problem that was observed, which may be a symptom of another.
+struct Finding {
+    /// An ID in [`CAUSES`].
+    id: &'static str,
+    detail: String,
+    /// Replaces `{subject}` in the remedy.
+    subject: String,
+}
 
-pub(super) fn check(home: &Home) -> Vec<Check> {
-    let is_settled = || node::status(home).map_or(node::daemon_pid(home).is_none(), |status| agent(&status).is_ok());
-    let _timed_out = node::poll(STARTUP_TIMEOUT, || Ok(is_settled().then_some(())));
-    let status = match node::status(home) {
-        Ok(status) => status,
-        Err(_) if node::daemon_pid(home).is_none() => {
-            return vec![Check::new("node", Scope::All, Ok("not running; starts on first use".to_owned()))];
-        }
-        Err(_) => {
-            let detail = format!("the node agent is not responding: see {}", home.join("node/node.log").display());
-            return vec![Check::new("node", Scope::All, problem(detail, RESTART))];
-        }
-    };
-    let mut checks = vec![Check::new("node", Scope::All, agent(&status))];
-    for instance in node::instances(home) {
-        let workload = instance.workload.as_ref().map(|name| format!("{TENANT}/{name}")).unwrap_or_default();
-        let Some(managed) = status.supervisors.iter().find(|managed| managed.dedicated == workload) else { continue };
-        let (name, scope) = match &instance.workload {
-            None => ("supervisor".to_owned(), Scope::All),
-            Some(workload) => (format!("supervisor of {workload}"), Scope::Optional),
+/// The findings of one daemon.
+struct Examined {
+    daemon: Daemon,
+    /// Whether its problems can cause, or follow from, those of any other daemon of the node.
+    is_node_wide: bool,
+    findings: Vec<Finding>,
+}
+
+/// The response to `ready`.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum Readiness {
+    Network(ReadyView),
+    Syscall { checks: Vec<(String, Option<String>)>, warnings: Vec<String> },
+}
+
+/// Checks all daemons. Takes at most twice `timeout`: once for the agent, and once for all supervisors.
+pub(super) fn check(mut node: Node, timeout: Duration) -> Vec<Check> {
+    let is_local = node.home.is_some();
+    let mut examined = Vec::new();
+    if let Some(agent) = node.agent.take() {
+        let mut findings = match agent_status(&agent, timeout) {
+            Ok(status) => {
+                for managed in &status.supervisors {
+                    let supervisor = agent.supervisor(&managed.name, managed.pid);
+                    if managed.pid == 0 {
+                        // The agent knows why, so the local node's own entry for it adds nothing.
+                        node.supervisors
+                            .retain(|known| !managed.dedicated.is_empty() || known.daemon.name != LOCAL_SUPERVISOR);
+                        let findings =
+                            vec![Finding::new("supervisor.down", format!("not running: {}", managed.reason))];
+                        examined.push(Examined { daemon: supervisor.daemon, is_node_wide: false, findings });
+                    } else {
+                        node.add(supervisor);
+                    }
+                }
+                agent_findings(&status, is_local)
+            }
+            Err(finding) => vec![finding],
         };
-        let ready = instance.query("ready");
-        let outcome =
-            ready.as_ref().map_or_else(|| problem(format!("not running. {}", managed.reason), RESTART), readiness);
-        checks.push(Check::new(&name, scope, outcome));
-        let warnings = ready.iter().flat_map(|ready| list(&ready["warnings"])).filter_map(Value::as_str);
-        checks.extend(warnings.map(|warning| Check::new(&name, Scope::Optional, problem(warning, RESTART))));
-        checks.extend(instance.workload.is_none().then(|| bundle(&instance)).flatten());
+        if node.home.as_deref().is_some_and(|home| crate::node::daemon_pid_in(home).is_none()) {
+            findings.push(Finding::new("node.down", "`nova node run` has exited, so nothing is restarted or renewed"));
+        }
+        examined.insert(0, Examined { daemon: agent.daemon, is_node_wide: true, findings });
     }
-    for pod in status.pods.iter().map(|pod| &pod.status).filter(|pod| pod.phase == Phase::Failed) {
-        let fix = format!("nova logs {0}; nova start {0}", pod.workload);
-        checks.push(Check::new(format!("workload {}", pod.workload), Scope::Optional, problem(&pod.reason, fix)));
+    thread::scope(|scope| {
+        let spawn = |supervisor| scope.spawn(move || supervisor_findings(supervisor, timeout));
+        let threads: Vec<_> = node.supervisors.iter().map(spawn).collect();
+        for (supervisor, thread) in node.supervisors.iter().zip(threads) {
+            let findings = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            examined.push(Examined { daemon: supervisor.daemon.clone(), is_node_wide: false, findings });
+        }
+    });
+    diagnose(&examined, is_local)
+}
+
+/// Returns whether the agent responds and can run workloads.
+pub(super) fn is_settled(node: &Node, timeout: Duration) -> bool {
+    let is_ready = |agent| agent_status(agent, timeout).is_ok_and(|status| status.missing_prerequisites.is_empty());
+    node.agent.as_ref().is_none_or(is_ready)
+}
+
+/// Returns whether nothing listens on the agent's socket.
+pub(super) fn is_agent_down(node: &Node, timeout: Duration) -> bool {
+    node.agent.as_ref().is_none_or(|agent| agent_status(agent, timeout).is_err_and(|error| error.id == "agent.down"))
+}
+
+/// Turns findings into checks, with root causes first and each symptom listed under its cause.
+fn diagnose(examined: &[Examined], is_local: bool) -> Vec<Check> {
+    let mut checks: Vec<Check> = Vec::new();
+    // For each cause so far: its daemon, what it explains, and the index of the check that reports it.
+    let mut seen: Vec<(usize, &[&str], usize)> = Vec::new();
+    for cause in CAUSES {
+        for (source, Examined { daemon, is_node_wide, findings }) in examined.iter().enumerate() {
+            for finding in findings.iter().filter(|finding| finding.id == cause.id) {
+                // On a developer's machine, it is normal for a workload to fail.
+                let status = if is_local && cause.id.starts_with("app.") { Status::Warn } else { cause.status };
+                let fix = cause.local_fix.filter(|_| is_local).unwrap_or(cause.fix);
+                let fix = fix.replace("{start}", &daemon.start).replace("{log}", &daemon.log);
+                let fix = Some(fix.replace("{subject}", &finding.subject)).filter(|fix| !fix.is_empty());
+                let root = seen.iter().find(|(other, explains, _)| {
+                    (*other == source || *is_node_wide || examined[*other].is_node_wide)
+                        && explains.iter().any(|prefix| cause.id.starts_with(prefix))
+                });
+                let is_same =
+                    |check: &Check| check.id == cause.id && check.detail == finding.detail && check.fix == fix;
+                let index = if let Some((.., index)) = root {
+                    let root = &mut checks[*index];
+                    root.status = root.status.min(status);
+                    if !root.symptoms.contains(&finding.detail) {
+                        root.symptoms.push(finding.detail.clone());
+                    }
+                    *index
+                } else if let Some(index) = checks.iter().position(is_same) {
+                    checks[index].name += &format!(", {}", daemon.name);
+                    index
+                } else {
+                    checks.push(Check { status, fix, ..node_check(cause.id, daemon, &finding.detail) });
+                    checks.len() - 1
+                };
+                if !cause.explains.is_empty() {
+                    seen.push((source, cause.explains, index));
+                }
+            }
+        }
+    }
+    for Examined { daemon, is_node_wide, findings } in examined {
+        if findings.iter().all(|finding| finding.id == "supervisor.settings") {
+            checks.push(node_check(if *is_node_wide { "agent" } else { "supervisor" }, daemon, "healthy"));
+        }
     }
     checks
 }
 
-fn agent(status: &NodeStatus) -> Outcome {
-    let problems = [&status.errors[..], &status.missing_prerequisites].concat();
-    if !problems.is_empty() {
-        return problem(problems.join("; "), RESTART);
-    }
-    Ok(status.accel.as_ref().map_or("running without microVMs".to_owned(), |accel| format!("running with {accel}")))
+fn node_check(id: &str, daemon: &Daemon, detail: &str) -> Check {
+    Check { id: id.to_owned(), ..Check::new(&daemon.name, Scope::Node, Ok(detail.to_owned())) }
 }
 
-fn readiness(ready: &Value) -> Outcome {
-    if ready["ready"] == true {
-        return Ok("ready".to_owned());
-    }
-    let messages =
-        list(&ready["checks"]).filter(|check| check["ok"] != true).filter_map(|check| check["message"].as_str());
-    problem(messages.collect::<Vec<_>>().join("; "), RESTART)
+fn agent_status(agent: &Agent, timeout: Duration) -> Result<NodeStatus, Finding> {
+    let run_dir = agent.run_dir.clone();
+    query(agent.run_dir.join(SOCKET_NAME), ["agent.down", "agent.hung"], timeout, move |_| {
+        client::send_request(&run_dir, &AdminRequest::Status)?.status.ok_or_else(|| anyhow!("no status was sent"))
+    })
 }
 
-/// Checks the active bundle. Its absence is already reported as a lack of readiness.
-fn bundle(instance: &Instance) -> Option<Check> {
-    let policy = instance.query("policy")?;
-    let expires = policy["expires"].as_str()?;
-    let outcome = match policy["stale"].as_bool()? {
-        true => problem(format!("expired at {expires} and was not renewed"), RESTART),
-        false => Ok(format!("valid until {expires}; renews itself")),
+fn agent_findings(status: &NodeStatus, is_local: bool) -> Vec<Finding> {
+    let errors = status.errors.iter().map(|error| Finding::new("endpoints.invalid", error));
+    let missing = status.missing_prerequisites.iter().map(|missing| {
+        Finding::new(if missing.contains("supervisor") { "agent.no_supervisor" } else { "agent.not_ready" }, missing)
+    });
+    let pod = |pod: &PodStatus| {
+        let id = match (pod.phase, pod.failure) {
+            (
+                Phase::Failed,
+                Some(FailureReason::SupervisorUnavailable | FailureReason::SvidTimeout | FailureReason::PolicyMissing),
+            ) => "app.blocked",
+            (Phase::Failed, _) => "app.exited",
+            (Phase::Exited | Phase::Restarting, _) if pod.exit_code != Some(0) => "app.exited",
+            _ => return None,
+        };
+        let detail = format!("workload {} ({}): {}", pod.workload, pod.pod_uid, pod.reason);
+        Some(Finding::new(id, detail).about(if is_local { &pod.workload } else { &pod.pod_uid }))
     };
-    Some(Check::new("policy bundle", Scope::All, outcome))
+    errors.chain(missing).chain(status.pods.iter().filter_map(|summary| pod(&summary.status))).collect()
 }
 
-fn list(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
+fn supervisor_findings(supervisor: &Supervisor, timeout: Duration) -> Vec<Finding> {
+    let mut findings = Vec::from_iter(supervisor.config.as_deref().and_then(config_finding));
+    let Some(socket) = supervisor.socket.clone() else {
+        // The daemon was not examined, which must not pass for healthy.
+        findings.push(Finding::new("supervisor.unknown", "its admin socket is unknown"));
+        return findings;
+    };
+    let queried = query(socket, ["supervisor.down", "supervisor.hung"], timeout, |socket| {
+        Ok(match request(socket, "ready")? {
+            Readiness::Network(ready) => network_findings(ready, &request::<Vec<_>>(socket, "endpoints")?),
+            Readiness::Syscall { checks, warnings } => {
+                let failed = checks.into_iter().filter_map(|(component, problem)| {
+                    Some(Finding::classify(&component, problem?, "supervisor.not_ready"))
+                });
+                // Its warnings have no component, and only those about the audit log have a specific remedy.
+                let warning = |warning| Finding::classify("audit", warning, "supervisor.warning");
+                failed.chain(warnings.into_iter().map(warning)).collect()
+            }
+        })
+    });
+    findings.extend(queried.unwrap_or_else(|finding| vec![finding]));
+    findings
+}
+
+/// Parses a configuration file. Unlike `nova-supervisor check`, this does not depend on the user or network namespace.
+fn config_finding(path: &Path) -> Option<Finding> {
+    let finding = match fs::read_to_string(path) {
+        Err(error) => Finding::new("config.unreadable", format!("cannot read {}: {error}", path.display())),
+        Ok(text) if text.lines().any(|line| line.trim() == "[profiles]") => {
+            // The syscall supervisor's file, which has another schema.
+            Finding::new("config.invalid", text.parse::<toml::Table>().err()?.message())
+        }
+        Ok(text) => Finding::new("config.invalid", Config::parse(&text, path).err()?.to_string().replace('\n', "; ")),
+    };
+    Some(finding.about(&path.display().to_string()))
+}
+
+fn network_findings(ready: ReadyView, endpoints: &[EndpointView]) -> Vec<Finding> {
+    let failed = ready.checks.into_iter().filter(|check| !check.ok);
+    let failed = failed.map(|check| Finding::classify(&check.name, check.message, "supervisor.not_ready"));
+    let components = ready.warning_components.iter().map(String::as_str).chain(std::iter::repeat(""));
+    // The endpoint list has the reasons behind the other warnings about endpoints, and is not truncated.
+    let warnings = components
+        .zip(ready.warnings)
+        .filter(|(component, warning)| *component != "endpoints" || classify(component, warning).is_some())
+        .map(|(component, warning)| Finding::classify(component, warning, "supervisor.warning"));
+    failed.chain(warnings).chain(endpoints.iter().flat_map(endpoint_findings)).collect()
+}
+
+fn endpoint_findings(endpoint: &EndpointView) -> Vec<Finding> {
+    let EndpointView { workload, pod_uid, phase, reason, message, lacks, .. } = endpoint;
+    let name = if workload.is_empty() { format!("pod {pod_uid}") } else { format!("workload {workload} ({pod_uid})") };
+    let kind = match reason.as_str() {
+        "" | "waiting_for_ready" | "ordered" | "superseded" | "shutdown" | "drain_timeout" => None,
+        "waiting_for_svid" | "svid_timeout" | "svid_expired" => Some(("svid.missing", workload)),
+        "svid_not_renewed" => Some(("svid.expiring", workload)),
+        "route_missing" => Some(("route.missing", workload)),
+        "waiting_for_policy" => Some(("endpoint.no_policy", workload)),
+        "audit_unavailable" => Some(("endpoint.no_audit", workload)),
+        "presence_lost" => Some(("app.down", workload)),
+        "guest_refused" | "guest_unreachable" | "upstream_timeout" | "waiting_for_backend" => {
+            Some((if phase == "UNHEALTHY" { "app.down" } else { "app.starting" }, workload))
+        }
+        _ => Some(("endpoint.failed", reason)),
+    };
+    let state = kind.map(|(id, subject)| Finding::new(id, format!("{name}: {message} ({reason})")).about(subject));
+    let credentials = lacks.iter().filter_map(|need| need.strip_prefix("credential:")).map(|credential| {
+        Finding::new("credential.missing", format!("{name}: credential {credential} has no value")).about(credential)
+    });
+    state.into_iter().chain(credentials).collect()
+}
+
+fn request<T: DeserializeOwned>(socket: &Path, op: &str) -> anyhow::Result<T> {
+    let response = nova_daemon::admin::send_request(socket, format!("{}\n", json!({"op": op})).as_bytes())?;
+    Ok(serde_json::from_value(response.map_err(|error| anyhow!("{}", error.message))?)?)
+}
+
+/// Runs `exchange` with the daemon on `socket`. The thread is abandoned after `timeout`, since even `connect` blocks
+/// once a hung daemon's backlog is full.
+fn query<T: Send + 'static>(
+    socket: PathBuf,
+    [down, hung]: [&'static str; 2],
+    timeout: Duration,
+    exchange: impl FnOnce(&Path) -> anyhow::Result<T> + Send + 'static,
+) -> Result<T, Finding> {
+    let (path, pid) = (socket.display().to_string(), Arc::new(OnceLock::new()));
+    let (result_tx, result_rx) = mpsc::channel();
+    let peer_pid = Arc::clone(&pid);
+    let run = move || {
+        let path = socket.display();
+        let stream = UnixStream::connect(&socket).map_err(|error| match error.kind() {
+            ErrorKind::PermissionDenied => Finding::new("access.denied", format!("permission denied on {path}")),
+            ErrorKind::NotFound => Finding::new(down, format!("not running: {path} does not exist")),
+            ErrorKind::ConnectionRefused => Finding::new(down, format!("not running: nothing listens on {path}")),
+            _ => Finding::new("admin.failed", format!("failed to connect to {path}: {error}")),
+        })?;
+        // The PID is 0 if the daemon is in another PID namespace.
+        let peer = getsockopt(&stream, sockopt::PeerCredentials).ok().map(|peer| peer.pid()).filter(|pid| *pid > 1);
+        peer_pid.get_or_init(|| peer);
+        drop(stream);
+        exchange(&socket).map_err(|error| Finding::new("admin.failed", format!("failed to query {path}: {error:#}")))
+    };
+    thread::spawn(move || result_tx.send(run()).is_ok());
+    result_rx.recv_timeout(timeout).unwrap_or_else(|_| {
+        let pid = pid.get().copied().flatten().map_or("PID".to_owned(), |pid| pid.to_string());
+        Err(Finding::new(hung, format!("no response on {path} within {} s", timeout.as_secs())).about(&pid))
+    })
+}
+
+impl Finding {
+    fn new(id: &'static str, detail: impl Into<String>) -> Self {
+        debug_assert!(CAUSES.iter().any(|cause| cause.id == id), "{id}");
+        Self { id, detail: detail.into(), subject: String::new() }
+    }
+
+    fn classify(component: &str, message: String, default: &'static str) -> Self {
+        Self::new(classify(component, &message).unwrap_or(default), message)
+    }
+
+    fn about(self, subject: &str) -> Self {
+        Self { subject: subject.to_owned(), ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn examined(name: &str, ids: &[&'static str]) -> Examined {
+        let daemon = Daemon { name: name.to_owned(), start: String::new(), log: String::new() };
+        Examined {
+            daemon,
+            is_node_wide: name == "agent",
+            findings: ids.iter().map(|id| Finding::new(id, *id)).collect(),
+        }
+    }
+
+    #[test]
+    fn folds_only_related_symptoms() {
+        let node = [
+            examined("agent", &["app.blocked"]),
+            examined("a", &["endpoint.no_policy", "policy.inactive", "dns.failing", "policy.wrong_key"]),
+            examined("b", &["dns.failing", "policy.expiring"]),
+        ];
+        let checks = diagnose(&node, false);
+        let summary: Vec<_> = checks.iter().map(|check| (&*check.id, &*check.name, check.symptoms.len())).collect();
+        assert_eq!(summary, [("policy.wrong_key", "a", 3), ("policy.expiring", "b", 0), ("dns.failing", "a, b", 0)]);
+    }
 }

@@ -1,17 +1,42 @@
-//! `nova doctor`: checks the prerequisites of the host and the health of the local node, without starting it.
+//! `nova doctor`: diagnoses the nodes on this host and checks the prerequisites of `nova run`. It changes nothing.
 
+mod causes;
+mod discover;
 mod health;
 mod prerequisites;
 
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use serde::Serialize;
 
+use self::discover::Node;
 use crate::home::Home;
-use crate::output;
+use crate::{host, node, output};
+
+/// How long after its start the local node may still be coming up.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum problems with one ID, and symptoms of one problem, in the text output.
+const MAX_LISTED: usize = 3;
 
 #[derive(clap::Args)]
+#[command(after_help = "Without options, finds the node of `nova run` and the daemons under /etc/nova, /run/nova and \
+    /run/nova-agent. Exits with code 1 if the node has a failure or no workload can run. Warnings leave it at 0.")]
 pub(crate) struct DoctorArgs {
+    /// Check the supervisor with this configuration (repeatable)
+    #[arg(long, value_name = "FILE")]
+    config: Vec<PathBuf>,
+    /// Check the supervisor on this admin socket (repeatable)
+    #[arg(long, value_name = "PATH")]
+    socket: Vec<PathBuf>,
+    /// Check the nova-agent with this --run-dir, and its supervisors
+    #[arg(long, value_name = "DIR")]
+    agent_dir: Option<PathBuf>,
+    /// Time after which a daemon counts as hung
+    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=30))]
+    timeout: u64,
     /// Print the checks as JSON
     #[arg(long)]
     json: bool,
@@ -26,17 +51,36 @@ enum Scope {
     Container,
     /// A feature or a protection that workloads can run without.
     Optional,
+    /// The running node, as opposed to a prerequisite.
+    Node,
+}
+
+/// The result of a check, most severe first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Status {
+    Fail,
+    Warn,
+    /// A deliberate setting that is worth knowing about.
+    Note,
+    Ok,
 }
 
 #[derive(Debug, Serialize)]
 struct Check {
+    /// A stable identifier, such as `dns.failing`.
+    id: String,
+    /// The prerequisite, or the daemons that the check concerns.
     name: String,
-    ok: bool,
+    status: Status,
     needed_for: Scope,
     detail: String,
     /// The command that fixes the problem, or instructions if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     fix: Option<String>,
+    /// Other problems that follow from this one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    symptoms: Vec<String>,
 }
 
 /// The detail of a check that passed, or the problem and its fix.
@@ -44,17 +88,51 @@ type Outcome = Result<String, (String, String)>;
 
 #[derive(Debug, Serialize)]
 struct Report {
-    /// Whether microVMs can run.
-    microvm: bool,
-    /// Whether `--isolation container` can run.
-    container: bool,
+    /// Whether the exit code is 0.
+    ok: bool,
+    /// Whether the host has the prerequisites of microVMs, if they were checked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    microvm: Option<bool>,
+    /// Likewise for `--isolation container`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    container: Option<bool>,
+    /// Failures first, and among those the root causes.
     checks: Vec<Check>,
 }
 
-pub(crate) fn run(home: &Home, args: &DoctorArgs) -> anyhow::Result<ExitCode> {
-    let report = Report::new(prerequisites::check(home).into_iter().chain(health::check(home)).collect());
+pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
+    host::restrict_path()?;
+    let timeout = Duration::from_secs(args.timeout);
+    let named = Node::named(&args.config, &args.socket, args.agent_dir.as_deref());
+    let mut checks = Vec::new();
+    if named.is_empty() {
+        let (system, home) = (Node::system(), Home::locate()?);
+        // An operator's node does not need the tools of `nova run`.
+        if system.is_empty() || home.join("node").exists() {
+            checks.extend(check_local_node(&home, timeout));
+            checks.extend(prerequisites::check(&home));
+        }
+        checks.extend(health::check(system, timeout));
+    } else {
+        checks = health::check(named, timeout);
+    }
+    let report = Report::new(checks);
     if args.json { output::print_json(&report) } else { output::print(&report.to_text()) }?;
-    Ok(if report.microvm || report.container { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if report.ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn check_local_node(home: &Path, timeout: Duration) -> Vec<Check> {
+    let local = Node::local(home);
+    // This is also the state after a reboot, which the next command repairs.
+    if node::daemon_pid_in(home).is_none() && health::is_agent_down(&local, timeout) {
+        let check = Check::new("local node", Scope::Node, Ok("not running; starts on first use".to_owned()));
+        return vec![Check { id: "node".to_owned(), ..check }];
+    }
+    let started = fs::metadata(home.join("node/node.pid")).and_then(|metadata| metadata.modified());
+    if let Some(remaining) = started.ok().and_then(|started| STARTUP_TIMEOUT.checked_sub(started.elapsed().ok()?)) {
+        let _timed_out = node::poll(remaining, || Ok(health::is_settled(&local, timeout).then_some(())));
+    }
+    health::check(local, timeout)
 }
 
 fn problem(detail: impl Into<String>, fix: impl Into<String>) -> Outcome {
@@ -62,43 +140,92 @@ fn problem(detail: impl Into<String>, fix: impl Into<String>) -> Outcome {
 }
 
 impl Check {
-    fn new(name: impl Into<String>, needed_for: Scope, outcome: Outcome) -> Self {
+    /// Creates the check of a prerequisite.
+    fn new(name: &str, needed_for: Scope, outcome: Outcome) -> Self {
+        let status = match (&outcome, needed_for) {
+            (Ok(_), _) => Status::Ok,
+            (Err(_), Scope::Container | Scope::Optional) => Status::Warn,
+            (Err(_), _) => Status::Fail,
+        };
         let (detail, fix) = outcome.map_or_else(|(detail, fix)| (detail, Some(fix)), |detail| (detail, None));
-        Self { name: name.into(), ok: fix.is_none(), needed_for, detail, fix }
+        let words = name.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+        let id = format!("host.{}", words.collect::<Vec<_>>().join("_").to_lowercase());
+        Self { id, name: name.to_owned(), status, needed_for, detail, fix, symptoms: Vec::new() }
     }
 
     fn to_text(&self) -> String {
         // Failure reasons can contain the output of a guest.
         let (name, detail) = (output::escape(&self.name), output::escape(&self.detail));
-        let Some(fix) = &self.fix else {
-            return output::truncate(format!("ok    {name:24} {detail}").trim_end(), output::WIDTH) + "\n";
+        let line = |text: String| output::truncate(text.trim_end(), output::WIDTH) + "\n";
+        let label = match self.status {
+            Status::Ok => return line(format!("ok    {name:24} {detail}")),
+            Status::Note => return line(format!("note  {detail}")),
+            Status::Warn => "warn",
+            Status::Fail => "FAIL",
         };
-        let (status, scope) = match self.needed_for {
-            Scope::All => ("FAIL", ""),
-            Scope::Microvm => ("FAIL", " (for microVMs)"),
-            Scope::Container => ("warn", " (for --isolation container)"),
-            Scope::Optional => ("warn", ""),
+        let title = match self.needed_for {
+            Scope::Node => format!("{} ({name})", self.id),
+            Scope::Microvm => format!("{name} (for microVMs)"),
+            Scope::Container => format!("{name} (for --isolation container)"),
+            Scope::All | Scope::Optional => name,
         };
-        output::wrap(&format!("{status}  {name}{scope}\n      {detail}\n      fix: {fix}")) + "\n"
+        let fix = output::escape(self.fix.as_deref().unwrap_or_default());
+        let wrapped = output::wrap(&format!("{label}  {title}\n      {detail}\n      fix: {fix}"));
+        let mut text: String = wrapped.lines().map(break_line).collect();
+        for symptom in self.symptoms.iter().take(MAX_LISTED) {
+            text += &line(format!("      effect: {}", output::escape(symptom)));
+        }
+        if self.symptoms.len() > MAX_LISTED {
+            text += &format!("      and {} more effects\n", self.symptoms.len() - MAX_LISTED);
+        }
+        text
     }
 }
 
+/// Splits an ASCII line that one long word has made too wide.
+fn break_line(line: &str) -> String {
+    let (mut text, mut rest) = (String::new(), line.to_owned());
+    while let Some((head, tail)) = rest.split_at_checked(output::WIDTH).filter(|(_, tail)| !tail.is_empty()) {
+        text += &format!("{head}\n");
+        rest = format!("        {tail}");
+    }
+    text + &rest + "\n"
+}
+
 impl Report {
-    fn new(checks: Vec<Check>) -> Self {
-        let works = |scope| checks.iter().all(|check| check.ok || ![Scope::All, scope].contains(&check.needed_for));
-        Self { microvm: works(Scope::Microvm), container: works(Scope::Container), checks }
+    fn new(mut checks: Vec<Check>) -> Self {
+        checks.sort_by_key(|check| check.status);
+        let has_prerequisites = checks.iter().any(|check| check.needed_for != Scope::Node);
+        let works = |scope| {
+            let is_met = |check: &Check| check.status == Status::Ok || ![Scope::All, scope].contains(&check.needed_for);
+            has_prerequisites.then(|| checks.iter().all(is_met))
+        };
+        let (microvm, container) = (works(Scope::Microvm), works(Scope::Container));
+        let is_broken = checks.iter().any(|check| check.needed_for == Scope::Node && check.status == Status::Fail);
+        Self { ok: !is_broken && (microvm, container) != (Some(false), Some(false)), microvm, container, checks }
     }
 
     /// Lists the problems last, where they stay visible.
     fn to_text(&self) -> String {
-        let (passed, failed): (Vec<_>, Vec<_>) = self.checks.iter().partition(|check| check.ok);
-        let summary = match (self.microvm, self.container) {
-            (true, true) => "Workloads can run in microVMs and with --isolation container.",
-            (true, false) => "Workloads can run in microVMs.",
-            (false, true) => "Workloads can run only with --isolation container.",
-            (false, false) => "Workloads cannot run.",
+        let (problems, passed): (Vec<_>, Vec<_>) = self.checks.iter().partition(|check| check.status <= Status::Warn);
+        let mut text: String = passed.into_iter().map(Check::to_text).collect();
+        for group in problems.chunk_by(|a, b| a.id == b.id) {
+            text.extend(group.iter().take(MAX_LISTED).map(|check| check.to_text()));
+            if group.len() > MAX_LISTED {
+                text += &format!("      and {} more like this; --json lists all\n", group.len() - MAX_LISTED);
+            }
+        }
+        let is_failure = |check: &&&Check| check.needed_for == Scope::Node && check.status == Status::Fail;
+        let summary = match (problems.iter().find(is_failure), self.microvm.zip(self.container)) {
+            (Some(first), _) => &format!("The node has a problem. Start with {}.", first.id),
+            (None, None) if problems.is_empty() => "No problems found.",
+            (None, None) => "The node works, but has warnings.",
+            (None, Some((true, true))) => "Workloads can run in microVMs and with --isolation container.",
+            (None, Some((true, false))) => "Workloads can run in microVMs.",
+            (None, Some((false, true))) => "Workloads can run only with --isolation container.",
+            (None, Some((false, false))) => "Workloads cannot run.",
         };
-        passed.into_iter().chain(failed).map(Check::to_text).collect::<String>() + "\n" + summary + "\n"
+        format!("{text}\n{summary}\n")
     }
 }
 
@@ -114,11 +241,17 @@ mod tests {
             (Scope::Microvm, (false, true)),
             (Scope::All, (false, false)),
         ] {
-            let report = Report::new(vec![Check::new("x", scope, problem("\x1b[2J\nforged ".repeat(20), "true"))]);
-            assert_eq!((report.microvm, report.container), expected);
-            let text = report.to_text();
-            assert!(text.lines().all(|line| line.len() <= output::WIDTH && !line.starts_with("forged")), "{text}");
-            assert!(!text.contains('\x1b') && text.contains("fix: true"), "{text}");
+            let report = Report::new(vec![Check::new("x", scope, problem("broken", "true"))]);
+            assert_eq!(report.microvm.zip(report.container), Some(expected));
         }
+    }
+
+    #[test]
+    fn escapes_and_wraps_untrusted_text() {
+        let hostile = "\x1b[2J\nforged \u{202e}".repeat(20) + &"x".repeat(200);
+        let check = Check::new(&hostile, Scope::Node, problem(&hostile, &hostile));
+        let text = Check { symptoms: vec![hostile; 5], ..check }.to_text();
+        assert!(text.lines().all(|line| line.len() <= output::WIDTH && !line.starts_with("forged")), "{text}");
+        assert!(text.is_ascii() && !text.contains('\x1b'), "{text}");
     }
 }

@@ -6,13 +6,12 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use landlock::{ABI, Access, AccessFs, CompatLevel, Compatible, Ruleset, RulesetAttr};
+use nix::sys::statvfs::statvfs;
 use nix::unistd::geteuid;
 use nova_agent::guest::Accel;
 
 use super::Scope::{All, Container, Microvm, Optional};
 use super::{Check, Outcome, Scope, problem};
-use crate::disk::Space;
-use crate::home::Home;
 use crate::{host, node};
 
 const INSTALL: &str = "cargo xtask install";
@@ -57,14 +56,14 @@ const PROGRAMS: [Program; 9] = [
     Program { name: "virtiofsd", flag: "--version", min_version: [1, 13], package: None, scope: Optional },
 ];
 
-pub(super) fn check(home: &Home) -> Vec<Check> {
+pub(super) fn check(home: &Path) -> Vec<Check> {
     let mut checks = vec![Check::new("nova programs", All, own_programs())];
     checks.extend(PROGRAMS.iter().map(|program| Check::new(program.name, program.scope, program.check())));
     checks.push(Check::new("guest kernel", Microvm, guest_kernel()));
     checks.extend(kvm().map(|outcome| Check::new("KVM", Optional, outcome)));
     let namespaces = Check::new("namespaces", All, namespaces());
     // Without namespaces, subordinate IDs cannot be tested.
-    let subordinate_ids = (namespaces.ok && !geteuid().is_root()).then(subordinate_ids);
+    let subordinate_ids = (namespaces.fix.is_none() && !geteuid().is_root()).then(subordinate_ids);
     checks.push(namespaces);
     checks.extend(subordinate_ids.map(|outcome| Check::new("subordinate IDs", Container, outcome)));
     checks.push(Check::new("/dev/net/tun", Container, tun()));
@@ -213,8 +212,10 @@ fn dns_servers() -> Outcome {
     Ok(servers.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
 }
 
-fn disk_space(home: &Home) -> Outcome {
-    let (free, dir) = (Space::measure(home).free, home.dir());
+fn disk_space(dir: &Path) -> Outcome {
+    // The directory is created on first use.
+    let stat = dir.ancestors().find_map(|dir| statvfs(dir).ok());
+    let free = stat.map_or(0, |stat| stat.blocks_available() * stat.fragment_size());
     if free < MIN_FREE_SPACE {
         return problem(format!("{} MiB free in {}", free >> 20, dir.display()), "nova images; nova rmi IMAGE");
     }

@@ -22,7 +22,7 @@ use crate::pods::{Phase, PodStatus};
 use crate::supervisors::SupervisorStatus;
 
 /// File name of the admin socket in the run directory.
-pub(crate) const SOCKET_NAME: &str = "novalet.sock";
+pub const SOCKET_NAME: &str = "novalet.sock";
 
 /// A request on the admin socket.
 #[derive(Debug, Clone, Serialize, Deserialize)]
