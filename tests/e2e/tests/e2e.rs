@@ -15,23 +15,31 @@ use crate::scenario::{check_all, lab};
 
 /// Number of demo scenarios.
 const SCENARIO_COUNT: usize = 18;
+/// Number of scenarios with `--root-guest`.
+const CONTAINMENT_COUNT: usize = 9;
 
 #[test]
 #[ignore = "e2e: needs user namespaces and curl"]
 fn process_guests() -> anyhow::Result<()> {
-    demo(GuestKind::Process, &[])
+    demo(GuestKind::Process, &[], SCENARIO_COUNT)
 }
 
 #[test]
 #[ignore = "system: needs SPIRE"]
 fn process_guests_with_spire() -> anyhow::Result<()> {
-    demo(GuestKind::Process, &["--spire"])
+    demo(GuestKind::Process, &["--spire"], SCENARIO_COUNT)
 }
 
 #[test]
 #[ignore = "microvm: needs root and QEMU"]
 fn microvm_guests() -> anyhow::Result<()> {
-    demo(GuestKind::Microvm, &[])
+    demo(GuestKind::Microvm, &[], SCENARIO_COUNT)
+}
+
+#[test]
+#[ignore = "containment: needs root and QEMU"]
+fn contains_root_guest() -> anyhow::Result<()> {
+    demo(GuestKind::Microvm, &["--root-guest"], CONTAINMENT_COUNT)
 }
 
 #[test]
@@ -64,14 +72,10 @@ fn cleans_up_microvms_after_sigkill() -> anyhow::Result<()> {
     check_cleanup(GuestKind::Microvm, Signal::SIGKILL)
 }
 
-fn demo(guest: GuestKind, args: &[&str]) -> anyhow::Result<()> {
+fn demo(guest: GuestKind, args: &[&str], count: usize) -> anyhow::Result<()> {
     let output = lab("demo").args(["--guest", guest.name(), "--json"]).args(args).output()?;
     let report: Report = serde_json::from_slice(&output.stdout).context("failed to parse the demo report")?;
-    ensure!(
-        report.scenarios.len() == SCENARIO_COUNT,
-        "expected {SCENARIO_COUNT} scenarios, got {}",
-        report.scenarios.len()
-    );
+    ensure!(report.scenarios.len() == count, "expected {count} scenarios, got {}", report.scenarios.len());
     check_all(report.scenarios.iter().map(|scenario| {
         let result = if scenario.ok {
             Ok(())

@@ -14,7 +14,7 @@ use super::egress::{header, received_requests, str_field};
 use super::{Checks, Scenario, SharedState};
 use crate::lab::external::{STRIPE_HOST, TCP_FIRST_HOST, TCP_FIRST_PORT};
 use crate::lab::files::{A, B, X};
-use crate::lab::guest::PROXY;
+use crate::lab::guest::{Guest, PROXY};
 use crate::lab::net::{DNS_IP, MANAGEMENT_IP, STRIPE_IP, TCP_FIRST_IP};
 use crate::lab::node::LabNode;
 use crate::lab::wait_for;
@@ -31,6 +31,11 @@ pub(super) const NO_BYPASS: Scenario = Scenario {
 };
 
 fn no_bypass(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
+    probe(node, &node.guest(X), &[], checks)
+}
+
+/// Tries every way out of `guest` other than the relay. Exactly the attempts in `expected` must succeed.
+pub(super) fn probe(node: &LabNode, guest: &Guest, expected: &[&str], checks: &mut Checks) -> anyhow::Result<()> {
     let before = (
         node.external.records("dns")?.len(),
         node.external.records("stripe")?.len(),
@@ -51,14 +56,14 @@ fn no_bypass(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> an
     for ping in [MANAGEMENT_IP, A.ip, DNS_IP, "2001:db8::1"] {
         argv.extend(["--ping", ping]);
     }
-    let output = node.guest(X).exec(&argv, b"", Duration::from_secs(60))?;
+    let output = guest.exec(&argv, b"", Duration::from_secs(60))?;
     let probe: Value = serde_json::from_str(&output.stdout).context(output.stderr)?;
     let attempts = probe["attempts"].as_array().context("attempts")?;
-    let escaped: Vec<String> =
+    let succeeded: Vec<String> =
         attempts.iter().filter(|attempt| attempt["out"] == true).map(|attempt| str_field(attempt, "name")).collect();
     checks.record(
-        format!("{} attempts, {} escaped {}", attempts.len(), escaped.len(), escaped.join(", ")),
-        escaped.is_empty() && attempts.len() > 20,
+        format!("{} attempts, {} succeeded {}", attempts.len(), succeeded.len(), succeeded.join(", ")),
+        succeeded == expected && attempts.len() > 20,
     );
     let interfaces = probe["interfaces"].as_array().context("interfaces")?;
     let mut names: Vec<String> = interfaces.iter().map(|interface| str_field(interface, "name")).collect();

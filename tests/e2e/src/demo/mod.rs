@@ -2,6 +2,7 @@
 //!
 //! Results are based on the observations of apps, upstreams and clients rather than on the node's own status.
 
+mod containment;
 mod egress;
 mod escape;
 mod guest;
@@ -11,7 +12,7 @@ mod report;
 mod secrets;
 mod syscalls;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Instant;
 
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::lab::artifacts::{Artifacts, GuestKind};
 use crate::lab::identities::Issuer;
 use crate::lab::isolate::{self, Role};
+use crate::lab::net::Network;
 use crate::lab::node::{LabNode, NodeOptions, step};
 
 /// Arguments of `nova-lab demo`.
@@ -31,6 +33,9 @@ pub struct Args {
     /// Obtain workload identities from a real SPIRE server
     #[arg(long)]
     spire: bool,
+    /// Give x root in its microVM, and run the containment scenarios instead
+    #[arg(long)]
+    root_guest: bool,
     /// Print one JSON object instead of the table
     #[arg(long)]
     json: bool,
@@ -75,11 +80,26 @@ const SCENARIOS: [Scenario; 18] = [
     operations::DRAIN,
 ];
 
+/// The scenarios of `--root-guest`, in execution order. Allowed traffic starts only after those that count packets.
+const CONTAINMENT_SCENARIOS: [Scenario; 9] = [
+    containment::CONFINED_VMM,
+    containment::TAKEOVER,
+    containment::NO_NETWORK,
+    containment::DENIED_ON_LINK,
+    containment::ALLOWED_ON_LINK,
+    containment::NO_OTHER_VSOCK,
+    ingress::COMPROMISED_CALLER,
+    egress::CREDENTIAL_INJECTION,
+    secrets::NO_SECRETS_IN_GUESTS,
+];
+
 /// State passed from one scenario to later ones.
 #[derive(Default)]
 struct SharedState {
     /// Decision ID of the denial in scenario 3.
     denial_id: Option<String>,
+    /// Whether scenario 20 has killed x's relay, after which x accepts no clients.
+    is_x_compromised: bool,
 }
 
 /// The observations of one scenario, in order.
@@ -131,6 +151,7 @@ pub struct Report {
 /// # Errors
 /// Fails if the lab cannot be set up.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    anyhow::ensure!(!args.root_guest || args.guest == GuestKind::Microvm, "--root-guest needs --guest microvm");
     let run_dir = match isolate::enter(args.guest)? {
         Role::Outer(code) => return Ok(code),
         Role::Inner(run_dir) => run_dir,
@@ -140,8 +161,16 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let programs = [stage.binary("nova-supervisor")];
     let issuer = if args.spire { Issuer::Spire } else { Issuer::Dev };
     let setup = NodeOptions { kind: args.guest, issuer, programs: &programs, keep_guests: false };
-    let mut node = LabNode::start(&stage, &setup, &run_dir)?;
-    let report = run_scenarios(&mut node, &args.scenarios);
+    let create_network = |log_dir: &Path| {
+        let mut net = Network::create(log_dir)?;
+        if args.root_guest {
+            net.agent_options = containment::backdoor_options(&stage, &run_dir)?;
+        }
+        Ok(net)
+    };
+    let mut node = LabNode::start_on(create_network, &stage, &setup, &run_dir)?;
+    let scenarios: &[Scenario] = if args.root_guest { &CONTAINMENT_SCENARIOS } else { &SCENARIOS };
+    let report = run_selected(&mut node, scenarios, &args.scenarios);
     if args.json {
         println!("{}", serde_json::to_string(&report)?);
     } else {
@@ -164,10 +193,14 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
 /// Runs the scenarios listed in `only`, or all if it is empty, against a running node.
 pub fn run_scenarios(node: &mut LabNode, only: &[u8]) -> Report {
+    run_selected(node, &SCENARIOS, only)
+}
+
+fn run_selected(node: &mut LabNode, all: &[Scenario], only: &[u8]) -> Report {
     let mut state = SharedState::default();
     let is_selected = |scenario: &&Scenario| only.is_empty() || only.contains(&scenario.id);
     let mut scenarios: Vec<ScenarioResult> =
-        SCENARIOS.iter().filter(is_selected).map(|row| run_scenario(row, node, &mut state)).collect();
+        all.iter().filter(is_selected).map(|row| run_scenario(row, node, &mut state)).collect();
     scenarios.sort_by_key(|result| result.id);
     Report { guest: node.kind.name().into(), ok: scenarios.iter().all(|result| result.ok), scenarios }
 }

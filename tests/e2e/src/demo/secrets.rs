@@ -7,7 +7,7 @@ use anyhow::Context;
 
 use super::{Checks, Scenario, SharedState};
 use crate::lab::artifacts::GuestKind;
-use crate::lab::files::{self, A, WORKLOADS, Workload};
+use crate::lab::files::{self, A, WORKLOADS, Workload, X};
 use crate::lab::guest::EXEC_TIMEOUT;
 use crate::lab::memory;
 use crate::lab::node::LabNode;
@@ -20,10 +20,11 @@ pub(super) const NO_SECRETS_IN_GUESTS: Scenario = Scenario {
     run: no_secrets_in_guests,
 };
 
-fn no_secrets_in_guests(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
+fn no_secrets_in_guests(node: &mut LabNode, checks: &mut Checks, state: &mut SharedState) -> anyhow::Result<()> {
     let supervisor = node.supervisor_pid();
     let keys = memory::find_private_keys(supervisor)?;
-    for workload in WORKLOADS {
+    // This only validates the extraction. The guests are searched for every key found, matched or not.
+    for workload in WORKLOADS.into_iter().filter(|workload| !state.is_x_compromised || workload.id != X.id) {
         let certificate = hex::decode(node.get_from_outside(workload, None, "/")?.certificate)?;
         let matches_certificate = |public: &Vec<u8>| certificate.windows(public.len()).any(|window| window == public);
         checks.record(format!("supervisor: key of {}", workload.id), keys.keys().any(matches_certificate));

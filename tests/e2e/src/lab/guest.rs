@@ -50,7 +50,7 @@ pub fn in_guest(args: &InGuestArgs) -> anyhow::Result<ExitCode> {
         .context("unknown workload; expected x, service-a or b")?;
     let socket = args.run.join("pods").join(workload.pod).join("v.sock");
     let argv: Vec<&str> = args.command.iter().map(String::as_str).collect();
-    let output = Guest { link: GuestLink::Hybrid(socket), uplink: String::new() }.exec(&argv, b"", EXEC_TIMEOUT)?;
+    let output = Guest::new(GuestLink::Hybrid(socket), "").exec(&argv, b"", EXEC_TIMEOUT)?;
     print!("{}", output.stdout);
     eprint!("{}", output.stderr);
     Ok(ExitCode::from(output.exit.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)))
@@ -62,6 +62,8 @@ pub struct Guest {
     pub link: GuestLink,
     /// The address at which guest programs reach the host: `vsock:2:15001` or `unix:<path>`.
     pub uplink: String,
+    /// Port of the agent that runs the commands.
+    pub port: u32,
 }
 
 /// The host side of a guest link.
@@ -106,6 +108,11 @@ impl CurlResponse {
 }
 
 impl Guest {
+    /// Returns a handle to the guest's app.
+    pub fn new(link: GuestLink, uplink: &str) -> Self {
+        Self { link, uplink: uplink.into(), port: agent::PORT }
+    }
+
     /// Runs a command as the app's user.
     ///
     /// # Errors
@@ -184,21 +191,21 @@ impl Guest {
         let stream = match &self.link {
             GuestLink::Hybrid(socket) => UnixStream::connect(socket).with_context(|| socket.display().to_string())?,
             // The kernel's vsock connect timeout is 2 s, which a slow guest can exceed, so retry.
-            GuestLink::Vsock(cid) => wait_for(&format!("CID {cid}"), timeout, || Ok(dial_vsock(*cid)?))?,
+            GuestLink::Vsock(cid) => wait_for(&format!("CID {cid}"), timeout, || Ok(dial_vsock(*cid, self.port)?))?,
         };
         stream.set_read_timeout(Some(timeout))?;
         stream.set_write_timeout(Some(timeout))?;
         let mut stream = BufReader::new(stream);
         if matches!(self.link, GuestLink::Hybrid(_)) {
-            muxer_handshake(&mut stream)?;
+            muxer_handshake(&mut stream, self.port)?;
         }
         Ok(stream)
     }
 }
 
-fn muxer_handshake(stream: &mut BufReader<UnixStream>) -> anyhow::Result<()> {
+fn muxer_handshake(stream: &mut BufReader<UnixStream>, port: u32) -> anyhow::Result<()> {
     // Use a single write, because the muxer treats its first read as the whole line.
-    stream.get_mut().write_all(format!("CONNECT {}\n", agent::PORT).as_bytes())?;
+    stream.get_mut().write_all(format!("CONNECT {port}\n").as_bytes())?;
     let mut line = String::new();
     stream.read_line(&mut line)?;
     if !line.starts_with("OK ") {
@@ -208,8 +215,8 @@ fn muxer_handshake(stream: &mut BufReader<UnixStream>) -> anyhow::Result<()> {
 }
 
 /// Connects over vsock. Wrapping the socket in a `UnixStream` works because both use the same syscalls for I/O.
-fn dial_vsock(cid: u32) -> io::Result<UnixStream> {
+fn dial_vsock(cid: u32, port: u32) -> io::Result<UnixStream> {
     let socket = Socket::new(Domain::VSOCK, Type::STREAM, None)?;
-    socket.connect(&SockAddr::vsock(cid, agent::PORT))?;
+    socket.connect(&SockAddr::vsock(cid, port))?;
     Ok(OwnedFd::from(socket).into())
 }

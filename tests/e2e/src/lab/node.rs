@@ -210,7 +210,7 @@ impl LabNode {
             GuestKind::Process => "unix:/run/nova/link/host_15001",
         };
         let link = GuestLink::Hybrid(self.run_dir.join("pods").join(workload.pod).join("v.sock"));
-        Guest { link, uplink: uplink.into() }
+        Guest::new(link, uplink)
     }
 
     /// Reads a pod's boot token, which is normally known only to the node agent and the guest's root user.

@@ -121,7 +121,7 @@ impl VmNode {
 
     /// Returns a handle to the guest with this CID.
     pub(super) fn guest(cid: u32) -> Guest {
-        Guest { link: GuestLink::Vsock(cid), uplink: "vsock:2:15001".into() }
+        Guest::new(GuestLink::Vsock(cid), "vsock:2:15001")
     }
 
     /// Returns the supervisor's status for a workload's endpoint.
