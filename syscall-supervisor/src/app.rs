@@ -16,6 +16,7 @@ use nova_daemon::pressure::AcceptPressure;
 use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::ShutdownSignal;
 use nova_daemon::sandbox::{self, Confinement, Sandbox};
+use nova_daemon::watchdog;
 use serde::Serialize;
 
 use crate::admin::AdminState;
@@ -70,7 +71,7 @@ fn build_sandbox(config: &Config) -> Sandbox {
     if let Some(dir) = &config.recordings {
         sandbox.write_beneath(dir);
     }
-    sandbox.log(&config.audit.file);
+    sandbox.log(&config.audit.file, config.audit.limits.rotate_bytes.is_some());
     sandbox.listen(&config.socket);
     sandbox.listen_beneath(&config.guests.root);
     sandbox
@@ -108,7 +109,7 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), AppError
         "syscalls continue unaudited"
     };
     let description = LogDescription { name: "the audit log", impact };
-    let log = AuditLog::open_chained(&config.audit.file, description)
+    let log = AuditLog::open_chained(&config.audit.file, config.audit.limits, description)
         .map_err(|error| AppError::Audit { path: config.audit.file.clone(), error })?;
     // Write a record now to find out whether the log is writable before the first syscall arrives.
     let time = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
@@ -157,7 +158,9 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), AppError
         log_path: config.audit.file.clone(),
     };
     let handler = move |request| admin.handle(request);
+    watchdog::notify_ready();
     admin::serve(&socket, handler, shutdown.wait()).await.map_err(AppError::Io)?;
+    watchdog::notify_stopping();
     guests.close();
     match log.flush(&mut RecordBuffer::default()) {
         Some(0) => Ok(()),

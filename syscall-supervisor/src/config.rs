@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nova_daemon::audit::LogLimits;
 use nova_daemon::config::{self, Document, SandboxConfig, value};
 use nova_daemon::report::Report;
 use nova_proto::link::{MIN_GUEST_PORT, SYSCALL_PORT};
@@ -70,6 +71,7 @@ pub(crate) struct AuditConfig {
     pub(crate) required: bool,
     /// Audit log quota per guest.
     pub(crate) bytes_per_hour: u64,
+    pub(crate) limits: LogLimits,
 }
 
 impl Config {
@@ -174,8 +176,9 @@ fn parse_audit(document: &Document<'_>) -> Option<AuditConfig> {
     let file = config::audit_file(&mut section);
     let required = section.optional("required", value::flag).unwrap_or(true);
     let bytes = section.optional("bytes_per_hour", value::number(64 * 1024..=1 << 40));
+    let limits = LogLimits::parse(&mut section);
     section.finish();
-    Some(AuditConfig { file: file?, required, bytes_per_hour: bytes.unwrap_or(DEFAULT_BYTES_PER_HOUR) })
+    Some(AuditConfig { file: file?, required, limits, bytes_per_hour: bytes.unwrap_or(DEFAULT_BYTES_PER_HOUR) })
 }
 
 #[cfg(test)]

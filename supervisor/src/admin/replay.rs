@@ -15,7 +15,6 @@ use serde_json::Value;
 use super::protocol::{DecisionView, EndView, ExplanationView, ReplayView};
 use super::{AdminState, view};
 use crate::authz::{Router, attach_features, dry_run};
-use crate::policy::bundles::MAX_STORED_BUNDLES;
 
 const MAX_DECISION_ID_LEN: usize = 64;
 
@@ -34,7 +33,7 @@ pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str
     let policy = match revision {
         None => active_policy(state)?,
         Some(revision) => state.feed.by_revision(revision, SystemTime::now()).ok_or_else(|| {
-            let message = format!("revision {revision} is not in the store, which keeps the last {MAX_STORED_BUNDLES}");
+            let message = format!("revision {revision} is not in the store");
             let remedy = "use a revision from an audit record, or omit it to query the active policy";
             AdminError::new(ErrorCode::NotFound, message, remedy)
         })?,
@@ -177,10 +176,7 @@ fn recorded_policy(state: &AdminState, revision: &str, notes: &mut Vec<String>) 
     }
     let policy = state.feed.by_revision(revision, SystemTime::now());
     if policy.is_none() {
-        notes.push(format!(
-            "revision {revision} is no longer in the store, which keeps the last {MAX_STORED_BUNDLES}: only \
-             the current verdict is shown"
-        ));
+        notes.push(format!("revision {revision} is no longer in the store: only the current verdict is shown"));
     }
     policy
 }

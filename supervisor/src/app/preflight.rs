@@ -44,9 +44,6 @@ pub(super) fn check_files(config: &Config) -> Vec<String> {
     }
     let is_log_type = |kind: &FileType| check_file_type(*kind).is_ok();
     record("[audit] file", check_output_path(&config.audit.file, is_log_type));
-    if let Some(path) = &config.audit.opa_file {
-        record("[audit] opa_file", check_output_path(path, is_log_type));
-    }
     record("[admin] socket", AdminSocket::check(&config.admin_socket).map_err(error_chain));
     diagnostics
 }
@@ -179,7 +176,6 @@ fn check_path_conflicts(config: &Config) -> Vec<String> {
         inputs.extend([("[interception] chain", chain.as_path()), ("[interception] key", key)]);
     }
     let mut outputs: Vec<(&str, &Path)> = vec![("[audit] file", &config.audit.file)];
-    outputs.extend(config.audit.opa_file.as_deref().map(|path| ("[audit] opa_file", path)));
     if let IdentityConfig::Dev { bundle_out: Some(path), .. } = &config.identity {
         outputs.push(("[identity] bundle_out", path));
     }

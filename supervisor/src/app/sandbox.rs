@@ -21,9 +21,7 @@ pub(super) fn from_config(config: &Config) -> Sandbox {
             sandbox.resolve(host);
         }
     }
-    for file in [&config.audit.file].into_iter().chain(&config.audit.opa_file) {
-        sandbox.log(file);
-    }
+    sandbox.log(&config.audit.file, config.audit.limits.rotate_bytes.is_some());
     sandbox.write_beneath(&config.policy.store);
     if let IdentityConfig::Dev { bundle_out: Some(file), .. } = &config.identity {
         sandbox.write(file);

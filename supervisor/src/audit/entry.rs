@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
+use http::HeaderMap;
 use nova_engine::input::Direction;
 use nova_model::host::Authority;
 use nova_proto::ids::PodUid;
@@ -16,6 +17,7 @@ use super::sink::{AuditSink, next_decision_id};
 use super::span::RecordSpan;
 use crate::endpoint::EndpointSpec;
 use crate::endpoint::services::Route;
+use crate::protocol::trace_context::TraceId;
 use crate::reason::Reason;
 
 /// Maximum addresses in a record besides the chosen one.
@@ -64,6 +66,11 @@ impl Entry {
     /// Sets the ID that the caller's supervisor has for this call.
     pub(crate) fn set_call_id(&mut self, id: &str) {
         id.clone_into(&mut self.event.call_id);
+    }
+
+    /// Sets the trace ID from a request's headers, if they have a valid one.
+    pub(crate) fn set_trace_id(&mut self, headers: &HeaderMap) {
+        self.event.trace_id = TraceId::from_headers(headers);
     }
 
     /// Records that the client is a supervisor, which is told if its request does not reach the app.

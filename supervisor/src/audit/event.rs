@@ -5,12 +5,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use nova_engine::decision::Decision;
+use nova_engine::decision::DecisionReason;
 use nova_engine::input::{AuditFields, Direction, Input, Phase};
 use nova_model::host::Authority;
 use serde::Serialize;
 
 use crate::endpoint::EndpointSpec;
+use crate::protocol::trace_context::TraceId;
 use crate::reason::Reason;
 
 /// The subject of an audit record.
@@ -91,7 +92,7 @@ pub enum SkipAction {
 /// Logged in place of a path that could not be parsed. Unambiguous, because a real path starts with `/` or is `*`.
 const UNPARSED: &str = "unparsed";
 
-/// The contents of one audit record. Never includes a query string, body, header value or secret.
+/// The contents of one audit record. Never includes a query string, body, raw header value or secret.
 #[derive(Debug, Clone)]
 pub struct AuditEvent {
     pub time: SystemTime,
@@ -100,6 +101,8 @@ pub struct AuditEvent {
     pub decision_id: String,
     /// The ID of the caller's decision, as claimed by its supervisor. Only in ingress records.
     pub call_id: String,
+    /// From the request's `traceparent`. Not part of the decision input.
+    pub trace_id: Option<TraceId>,
     /// Revision of the deciding bundle. A record can stay open for days, so it must not hold the bundle itself.
     pub revision: String,
     pub engine: &'static str,
@@ -151,10 +154,8 @@ pub struct AuditEvent {
     pub input: Option<Arc<Input>>,
     /// Whether anything on this connection was allowed. Not serialized; if false, the record may be suppressed.
     pub served: bool,
-    /// The time and result of the policy evaluation, before any other check. Written only to the OPA decision log.
-    pub decision: Option<(SystemTime, Decision)>,
-    /// For the OPA decision log, an input with a token as it may be logged, and pointers to the removed values.
-    pub masked_input: Option<Box<(serde_json::Value, Vec<String>)>>,
+    /// The policy's own result, before any other check. Written only if it differs from `reason`.
+    pub policy_reason: Option<DecisionReason>,
 }
 
 impl AuditEvent {
@@ -165,6 +166,7 @@ impl AuditEvent {
             kind,
             decision_id: String::new(),
             call_id: String::new(),
+            trace_id: None,
             revision: String::new(),
             engine: "",
             direction,
@@ -195,8 +197,7 @@ impl AuditEvent {
             count: None,
             input: None,
             served: false,
-            decision: None,
-            masked_input: None,
+            policy_reason: None,
         }
     }
 
@@ -229,6 +230,9 @@ impl AuditEvent {
         line.value("kind", &self.kind)?;
         line.text("decision_id", &self.decision_id)?;
         line.text("call_id", &self.call_id)?;
+        if let Some(trace_id) = self.trace_id {
+            line.value("trace_id", &format_args!("{trace_id}"))?;
+        }
         line.text("revision", &self.revision)?;
         line.text("engine", self.engine)?;
         line.text("direction", self.direction.as_str())?;
@@ -262,6 +266,8 @@ impl AuditEvent {
         line.text("rule", &self.rule)?;
         line.text("verdict", self.verdict.as_str())?;
         line.text("reason", self.reason.as_str())?;
+        let policy_reason = self.policy_reason.map(DecisionReason::as_str);
+        line.text("policy_reason", policy_reason.filter(|reason| *reason != self.reason.as_str()).unwrap_or_default())?;
         line.text("detail", self.detail)?;
         line.text("fault", &self.fault)?;
         line.text("credential", &self.credential)?;

@@ -5,15 +5,14 @@
 //! immediately, and other records every [`FLUSH_INTERVAL`]. If the log cannot be written, [`AuditSink::is_writable`]
 //! returns false and new requests are denied.
 //!
-//! Submodules limit each endpoint's share of the disk, summarize floods of denials, count completed calls, close
-//! streams that a killed process left open, and mirror decisions in OPA's decision log format.
+//! Submodules limit each endpoint's share of the disk, summarize floods of denials, count completed calls, and close
+//! streams that a killed process left open.
 
 mod budget;
 mod counts;
 mod entry;
 mod event;
 mod flood;
-mod opa;
 mod record;
 mod recovery;
 mod sink;

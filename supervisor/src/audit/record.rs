@@ -8,7 +8,6 @@
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
@@ -16,7 +15,6 @@ use nova_engine::input::{Direction, Input};
 
 use super::entry::Entry;
 use super::event::{RecordKind, Verdict};
-use super::opa::mask;
 use super::sink::AuditSink;
 use crate::endpoint::EndpointSpec;
 use crate::reason::Reason;
@@ -48,7 +46,6 @@ impl Record {
 
     /// Records an engine decision, along with its input and policy.
     pub(crate) fn set_decision(&mut self, policy: &Policy, input: &Arc<Input>, decision: &Decision) {
-        let has_decision_log = self.sink.has_decision_log();
         let event = &mut *self.entry.event;
         policy.revision().clone_into(&mut event.revision);
         event.engine = policy.engine_name();
@@ -56,16 +53,13 @@ impl Record {
         event.input = Some(Arc::clone(input));
         (*decision.rule_id).clone_into(&mut event.rule);
         (*decision.credential).clone_into(&mut event.credential);
-        if has_decision_log {
-            event.decision = Some((SystemTime::now(), decision.clone()));
-            event.masked_input = mask(policy, input).map(Box::new);
-        }
+        event.policy_reason = Some(decision.reason);
     }
 
     /// Denies the call without a policy decision, and clears any earlier decision from this record.
     pub(crate) fn deny_without_decision(&mut self, reason: Reason) {
         let event = &mut *self.entry.event;
-        (event.revision, event.input, event.decision, event.masked_input) = Default::default();
+        (event.revision, event.input, event.policy_reason) = Default::default();
         (event.engine, event.phase) = ("", None);
         (event.rule, event.credential) = Default::default();
         self.deny(reason);

@@ -1,14 +1,14 @@
 //! Recovers streams that a killed process left open. The next process to use the log writes a `lost` record for each
 //! `open` that has no `close`.
 //!
-//! Only the tail of the log and of its most recent rotation are scanned, in the background.
+//! Only the most recent part of the log and its rotated files is scanned, in the background.
 
 use std::collections::HashMap;
 use std::fmt;
 use std::path::Path;
 use std::time::SystemTime;
 
-use nova_daemon::audit::{LogTail, RecordBuffer, latest_rotation};
+use nova_daemon::audit::{LogTail, RecordBuffer};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
@@ -16,8 +16,8 @@ use serde_json::Value;
 use super::event::RecordKind;
 use super::sink::AuditSink;
 
-/// Bytes scanned at the end of each file: about half a million records, or a second or two of reading.
-const MAX_SCAN_BYTES: u64 = 256 * 1024 * 1024;
+/// Bytes scanned in total: about a million records, or a few seconds of reading.
+const MAX_SCAN_BYTES: u64 = 512 * 1024 * 1024;
 /// Limit on the `open` records held during the scan, enough for 100,000 streams.
 const MAX_HELD_BYTES: usize = 64 * 1024 * 1024;
 /// Fields of an `open` record that do not carry over: the stream's totals, and the link to the preceding record.
@@ -48,10 +48,7 @@ struct OrderedFields(Vec<(String, Value)>);
 impl LostStreamScan {
     /// Captures the tails of the log at `path`. Call this after acquiring the log and before opening any stream.
     pub fn new(path: &Path) -> Self {
-        // Skip missing files and devices.
-        let rotated = latest_rotation(path);
-        let logs = rotated.as_deref().into_iter().chain([path]);
-        Self(logs.filter_map(|path| LogTail::open(path, MAX_SCAN_BYTES).ok()).collect())
+        Self(LogTail::open_with_rotations(path, MAX_SCAN_BYTES))
     }
 
     /// Writes a `lost` record for each stream that was left open. Blocks on file I/O.

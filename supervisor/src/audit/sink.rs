@@ -19,7 +19,6 @@ use super::budget::AuditBudgets;
 use super::counts::TrafficCounters;
 use super::event::{AuditEvent, RecordKind, write_json_line};
 use super::flood::{self, FloodControl, Suppressed};
-use super::opa::DecisionLogEncoder;
 use crate::config::{AuditConfig, NodeConfig};
 use crate::endpoint::EndpointSpec;
 use crate::sync::lock;
@@ -28,8 +27,6 @@ const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 
 const AUDIT_LOG: LogDescription =
     LogDescription { name: "the audit log", impact: "new requests are denied until it is writable again" };
-const DECISION_LOG: LogDescription =
-    LogDescription { name: "the OPA decision log", impact: "its events are buffered, then counted as lost" };
 
 /// A handle to the process's audit log. Clones write to the same log.
 #[derive(Clone)]
@@ -41,9 +38,6 @@ pub struct AuditSink {
     budgets: Arc<AuditBudgets>,
     summaries: Arc<Mutex<Summaries>>,
     pub(super) counters: Arc<TrafficCounters>,
-    /// The optional OPA decision log. It is only a copy for collectors, so lost events cause a warning but deny no
-    /// call.
-    decision_log: Option<(Arc<DecisionLogEncoder>, AuditLog)>,
 }
 
 /// The suppressed record counts of all threads.
@@ -62,23 +56,19 @@ thread_local! {
 #[derive(Default)]
 struct ThreadBuffer {
     records: RecordBuffer,
-    events: RecordBuffer,
     flood_control: FloodControl,
 }
 
 impl AuditSink {
     /// Opens the log for appending, with mode 0600, and starts the writer thread.
     pub fn open(config: &AuditConfig, node: &NodeConfig) -> io::Result<Arc<Self>> {
-        let log = AuditLog::open_chained(&config.file, AUDIT_LOG)?;
-        let open =
-            |file| io::Result::Ok((Arc::new(DecisionLogEncoder::new(&node.id)?), AuditLog::open(file, DECISION_LOG)?));
-        let decision_log = config.opa_file.as_deref().map(open).transpose()?;
+        let log = AuditLog::open_chained(&config.file, config.limits, AUDIT_LOG)?;
         let threads = u32::try_from(node.workers).unwrap_or(u32::MAX).max(1);
         let denials_per_second = (config.denials_per_second / threads).max(1);
         let budgets = Arc::new(AuditBudgets::new(config.bytes_per_hour, log.health()));
         let summaries = Arc::new(Mutex::new(Summaries { pending: Vec::new(), last_written: Instant::now() }));
         let (required, counters) = (config.required, Arc::default());
-        Ok(Arc::new(Self { log, required, denials_per_second, budgets, summaries, counters, decision_log }))
+        Ok(Arc::new(Self { log, required, denials_per_second, budgets, summaries, counters }))
     }
 
     /// Returns whether new requests may be allowed: either the log is writable, or `[audit] required` is off.
@@ -91,25 +81,12 @@ impl AuditSink {
         self.log.lost()
     }
 
-    fn decision_log_warning(&self) -> Option<String> {
-        let (_, log) = self.decision_log.as_ref()?;
-        let (problem, lost) = (log.problem(), log.lost());
-        let is_healthy = problem.is_none() && lost == 0;
-        let cause = problem.unwrap_or_else(|| "it has since recovered".to_owned());
-        let remedy = "free space on its disk, or move it; the audit log is a separate file";
-        (!is_healthy)
-            .then(|| format!("[audit] opa_file cannot be written ({cause}), {lost} events were lost; {remedy}"))
-    }
-
     /// Submits this thread's records if they are due. Every thread that writes records must call this every
     /// [`super::FLUSH_INTERVAL`].
     pub fn tick(&self) {
         BUFFER.with_borrow_mut(|buffer| {
             self.write_summaries(buffer, false);
             self.log.tick(&mut buffer.records);
-            if let Some((_, log)) = &self.decision_log {
-                log.tick(&mut buffer.events);
-            }
         });
     }
 
@@ -119,9 +96,6 @@ impl AuditSink {
     pub fn flush(&self) -> Option<u64> {
         BUFFER.with_borrow_mut(|buffer| {
             self.write_summaries(buffer, true);
-            if let Some((_, log)) = &self.decision_log {
-                log.flush(&mut buffer.events);
-            }
             self.log.flush(&mut buffer.records)
         })
     }
@@ -154,10 +128,10 @@ impl AuditSink {
     pub(crate) fn measure(&self, snapshot: &mut MetricsSnapshot, workloads: &HashMap<String, WorkloadKey>) {
         self.counters.measure(snapshot, workloads);
         snapshot.counter("nova_audit_lines_lost_total", "Audit records that could not be written.", &[], self.lost());
-    }
-
-    pub(super) fn has_decision_log(&self) -> bool {
-        self.decision_log.is_some()
+        let free = self.log.health().free_bytes();
+        if free != u64::MAX {
+            snapshot.gauge("nova_audit_disk_free_bytes", "Free space on the audit log's file system.", &[], free);
+        }
     }
 
     pub(super) fn write(&self, event: &AuditEvent, immediate: bool) {
@@ -165,10 +139,7 @@ impl AuditSink {
             if buffer.flood_control.try_suppress(event, self.denials_per_second) {
                 return;
             }
-            let mut bytes = self.log.append(&mut buffer.records, immediate, |out| event.write_line(out));
-            if let Some((encoder, log)) = &self.decision_log {
-                bytes += log.append(&mut buffer.events, immediate, |out| encoder.write(event, out));
-            }
+            let bytes = self.log.append(&mut buffer.records, immediate, |out| event.write_line(out));
             buffer.flood_control.record_write(event, bytes, &self.budgets);
         });
     }
@@ -228,7 +199,7 @@ impl Component for AuditSink {
 
     /// Warns when the log's disk is nearly full, and about endpoints that exceed their budget.
     fn warnings(&self, _now: SystemTime) -> Vec<String> {
-        self.log.warning().into_iter().chain(self.budgets.warning()).chain(self.decision_log_warning()).collect()
+        self.log.warning().into_iter().chain(self.budgets.warning()).collect()
     }
 }
 

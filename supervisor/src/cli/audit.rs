@@ -1,26 +1,54 @@
-//! `audit verify`: checks the audit log's hash chain for tampering. Works offline.
+//! `audit verify` and `audit export`. Both work offline.
 
-use std::path::PathBuf;
+use std::fmt::Write as _;
+use std::io::{self, IsTerminal, Write};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use nova_daemon::audit::{self, VerifyReport};
 use nova_daemon::files;
-use nova_daemon::terminal::{self, CliError};
+use nova_daemon::terminal::{self, CliError, cell};
+use serde_json::json;
+
+use super::export::{ExportSummary, Exporter};
+
+/// Number of records between updates of the progress line.
+const PROGRESS_INTERVAL: u64 = 50_000;
 
 #[derive(Subcommand)]
 pub(crate) enum AuditCommand {
     /// Verify that the hash chain covers every byte of the log
     ///
-    /// Exits with code 1 otherwise.
-    Verify(VerifyArgs),
+    /// Exits with code 1 otherwise. Also accepts the log of the syscall supervisor.
+    Verify(LogArgs),
+    /// Export the logged decisions, so that OPA can decide them again
+    ///
+    /// Writes each decision's input, recorded result and bundle, and lists all other records in skipped.jsonl.
+    /// Exits with code 1 if the hash chain is broken, a bundle is missing or an input was modified.
+    ///
+    /// To check the export, run this for each DIR/N/decisions-M.json:
+    ///
+    /// opa eval -b DIR/N/bundle.tar.gz -d DIR/check.rego -i FILE data.audit.report
+    Export {
+        #[command(flatten)]
+        log: LogArgs,
+        /// The supervisor's policy.store, another directory of bundles, or a bundle
+        ///
+        /// Can be repeated.
+        #[arg(long, value_name = "PATH", required = true)]
+        bundles: Vec<PathBuf>,
+        /// Directory to create for the export
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+    },
 }
 
 #[derive(Args)]
-pub(crate) struct VerifyArgs {
-    /// Audit log files, oldest first
+pub(crate) struct LogArgs {
+    /// The audit log, whose rotated files are read too
     ///
-    /// Accepts rotated files, also in gzip format, and the logs of the syscall supervisor.
+    /// With several files, in any order, only those are read. They may be in gzip format.
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
     /// Final hash from an earlier run, which must still be in the log
@@ -28,10 +56,10 @@ pub(crate) struct VerifyArgs {
     /// Keep this hash somewhere other than the node.
     #[arg(long, value_name = "HASH", value_parser = parse_hash)]
     known: Option<String>,
-    /// With --known, allow the start of the chain to be missing
+    /// Allow the start of the chain to be missing without a record of its deletion
     ///
-    /// Use this after old log files have been deleted.
-    #[arg(long, requires = "known")]
+    /// Use this if you or logrotate removed old files.
+    #[arg(long)]
     partial: bool,
     /// Print JSON
     #[arg(long)]
@@ -46,41 +74,100 @@ fn parse_hash(text: &str) -> Result<String, &'static str> {
 
 impl AuditCommand {
     pub(super) fn execute(self) -> Result<ExitCode, CliError> {
-        let Self::Verify(VerifyArgs { files, known, partial, json }) = self;
-        let mut report = audit::verify(&files, known.as_deref()).map_err(|(file, error)| {
+        let is_ok = match self {
+            Self::Verify(log) => {
+                let report = log.verify(|_, _, _| {})?;
+                terminal::print(&if log.json { format!("{}\n", json!(report)) } else { render_chain(&report) })?;
+                report.faults.is_empty()
+            }
+            Self::Export { log, bundles, out } => export(&log, &bundles, &out)?,
+        };
+        Ok(if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    }
+}
+
+impl LogArgs {
+    fn verify(&self, mut visit: impl FnMut(&Path, u64, &[u8])) -> Result<VerifyReport, CliError> {
+        let mut records = 0;
+        let report = audit::verify_log(&self.files, self.known.as_deref(), |path, number, line| {
+            records += 1;
+            if records % PROGRESS_INTERVAL == 0 {
+                show_progress(&format!("{records} records read"));
+            }
+            visit(path, number, line);
+        });
+        show_progress("");
+        let mut report = report.map_err(|(file, error)| {
             let remedy = files::remedy(&error, "specify audit logs that this user can read");
             CliError::BadInput(format!("{}: {error}; {remedy}", file.display()))
         })?;
-        if known.is_some() && report.begins_inside && !partial {
-            let remedy = "name the older files too,\n  or pass --partial if they were deleted on purpose";
-            report.faults.push(format!("the start of the chain is missing: {remedy}"));
+        if report.begins_inside && report.deleted_start.is_none() && !self.partial {
+            let remedy = "restore the older files, or pass --partial if they were removed on purpose";
+            report.faults.push(format!("the start of the chain is missing, and no record explains that:\n  {remedy}"));
         }
-        let is_known_missing = known.is_some() && !report.has_known;
-        let text = if json { render_json(&report)? } else { render_text(&report, is_known_missing) };
-        terminal::print(&text)?;
-        Ok(if report.faults.is_empty() && !is_known_missing { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        if self.known.is_some() && !report.has_known {
+            let causes = "the log was truncated or rewritten, or an older\n  file is missing";
+            report.faults.push(format!("no record has the known hash: {causes}"));
+        }
+        Ok(report)
     }
 }
 
-fn render_json(report: &VerifyReport) -> Result<String, CliError> {
-    let text = serde_json::to_string(report).map_err(|error| CliError::Failure(error.to_string()))?;
-    Ok(text + "\n")
+/// Returns whether the chain is intact and the export is complete.
+fn export(log: &LogArgs, bundles: &[PathBuf], out: &Path) -> Result<bool, CliError> {
+    let (mut exporter, mut written) = (Exporter::create(out, bundles)?, Ok(()));
+    let chain = log.verify(|path, number, line| {
+        if written.is_ok() {
+            written = exporter.add(&format!("{}:{number}", path.display()), line);
+        }
+    });
+    let finished = chain.and_then(|chain| {
+        let finish = || {
+            let summary = written.and_then(|()| exporter.finish())?;
+            let document = format!("{}\n", json!({"chain": chain, "decisions": summary}));
+            std::fs::write(out.join("summary.json"), &document).map(|()| (chain, summary, document))
+        };
+        let remedy = "free disk space or choose another --out";
+        finish().map_err(|error| CliError::Failure(format!("failed to export to {}: {error}; {remedy}", out.display())))
+    });
+    // This command created the directory. A partial export must not be mistaken for a complete one.
+    let (chain, summary, document) = finished.inspect_err(|_| drop(std::fs::remove_dir_all(out)))?;
+    terminal::print(&if log.json { document } else { render_chain(&chain) + &render_export(&summary) })?;
+    Ok(chain.faults.is_empty() && !summary.is_incomplete())
 }
 
-fn render_text(report: &VerifyReport, is_known_missing: bool) -> String {
-    let VerifyReport { lines, torn, begins_inside, faults, last, .. } = report;
+fn show_progress(text: &str) {
+    if io::stderr().is_terminal() {
+        let _ = write!(io::stderr(), "\r\x1b[K{text}");
+    }
+}
+
+fn render_chain(report: &VerifyReport) -> String {
+    let VerifyReport { files, lines, torn, begins_inside, deleted_start, faults, last, .. } = report;
     let mut text: String = faults.iter().flat_map(|fault| [fault, "\n"]).collect();
-    if is_known_missing {
-        text += "no record has the known hash: the log was truncated or rewritten, or an older\n  file is missing\n";
-    }
-    if *begins_inside {
+    if let Some(deletion) = deleted_start {
+        let (file, time) = (cell(&deletion.file), cell(&deletion.time));
+        text += &format!("retention deleted the files up to {file}\n  at {time}\n");
+    } else if *begins_inside && faults.is_empty() {
         text += "the first record continues a chain that is not in these files\n";
     }
     for location in torn {
         text += &format!("{location} was torn by a crash or a full disk; the chain covers it\n");
     }
     if faults.is_empty() {
-        return text + &format!("{lines} records form an unbroken chain; the last has the hash\n{last}\n");
+        let span = if *files > 1 { format!(" across {files} files") } else { String::new() };
+        return text + &format!("{lines} records form an unbroken chain{span}; the last has the hash\n{last}\n");
     }
     text + "verification failed: compare these locations with a copy kept elsewhere\n"
+}
+
+fn render_export(summary: &ExportSummary) -> String {
+    let ExportSummary { exported, revisions, skipped } = summary;
+    let total: u64 = skipped.values().sum();
+    let mut text =
+        format!("decisions exported: {exported} (revisions: {revisions})\nrecords in skipped.jsonl: {total}\n");
+    for (reason, count) in skipped {
+        let _ = writeln!(text, "{count:>10}  {:<12}  {}", <&str>::from(reason), reason.describe());
+    }
+    text
 }

@@ -2,6 +2,7 @@
 
 mod audit;
 mod check;
+mod export;
 mod input;
 mod tables;
 
@@ -74,7 +75,7 @@ pub(crate) enum Command {
         /// ID from the x-nova-decision-id header or an audit record
         decision_id: String,
     },
-    /// Inspect the audit log
+    /// Verify or export the audit log
     #[command(subcommand, after_help = EXIT_CODES)]
     Audit(audit::AuditCommand),
 }

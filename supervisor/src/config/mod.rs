@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use nova_daemon::audit::LogLimits;
 use nova_daemon::config::{self, SandboxConfig};
 use nova_daemon::report::Report;
 use nova_model::WorkloadRef;
@@ -310,9 +311,8 @@ pub struct AuditConfig {
     pub file: PathBuf,
     /// Whether new requests are denied while the log cannot be written. Defaults to true.
     pub required: bool,
-    /// Path of a copy of the decisions in OPA's decision log format. Best effort: a write failure never denies a
-    /// request.
-    pub opa_file: Option<PathBuf>,
+    /// Rotation and retention.
+    pub limits: LogLimits,
     /// Denial records per endpoint and second, in units of 512 bytes. Further denials are only counted.
     pub denials_per_second: u32,
     /// Hourly budget for an endpoint's other records, beyond which its calls are throttled. Defaults to a share of the

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::IpNet;
+use nova_daemon::audit::LogLimits;
 use nova_daemon::config::{Document, Section, admin_socket, audit_file, metrics, run_as, sandbox};
 use nova_daemon::report::Report;
 use nova_model::DEV_TRUST_DOMAIN;
@@ -320,16 +321,13 @@ fn parse_audit(document: &Document<'_>) -> Option<AuditConfig> {
     let mut section = document.section("audit");
     let file = audit_file(&mut section);
     let required = section.optional("required", value::flag).unwrap_or(true);
-    let opa_file = section.optional_file("opa_file");
-    if opa_file.is_some() && opa_file == file {
-        section.reject("opa_file", "is the audit log itself", "use a separate file, such as \"opa.jsonl\"");
-    }
+    let limits = LogLimits::parse(&mut section);
     let denials_per_second = section
         .optional("denials_per_second", value::id(1..=MAX_DENIALS_PER_SECOND))
         .unwrap_or(DEFAULT_DENIALS_PER_SECOND);
     let bytes_per_hour = section.optional("bytes_per_hour", value::number(BYTES_PER_HOUR_RANGE));
     section.finish();
-    Some(AuditConfig { file: file?, required, opa_file, denials_per_second, bytes_per_hour })
+    Some(AuditConfig { file: file?, required, limits, denials_per_second, bytes_per_hour })
 }
 
 fn parse_lab(document: &Document<'_>, context: NodeContext) -> Vec<IpNet> {

@@ -152,10 +152,11 @@ fn hash_chain_detects_tampering_not_kills() {
     node.terminate();
     node.wait_exit();
     fs::write(&log, text.split_once('\n').unwrap().1).unwrap();
-    let (code, stdout) = verify(&[]);
+    assert_eq!(verify(&[]).0, Some(1), "a missing first record should require --partial");
+    let (code, stdout) = verify(&["--partial"]);
     assert_eq!(code, Some(0), "{stdout}");
     let last = stdout.lines().last().unwrap();
-    assert_eq!(verify(&["--known", last]).0, Some(1), "a missing first record should require --partial");
+    assert_eq!(verify(&["--known", &"1".repeat(64), "--partial"]).0, Some(1));
     assert_eq!(verify(&["--known", last, "--partial"]).0, Some(0));
     fs::write(&log, text.replacen("/admin", "/other", 1)).unwrap();
     let (code, stdout) = verify(&[]);

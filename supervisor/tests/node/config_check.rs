@@ -165,7 +165,6 @@ fn check_and_run_report_same_error() {
         (with_socket("shut/admin.sock"), "[admin] socket: cannot use shut, the directory of admin.socket"),
         (with_audit_file("subdir"), "[audit] file: subdir is a directory"),
         (with_audit_file("pipe"), "[audit] file: pipe is a pipe"),
-        (config_with("\"audit.jsonl\"", "\"audit.jsonl\"\nopa_file = \"pipe\""), "[audit] opa_file: pipe is a pipe"),
         (with_audit_file("./subdir/../bundle.tar.gz"), "are both"),
         (with_audit_file("endpoints.yaml"), "[audit] file and [endpoints] file are both"),
         (with_socket("none/admin.sock"), "[admin] socket: cannot use none, the directory of admin.socket"),

@@ -38,7 +38,7 @@ fn environment_contains_no_credential() {
 
 /// Uses every credential form, then searches logs, responses and `/proc/PID/<proc_name>` for the values.
 fn assert_no_credential_leaks(proc_name: &str) {
-    let node = Node::start_with(NodeOptions { log: "trace", audit: "opa_file = \"opa.jsonl\"", ..plan() });
+    let node = Node::start_with(NodeOptions { log: "trace", ..plan() });
     let mut responses = Vec::new();
     // Exercise every form with the upstream down and then up: allowed, denied by path, and with a stray placeholder.
     for (name, ..) in CREDENTIALS {
@@ -86,7 +86,7 @@ fn assert_no_credential_leaks(proc_name: &str) {
     for (index, response) in responses.iter().enumerate().filter(|(_, response)| response.status != 200) {
         assert_no_secret(&format!("response {index}"), &format!("{}{}", response.head, response.text()));
     }
-    for file in ["audit.jsonl", "opa.jsonl", "stderr"] {
+    for file in ["audit.jsonl", "stderr"] {
         let text = fs::read_to_string(node.dir.path().join(file)).unwrap();
         assert!(text.len() > 1000, "{file} is unexpectedly short: {text}");
         assert_no_secret(file, &text);

@@ -84,9 +84,7 @@ fn proc_file(node: &Node, name: &str) -> NamedContents {
 fn read_output_files(dir: &Path) -> Vec<NamedContents> {
     let read = |path: PathBuf| (path.display().to_string(), fs::read(&path).unwrap());
     let texts: Vec<_> = list_files(dir).into_iter().map(read).collect();
-    for (name, needle) in
-        [("/stderr", "TRACE"), ("/audit.jsonl", "bearer.test"), ("/opa.jsonl", "bearer.test"), ("/store/", "")]
-    {
+    for (name, needle) in [("/stderr", "TRACE"), ("/audit.jsonl", "bearer.test"), ("/store/", "")] {
         let is_match =
             |(path, text): &NamedContents| path.contains(name) && memmem::find(text, needle.as_bytes()).is_some();
         assert!(texts.iter().any(is_match), "{name} should contain {needle}");
@@ -120,8 +118,7 @@ fn assert_no_secret_leaks(proc_name: &str) {
         svids::write_all(dir, ca);
     };
     let identity = svids::IDENTITY_CONFIG.to_owned();
-    let node =
-        Node::start_with(NodeOptions { log: "trace", audit: "opa_file = \"opa.jsonl\"", identity, prepare, ..plan() });
+    let node = Node::start_with(NodeOptions { log: "trace", identity, prepare, ..plan() });
     let (dir, upstream) = (node.dir.path(), upstream(&node, "bearer"));
     let wait_for_injection = |value: &str| {
         wait_until("the credential is injected", || {

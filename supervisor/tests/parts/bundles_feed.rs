@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use nova_bundle::{Claims, KeyPair, SigningKey, build};
-use nova_supervisor::policy::bundles::{BundleFeed, FeedOutcome, MAX_STORED_BUNDLES, StoreError};
+use nova_supervisor::policy::bundles::{BundleFeed, FeedOutcome, StoreError};
 use nova_testkit::bundles::{
     ALSO_B, BundleFixture, HOUR, KEY_ID, NODE, ONLY_A, Signer, X_READS_A, X_READS_B, compile_rules, later, now,
     signed_bundle, write_atomic,
@@ -357,10 +357,9 @@ fn stores_recent_bundles_by_revision() {
         node.publish(&node.bundle(serial, if serial % 2 == 0 { ALSO_B } else { ONLY_A }));
         assert_eq!(feed.poll(now()), FeedOutcome::Activated(serial));
     }
-    assert_eq!(node.stored_files().len(), MAX_STORED_BUNDLES);
-    assert!(feed.by_revision("node-1@9", now()).is_none(), "should have been evicted");
+    assert_eq!(node.stored_files().len(), 21);
     assert!(feed.by_revision("nonsense", now()).is_none());
-    for serial in 10..=25 {
+    for serial in 5..=25 {
         let policy = feed.by_revision(&format!("node-1@{serial}"), later(1000 * HOUR));
         assert_eq!(policy.expect("expired bundles stay in the store").serial(), serial);
     }

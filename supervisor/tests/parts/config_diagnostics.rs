@@ -247,7 +247,7 @@ hosts = { "API.example.com." = "10.1.1.1", two = ["10.1.1.2", "fd00::2"] }
 [audit]
 file = "a"
 required = false
-opa_file = "o"
+retain_bytes = 500000000
 denials_per_second = 7
 bytes_per_hour = 5000000
 [admin]
@@ -267,19 +267,19 @@ socket = "/run/nova/admin.sock"
     assert_eq!(config.resolver.timeout, Duration::from_millis(750));
     let entry = ("api.example.com".to_owned(), vec![IpAddr::V4(Ipv4Addr::new(10, 1, 1, 1))]);
     assert!(config.resolver.hosts.contains(&entry), "{:?}", config.resolver.hosts);
-    assert!(!config.audit.required && config.audit.opa_file.is_some_and(|file| file.ends_with("o")));
+    assert!(!config.audit.required && config.audit.limits.retain_bytes == Some(500_000_000));
     assert_eq!((config.audit.denials_per_second, config.policy.min_serial), (7, 9));
     assert_eq!(config.audit.bytes_per_hour, Some(5_000_000));
 }
 
 #[test]
 fn validates_audit_settings() {
-    let diagnostics = parse(&VALID.replace("[audit]", "[audit]\nopa_file = \"./audit.jsonl\"\ndenials_per_second = 0"));
+    let diagnostics = parse(&VALID.replace("[audit]", "[audit]\nrotate_bytes = 64\ndenials_per_second = 0"));
     let diagnostics = diagnostics.expect_err("expected two diagnostics").to_string();
     assert!(diagnostics.contains("audit.denials_per_second") && diagnostics.contains("1000000"), "{diagnostics}");
-    assert!(diagnostics.contains("audit.opa_file: is the audit log itself"), "{diagnostics}");
+    assert!(diagnostics.contains("audit.rotate_bytes: is too small"), "{diagnostics}");
     let config = parse(VALID).unwrap();
-    assert!(config.audit.opa_file.is_none() && config.audit.denials_per_second > 0 && config.policy.min_serial == 0);
+    assert!(config.audit.denials_per_second > 0 && config.policy.min_serial == 0);
 }
 
 #[test]

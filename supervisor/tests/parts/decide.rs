@@ -19,7 +19,7 @@ pub(crate) fn new_decider(node: &BundleFixture, file: &Path) -> (Decider, Arc<Au
     let audit = AuditConfig {
         file: file.to_owned(),
         required: true,
-        opa_file: None,
+        limits: nova_daemon::audit::LogLimits::default(),
         denials_per_second: 100,
         bytes_per_hour: None,
     };

@@ -1,6 +1,7 @@
 //! End-to-end tests of the `nova-syscall-supervisor` binary with scripted guests.
 #![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod audit_log;
 mod containers;
 mod hostile;
 mod metrics;

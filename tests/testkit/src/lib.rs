@@ -6,6 +6,7 @@
 
 #![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod audit_schema;
 mod free_port;
 pub mod kernel;
 pub mod latency;
@@ -72,6 +73,7 @@ mod upstream;
 #[cfg(feature = "node")]
 pub mod vault;
 
+pub use audit_schema::assert_matches_audit_schema;
 pub use free_port::free_port;
 pub use paths::{profile_dir, supervisor_binary, workspace_binary, workspace_root};
 pub use reserve::{free_net, free_uids, raise_fd_limit};

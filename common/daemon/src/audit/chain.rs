@@ -1,5 +1,5 @@
 //! The hash chain of a log: each line ends with the SHA-256 of the previous chained line, so changing, removing or
-//! adding one requires rewriting all later ones. [`verify`] checks that the chain covers every byte.
+//! adding one requires rewriting all later ones. [`verify_log`] checks that the chain covers every byte.
 //!
 //! A crash or a full disk can leave a torn line. The writer covers such a gap with a chained record that holds its hash:
 //!
@@ -9,17 +9,15 @@
 //! {"kind":"torn","sha256":"…","previous":"…"}  hash of the gap, hash of A
 //! ```
 
-use std::ffi::OsStr;
-use std::fs;
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::rotation::decompress;
+use super::rotation::{decompress, first_record_time, has_final_name, rotations};
 use super::search::MAX_LINE_LEN;
 use crate::files;
 
@@ -29,6 +27,8 @@ const PREVIOUS_FIELD: &[u8] = b",\"previous\":\"";
 const SUFFIX_LEN: usize = PREVIOUS_FIELD.len() + 2 * size_of::<Hash>() + 2;
 /// The start of the record that covers a gap.
 const TORN_PREFIX: &[u8] = b"{\"kind\":\"torn\",\"sha256\":\"";
+/// The start of the record of a file that retention deleted.
+const DELETED_PREFIX: &[u8] = b"{\"kind\":\"deleted\",";
 /// The `previous` hash of the first line of a chain.
 const GENESIS_HASH: Hash = [0; 32];
 /// Maximum number of faults or torn lines that are reported individually.
@@ -37,11 +37,12 @@ const MAX_REPORTED: usize = 100;
 const TAIL_LEN: u64 = 4 * MAX_LINE_LEN as u64;
 /// The longest gap that a starting writer covers, in bytes. It bounds the startup time.
 const MAX_GAP: u64 = 64 << 20;
-/// How often, and how long, [`verify`] waits for a running writer to finish the last line.
+/// How often, and how long, [`verify_log`] waits for a running writer to finish the last line.
 const WRITER_RETRIES: usize = 3;
 const WRITER_DELAY: Duration = Duration::from_millis(50);
 
 type Hash = [u8; 32];
+type Snapshot = Box<dyn Read>;
 
 /// The hash of the most recent line in the chain.
 pub(super) struct Chain(Hash);
@@ -131,30 +132,42 @@ impl ChainTail {
     }
 }
 
-/// Returns the most recent rotation of the log at `path`.
-///
-/// This is the newest sibling file whose name starts with the log's name and that contains chained lines, so it works
-/// with any suffix scheme and skips compressed files.
-pub fn latest_rotation(path: &Path) -> Option<PathBuf> {
-    let name = path.file_name()?;
-    let is_rotation = |other: &OsStr| other != name && other.as_encoded_bytes().starts_with(name.as_encoded_bytes());
-    let entries = fs::read_dir(files::parent_dir(path)).ok()?.flatten().filter(|entry| is_rotation(&entry.file_name()));
-    let mut rotated: Vec<_> =
-        entries.filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path()))).collect();
-    rotated.sort();
+/// Returns the most recent rotation of the log at `path` that has chained lines and is not compressed.
+fn latest_rotation(path: &Path) -> Option<PathBuf> {
     let is_chained = |path: &PathBuf| ChainTail::read(path, TAIL_LEN).is_some_and(|tail| tail.last.is_some());
-    rotated.into_iter().map(|(_, path)| path).rfind(is_chained)
+    rotations(path).into_iter().find(is_chained)
+}
+
+/// Returns the hash of the last chained line of a file in hexadecimal, or zeros if it has none.
+pub(super) fn last_hash(path: &Path) -> io::Result<String> {
+    let tail = ChainTail::read(path, TAIL_LEN).or_else(|| ChainTail::read(path, u64::MAX));
+    let tail = tail.ok_or_else(|| io::Error::other(format!("{} is unreadable", path.display())))?;
+    Ok(hex::encode(tail.last.unwrap_or(GENESIS_HASH)))
+}
+
+/// A file that retention deleted, according to the chain.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Deletion {
+    /// The file's name, without a directory.
+    pub file: String,
+    /// When it was deleted, in RFC 3339 format.
+    pub time: String,
+    last_hash: String,
 }
 
 /// The result of verifying the hash chain across a sequence of files.
 #[derive(Debug, Default, Serialize)]
 pub struct VerifyReport {
+    /// Number of files.
+    pub files: usize,
     /// Number of chained lines.
     pub lines: u64,
     /// The first 100 torn lines that the chain covers, as `file:line`.
     pub torn: Vec<String>,
     /// Whether the first line refers to a predecessor outside the given files.
     pub begins_inside: bool,
+    /// The recorded deletion of the file that ended with that predecessor, if there is one.
+    pub deleted_start: Option<Deletion>,
     /// Descriptions of the first 100 chain violations.
     pub faults: Vec<String>,
     /// Hash of the last line. If stored elsewhere, it later proves that the log is unmodified up to this point.
@@ -163,28 +176,74 @@ pub struct VerifyReport {
     pub has_known: bool,
 }
 
-/// Verifies the hash chain across `files` (oldest first, plain or gzip) and looks for a line with the hash `known`.
+/// Verifies the hash chain of a log, and looks for a line with the hash `known`. Calls `visit` with the file, line number
+/// and text of each chained line, oldest first.
+///
+/// A single path stands for that log and its [`rotations`]. Several are ordered by the time of their first records.
+/// Files are plain or gzip.
 ///
 /// # Errors
 /// Returns the path and I/O error of the first unreadable file.
-pub fn verify(files: &[PathBuf], known: Option<&str>) -> Result<VerifyReport, (PathBuf, io::Error)> {
+pub fn verify_log(
+    paths: &[PathBuf],
+    known: Option<&str>,
+    visit: impl FnMut(&Path, u64, &[u8]),
+) -> Result<VerifyReport, (PathBuf, io::Error)> {
+    let [log] = paths else {
+        let mut files = paths.to_vec();
+        files.sort_by_cached_key(|path| first_record_time(path));
+        return verify_opened(&files, open_renamable(&files)?, known, visit);
+    };
+    loop {
+        let rotated = rotations(log);
+        let files: Vec<_> = rotated.iter().rev().chain([log]).cloned().collect();
+        let opened = open_renamable(&files);
+        // Otherwise the log was rotated meanwhile, and a file would seem to be missing.
+        if rotations(log) == rotated {
+            return verify_opened(&files, opened?, known, visit);
+        }
+    }
+}
+
+/// Verifies the hash chain across exactly these files, in this order.
+#[cfg(test)]
+pub(super) fn verify(files: &[PathBuf], known: Option<&str>) -> Result<VerifyReport, (PathBuf, io::Error)> {
+    verify_opened(files, open_renamable(files)?, known, |_, _, _| {})
+}
+
+/// Opens the files that a concurrent rotation could rename. The others can outnumber the descriptor limit.
+fn open_renamable(files: &[PathBuf]) -> Result<Vec<Option<Snapshot>>, (PathBuf, io::Error)> {
+    let open = |path: &PathBuf| snapshot(path).map_err(|error| (path.clone(), error));
+    files.iter().map(|path| (!has_final_name(path)).then(|| open(path)).transpose()).collect()
+}
+
+fn verify_opened(
+    files: &[PathBuf],
+    opened: Vec<Option<Snapshot>>,
+    known: Option<&str>,
+    mut visit: impl FnMut(&Path, u64, &[u8]),
+) -> Result<VerifyReport, (PathBuf, io::Error)> {
     let mut verifier = Verifier { known, ..Verifier::default() };
-    // Open all files up front so that a concurrent rotation cannot affect the result.
-    let opened = files.iter().map(|path| snapshot(path).map_err(|error| (path.clone(), error)));
-    for (path, file) in files.iter().zip(opened.collect::<Result<Vec<_>, _>>()?) {
+    for (path, file) in files.iter().zip(opened) {
         let visit = |number, segment: Segment<'_>| match segment {
-            Segment::Line { text, previous } => verifier.visit_line(text, previous, path, number),
+            Segment::Line { text, previous } => {
+                verifier.visit_line(text, previous, path, number);
+                visit(path, number, text);
+            }
             Segment::Gap(gap) => verifier.gaps.push((gap, location(path, number))),
         };
-        scan(BufReader::with_capacity(1 << 20, file), visit).map_err(|error| (path.clone(), error))?;
+        let file = file.map_or_else(|| snapshot(path), Ok);
+        let scanned = file.and_then(|file| scan(BufReader::with_capacity(1 << 20, file), visit));
+        scanned.map_err(|error| (path.clone(), error))?;
     }
     verifier.report_gaps();
+    verifier.report.files = files.len();
     verifier.report.last = verifier.last_line.map(|(hash, ..)| hex::encode(hash)).unwrap_or_default();
     Ok(verifier.report)
 }
 
 /// Opens a file at its current length. A write that is in progress must not look like a torn line.
-fn snapshot(path: &Path) -> io::Result<Box<dyn Read>> {
+fn snapshot(path: &Path) -> io::Result<Snapshot> {
     let file = files::open(path)?;
     if let Some(contents) = decompress(&file)? {
         return Ok(Box::new(contents));
@@ -206,6 +265,8 @@ fn snapshot(path: &Path) -> io::Result<Box<dyn Read>> {
 struct Verifier<'a> {
     report: VerifyReport,
     known: Option<&'a str>,
+    /// The hash that the first line refers to, unless it starts the chain.
+    missing_start: Option<Hash>,
     /// The hash, file and line number of the last chained line.
     last_line: Option<(Hash, &'a Path, u64)>,
     /// Gaps that no record has covered yet, and where they start.
@@ -232,19 +293,27 @@ impl<'a> Verifier<'a> {
             }
         }
         match self.last_line {
-            None => self.report.begins_inside = previous != GENESIS_HASH,
+            None => {
+                self.report.begins_inside = previous != GENESIS_HASH;
+                self.missing_start = self.report.begins_inside.then_some(previous);
+            }
             Some((last_hash, ..)) if previous == last_hash => {}
             Some(_) if previous == GENESIS_HASH && number == 1 => push_limited(&mut self.report.faults, || {
                 format!("{} starts a new chain; verify the files before it separately", location(path, number))
             }),
             Some((_, file, line_number)) => push_limited(&mut self.report.faults, || {
-                let order = if number == 1 { "; list all files, oldest first" } else { "" };
-                let (here, before) = (location(path, number), location(file, line_number));
-                format!(
-                    "{here} does not chain to {before}: one of these lines, or a line between them, was \
-                     changed{order}"
-                )
+                let cause = match number {
+                    1 => "a file between them is missing, or one of them was truncated or changed",
+                    _ => "one of these lines, or a line between them, was changed",
+                };
+                format!("{} does not chain to {}: {cause}", location(path, number), location(file, line_number))
             }),
+        }
+        if text.starts_with(DELETED_PREFIX)
+            && let Ok(deletion) = serde_json::from_slice::<Deletion>(text)
+            && self.missing_start.is_some_and(|start| hex::encode(start) == deletion.last_hash)
+        {
+            self.report.deleted_start = Some(deletion);
         }
         let hash = hash(text);
         self.report.lines += 1;
@@ -331,6 +400,8 @@ fn strip_newline(line: &[u8]) -> &[u8] {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     /// Appends `lines` as a newly started writer would.

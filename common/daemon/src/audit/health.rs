@@ -26,6 +26,8 @@ pub struct LogHealth {
     is_failing: AtomicBool,
     /// The most recent I/O error.
     last_error: ArcSwapOption<String>,
+    /// Why the last attempt to rotate the log or to delete expired files failed.
+    maintenance_error: ArcSwapOption<String>,
     /// Start of the syscall in progress, in milliseconds since [`START`] (at least 1), or 0 if there is none.
     syscall_started_ms: AtomicU64,
     /// Whether the current stall has been reported.
@@ -76,6 +78,26 @@ impl LogHealth {
         let is_new = self.last_error.swap(problem.clone()) != problem;
         self.is_failing.store(problem.is_some(), Ordering::Relaxed);
         outcome.err().filter(|_| is_new)
+    }
+
+    /// Records the outcome of rotation and retention, and logs a new error.
+    pub(super) fn record_maintenance(&self, outcome: std::io::Result<()>) {
+        let error = outcome.err().map(|error| error.to_string().into());
+        if self.maintenance_error.swap(error.clone()) != error
+            && let Some(warning) = self.maintenance_warning()
+        {
+            tracing::warn!("{warning}");
+        }
+    }
+
+    pub(super) fn has_maintenance_failed(&self) -> bool {
+        self.maintenance_error.load().is_some()
+    }
+
+    pub(super) fn maintenance_warning(&self) -> Option<String> {
+        let remedy = "let this user rename and remove files in its directory, or set [audit] rotate_bytes = 0";
+        let error = self.maintenance_error.load_full()?;
+        Some(format!("failed to rotate the audit log or delete its old files ({error}): {remedy}"))
     }
 
     /// Marks the start of a syscall that may stall. Drop the guard when the syscall returns.
@@ -142,7 +164,7 @@ impl FreeSpace {
         (free < WARNING_THRESHOLD).then(|| {
             format!(
                 "{} MiB are free on the audit log's disk; new calls are denied below {} MiB: archive or \
-                 remove old logs",
+                 remove old logs, or set [audit] retain_bytes",
                 free >> 20,
                 RESERVED_BYTES >> 20
             )

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use super::health::LogHealth;
 use super::output::{LogFile, count_lines};
+use super::retention::LogLimits;
 use super::writer::{self, LogDescription, WriterMessage};
 
 /// Maximum time that a record stays in a thread's buffer.
@@ -55,9 +56,9 @@ impl AuditLog {
     }
 
     /// Like [`Self::open`], but adds the hash of the previous record to each record, which must be a JSON object. See
-    /// [`super::verify`].
-    pub fn open_chained(path: &Path, description: LogDescription) -> io::Result<Self> {
-        Self::start(LogFile::open(path)?.chained(), description)
+    /// [`super::verify_log`]. The writer also enforces `limits`.
+    pub fn open_chained(path: &Path, limits: LogLimits, description: LogDescription) -> io::Result<Self> {
+        Self::start(LogFile::open(path)?.chained(limits), description)
     }
 
     fn start(output: LogFile, description: LogDescription) -> io::Result<Self> {
@@ -158,9 +159,9 @@ impl AuditLog {
         self.health.problem().or_else(|| self.health.space.problem())
     }
 
-    /// Returns a warning if the log's disk is running out of space.
+    /// Returns a warning if the log's disk is running out of space, or if rotation or retention fails.
     pub fn warning(&self) -> Option<String> {
-        self.health.space.warning()
+        self.health.maintenance_warning().or_else(|| self.health.space.warning())
     }
 
     /// Returns the number of records lost since the log was opened.

@@ -1,16 +1,18 @@
-//! An append-only log file that tolerates rotation, deletion and a full disk.
+//! An append-only log file that rotates itself, and tolerates external rotation, deletion and a full disk.
 
 use std::fs::{File, FileType, Metadata, OpenOptions, TryLockError};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 
 use super::chain::Chain;
 use super::health::LogHealth;
+use super::retention::{FileRecord, LogLimits};
+use super::rotation;
 use crate::files::{self, FileError};
 
 /// Maximum number of bytes buffered while writes are failing. Denials are recorded up to this limit and only counted
@@ -18,6 +20,8 @@ use crate::files::{self, FileError};
 const MAX_PENDING_BYTES: usize = 64 * 1024 * 1024;
 /// Interval between checks for free space and, while idle, for rotation.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks for expired files, and between attempts to rotate after a failure.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An open log file and the lines that have not been written to it yet.
 pub(super) struct LogFile {
@@ -31,6 +35,10 @@ pub(super) struct LogFile {
     space_checked_at: Instant,
     health: Arc<LogHealth>,
     chain: Option<Chain>,
+    limits: LogLimits,
+    /// Size of the open file in bytes, or `None` for a device.
+    size: Option<u64>,
+    maintained_at: Option<Instant>,
 }
 
 impl LogFile {
@@ -45,14 +53,18 @@ impl LogFile {
             space_checked_at: Instant::now(),
             health: Arc::default(),
             chain: None,
+            limits: LogLimits { rotate_bytes: None, ..LogLimits::default() },
+            size: None,
+            maintained_at: None,
         };
         output.health.space.refresh(&output.file);
         output.terminate_torn_line()?;
         Ok(output)
     }
 
-    /// Enables hash chaining for all subsequent lines.
-    pub(super) fn chained(mut self) -> Self {
+    /// Enables hash chaining for all subsequent lines, and rotation and retention, which are recorded in the chain.
+    pub(super) fn chained(mut self, limits: LogLimits) -> Self {
+        self.limits = limits;
         self.chain = Some(Chain::resume(&self.path, &mut self.pending));
         self
     }
@@ -90,6 +102,10 @@ impl LogFile {
             self.reopen_if_rotated()
         };
         let written = outcome.and_then(|()| self.write_pending());
+        if written.is_ok() && self.is_maintenance_due() {
+            let _timer = health.track_syscall();
+            health.record_maintenance(self.maintain());
+        }
         if self.space_checked_at.elapsed() >= CHECK_INTERVAL {
             self.space_checked_at = Instant::now();
             let _timer = health.track_syscall();
@@ -98,13 +114,69 @@ impl LogFile {
         health.record_write(written)
     }
 
+    fn is_maintenance_due(&self) -> bool {
+        let is_periodic = self.maintained_at.is_none_or(|at| at.elapsed() >= MAINTENANCE_INTERVAL);
+        let is_enabled = self.size.is_some() && self.limits.rotate_bytes.is_some();
+        is_enabled && (is_periodic || (self.is_full() && !self.health.has_maintenance_failed()))
+    }
+
+    fn is_full(&self) -> bool {
+        self.size.zip(self.limits.rotate_bytes).is_some_and(|(size, limit)| size >= limit)
+    }
+
+    /// Rotates the log and deletes expired files. Nothing may be pending, so that files end between lines.
+    fn maintain(&mut self) -> io::Result<()> {
+        self.maintained_at = Some(Instant::now());
+        let now = SystemTime::now();
+        let is_due = self.is_full() || self.limits.is_due_by_age(&self.path, now);
+        let rotated = if is_due { self.rotate(now) } else { Ok(()) };
+        // Deleting files may be what lets the next rotation succeed.
+        rotated.and(self.delete_expired(now))
+    }
+
+    fn rotate(&mut self, now: SystemTime) -> io::Result<()> {
+        // After a power failure, the new file must not refer to lines that never reached the disk.
+        self.file.sync_data()?;
+        let rotated = rotation::rename(&self.path, now)?;
+        self.enqueue_record(&FileRecord::rotated(&rotated, self.size.unwrap_or_default(), now))?;
+        self.reopen()?;
+        self.write_pending()
+    }
+
+    /// A crash after the sync leaves files whose deletion is recorded. The next process records and deletes them again.
+    fn delete_expired(&mut self, now: SystemTime) -> io::Result<()> {
+        for (path, record) in self.limits.expired(&self.path, now)? {
+            self.reopen_if_rotated()?;
+            self.enqueue_record(&record)?;
+            self.write_pending()?;
+            let _timer = self.health.track_syscall();
+            self.file.sync_data()?;
+            // The file that holds the record may be new.
+            File::open(files::parent_dir(&path))?.sync_all()?;
+            files::unless_missing(std::fs::remove_file(&path))?;
+        }
+        Ok(())
+    }
+
+    fn enqueue_record(&mut self, record: &FileRecord) -> io::Result<()> {
+        self.enqueue(&[serde_json::to_vec(record)?, vec![b'\n']].concat());
+        Ok(())
+    }
+
     /// Reopens `path` if the open file has been renamed or removed.
     fn reopen_if_rotated(&mut self) -> io::Result<()> {
         self.path_checked_at = Instant::now();
         let current = self.file.metadata()?;
         if std::fs::metadata(&self.path).is_ok_and(|metadata| is_same_file(&metadata, &current)) {
+            self.size = current.is_file().then_some(current.len());
             return Ok(());
         }
+        self.reopen()?;
+        tracing::info!(file = %self.path.display(), "log file was moved or removed; continuing in a new file");
+        Ok(())
+    }
+
+    fn reopen(&mut self) -> io::Result<()> {
         self.file = open(&self.path)?;
         if self.pending.get(self.partial_len) == Some(&b'\n') {
             // The old file received the entire line except its line feed.
@@ -114,7 +186,6 @@ impl LogFile {
         if let (written @ 1.., Some(chain)) = (std::mem::take(&mut self.partial_len), &mut self.chain) {
             chain.cover_partial_write(written, &mut self.pending);
         }
-        tracing::info!(file = %self.path.display(), "log file was moved or removed; continuing in a new file");
         self.terminate_torn_line()
     }
 
@@ -135,6 +206,7 @@ impl LogFile {
 
     /// Advances by `written` bytes and discards the lines that are now fully written.
     fn advance(&mut self, written: usize) {
+        self.size = self.size.map(|size| size + written as u64);
         self.partial_len += written;
         let complete_len =
             self.pending[..self.partial_len].iter().rposition(|byte| *byte == b'\n').map_or(0, |index| index + 1);
@@ -145,7 +217,9 @@ impl LogFile {
     /// Terminates a torn line left by a previous process (killed or out of disk space), so that the next record starts
     /// on its own line.
     fn terminate_torn_line(&mut self) -> io::Result<()> {
-        if self.file.metadata()?.is_file() && !ends_with_newline(&self.path)? {
+        let metadata = self.file.metadata()?;
+        self.size = metadata.is_file().then_some(metadata.len());
+        if metadata.is_file() && !ends_with_newline(&self.path)? {
             self.pending.insert(0, b'\n');
         }
         Ok(())
@@ -303,7 +377,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let files = ["audit.3", "audit.2", "audit.1", "audit"].map(|name| dir.path().join(name));
         fs::write(&files[3], b"{\"a\":").unwrap();
-        let mut output = LogFile::open(&files[3]).unwrap().chained();
+        let mut output = LogFile::open(&files[3]).unwrap().chained(LogLimits::default());
         output.enqueue(b"{\"a\":1}\n{\"a\":2}\n");
         // The disk takes nothing, then part of a line, then whole lines and part of the next one.
         for (rotated, written) in files.iter().zip([0, 5, 400]) {
@@ -313,7 +387,7 @@ mod tests {
             output.reopen_if_rotated().unwrap();
         }
         assert!(output.write().is_none());
-        let report = crate::audit::verify(&files, None).unwrap();
+        let report = crate::audit::chain::verify(&files, None).unwrap();
         assert!(report.faults.is_empty() && (report.torn.len(), report.lines) == (3, 5), "{report:?}");
     }
 

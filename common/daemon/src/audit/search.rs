@@ -34,7 +34,8 @@ enum SearchOutcome {
 /// Fails if there is no such record, a file is unreadable, or the search times out.
 pub fn find(path: &Path, name: &str, value: &str) -> Result<Value, AdminError> {
     let deadline = Instant::now() + SEARCH_TIMEOUT;
-    for file in [path.to_owned()].into_iter().chain(rotations(path)) {
+    // Rotated files are listed last, so that a concurrent rotation cannot hide one.
+    for file in [path.to_owned()].into_iter().chain(std::iter::once(path).flat_map(rotations)) {
         let (message, remedy) = match find_in_file(&file, (name, value), deadline) {
             Ok(SearchOutcome::Found(record)) => return Ok(record),
             Ok(SearchOutcome::NotFound) => continue,
@@ -125,12 +126,27 @@ impl LogTail {
     ///
     /// # Errors
     /// Fails if `path` is not a readable regular file.
-    pub fn open(path: &Path, max_bytes: u64) -> io::Result<Self> {
+    fn open(path: &Path, max_bytes: u64) -> io::Result<Self> {
         let mut file = files::open(path).map_err(io::Error::from)?;
         let size = file.metadata()?.len();
         let start = size.saturating_sub(max_bytes);
         file.seek(SeekFrom::Start(start))?;
         Ok(Self { file, bytes: size - start, starts_mid_line: start > 0 })
+    }
+
+    /// Opens the last `max_bytes` of the log at `path` and its rotated files together, oldest first. The result has no
+    /// holes: it does not reach past a file that is compressed or unreadable.
+    pub fn open_with_rotations(path: &Path, mut max_bytes: u64) -> Vec<Self> {
+        let mut tails = Vec::new();
+        for path in [path.to_owned()].into_iter().chain(rotations(path)) {
+            let tail = Self::open(&path, max_bytes).ok();
+            let Some(tail) = tail.filter(|tail| max_bytes > 0 && matches!(decompress(&tail.file), Ok(None))) else {
+                break;
+            };
+            max_bytes -= tail.bytes;
+            tails.insert(0, tail);
+        }
+        tails
     }
 
     /// Calls `visit` for each complete line, oldest first.

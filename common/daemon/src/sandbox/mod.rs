@@ -115,13 +115,14 @@ impl Sandbox {
         }
     }
 
-    /// Allows writing a log, creating it again after rotation, and reading the rotated files.
-    pub fn log(&mut self, file: &Path) {
+    /// Allows writing a log, creating it again after rotation, and reading the rotated files. If the daemon
+    /// `rotates` the log itself, it may also rename and remove files, which are one right in Landlock.
+    pub fn log(&mut self, file: &Path, rotates: bool) {
         if fs::metadata(file).is_ok_and(|metadata| metadata.file_type().is_char_device()) {
             return self.rules.push((file.to_owned(), LOG));
         }
         self.watched.insert(parent_dir(file).to_owned());
-        self.allow_file(file, LOG);
+        self.allow_file(file, if rotates { LOG | AccessFs::RemoveFile } else { LOG });
     }
 
     /// Allows creating, replacing and removing `file` and the other regular files of its directory.

@@ -81,7 +81,7 @@ fn denies_unrelated_files() {
     }
     let mut sandbox = sandbox();
     sandbox.read(&keys);
-    sandbox.log(&log);
+    sandbox.log(&log, false);
     sandbox.resolve("[::1]");
     let attempts = |_| {
         assert_eq!(fs::read(&keys).unwrap(), b"text");

@@ -107,6 +107,7 @@ impl Simulation {
         let id = self.hasher.hash_one(record["decision_id"].as_str());
         match record["kind"].as_str().unwrap_or_default() {
             "summary" => self.skip(Unjudged::Summarized, &record, record["count"].as_u64().unwrap_or(1)),
+            "rotated" | "deleted" => {}
             "close" | "lost" if self.open_streams.remove(&id) => {}
             // A guest's connection to the proxy is not a call. Each request on it has its own record.
             "connection" if record["direction"] == "egress" && record["phase"].is_null() => {}

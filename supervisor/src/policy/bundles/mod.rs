@@ -16,4 +16,4 @@ pub use feed::{BundleFeed, FeedOutcome, OnActivate};
 pub use http::{BundleFetchError, FetchTiming};
 pub use rejection::BundleLoadError;
 pub use status::{FeedStatus, LastError};
-pub use store::{BundleStore, MAX_STORED_BUNDLES, StoreError};
+pub use store::{BundleStore, StoreError};

@@ -15,8 +15,11 @@ use thiserror::Error;
 
 use super::MAX_BUNDLE_BYTES;
 
-/// Number of bundles retained, including the active one. This limits how far back `replay` can go.
-pub const MAX_STORED_BUNDLES: usize = 16;
+/// Number of bundles that are retained whatever their size, including the active one. Only these can be restored.
+pub(super) const MIN_STORED_BUNDLES: usize = 16;
+/// Older bundles are retained for `replay` and `audit export`, up to this number and this total size in bytes.
+const MAX_STORED_BUNDLES: usize = 1024;
+const MAX_STORED_BYTES: u64 = 64 << 20;
 
 const PREFIX: &str = "bundle-";
 const SUFFIX: &str = ".tar.gz";
@@ -95,7 +98,7 @@ impl BundleStore {
         file_watch::read(&self.path(serial), MAX_BUNDLE_BYTES)
     }
 
-    /// Stores a bundle atomically, and deletes the oldest ones beyond [`MAX_STORED_BUNDLES`].
+    /// Stores a bundle atomically, and deletes the oldest ones beyond the store's limits.
     ///
     /// A failed write leaves the existing bundles untouched.
     pub fn save(&self, serial: u64, bytes: &[u8]) -> Result<(), StoreError> {
@@ -107,9 +110,13 @@ impl BundleStore {
             return Err(io_error("write", &temp_path)(error));
         }
         File::open(&self.dir).and_then(|dir| dir.sync_all()).map_err(io_error("sync", &self.dir))?;
-        for old in self.serials()?.into_iter().skip(MAX_STORED_BUNDLES) {
-            let path = self.path(old);
-            fs::remove_file(&path).map_err(io_error("remove", &path))?;
+        let mut total = 0;
+        for (index, serial) in self.serials()?.into_iter().enumerate() {
+            let path = self.path(serial);
+            total += fs::symlink_metadata(&path).map_err(io_error("stat", &path))?.len();
+            if index >= MAX_STORED_BUNDLES || (index >= MIN_STORED_BUNDLES && total > MAX_STORED_BYTES) {
+                fs::remove_file(&path).map_err(io_error("remove", &path))?;
+            }
         }
         Ok(())
     }
@@ -189,4 +196,22 @@ fn parse_serial(name: &str) -> Option<u64> {
 fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
     let path = path.to_owned();
     move |source| StoreError::Io { action, path, source }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bounds_number_and_size_of_bundles() {
+        for (size, kept) in [(0, MAX_STORED_BUNDLES), (1 << 20, 65), (MAX_BUNDLE_BYTES, MIN_STORED_BUNDLES)] {
+            let dir = tempfile::tempdir().unwrap();
+            let store = BundleStore::open(&dir.path().join("store")).unwrap();
+            for serial in 1..1100 {
+                File::create(store.path(serial)).unwrap().set_len(size).unwrap();
+            }
+            store.save(1100, b"").unwrap();
+            assert_eq!(store.serials().unwrap(), (1..=1100).rev().take(kept).collect::<Vec<u64>>());
+        }
+    }
 }

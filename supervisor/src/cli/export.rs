@@ -1,0 +1,195 @@
+//! Writes the decisions of an audit log in a form that stock OPA can decide again.
+//!
+//! Nothing here evaluates policy or compares results. That is left to OPA and to `check.rego`, which an auditor can read.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+
+use nova_daemon::files;
+use nova_daemon::terminal::{CliError, cell};
+use nova_engine::decision::DecisionReason;
+use nova_engine::input::Input;
+use nova_supervisor::policy::bundles::MAX_BUNDLE_BYTES;
+use serde::Serialize;
+use serde_json::{Map, Value, json};
+
+/// Maximum decisions held in memory, and so per file. OPA reads a whole file at once.
+const MAX_BATCH: usize = 10_000;
+/// The fields of a record that `check.rego` compares with OPA's result.
+const RESULT_FIELDS: [&str; 5] = ["verdict", "reason", "policy_reason", "rule", "credential"];
+
+/// The reason why a record cannot be decided again.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::IntoStaticStr)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub(super) enum SkipReason {
+    NoDecision,
+    Summarized,
+    EngineError,
+    NoResult,
+    BadInput,
+    NoBundle,
+}
+
+/// Counts that account for every record of the log.
+#[derive(Default, Serialize)]
+pub(super) struct ExportSummary {
+    pub(super) exported: u64,
+    pub(super) revisions: usize,
+    pub(super) skipped: BTreeMap<SkipReason, u64>,
+}
+
+/// An export in progress.
+pub(super) struct Exporter {
+    dir: PathBuf,
+    bundles: HashMap<String, PathBuf>,
+    /// The directory of each revision that has appeared in the log.
+    revisions: HashMap<String, PathBuf>,
+    /// Decisions that have not been written, by directory.
+    batch: HashMap<PathBuf, Vec<Value>>,
+    skipped: BufWriter<File>,
+    summary: ExportSummary,
+}
+
+impl SkipReason {
+    pub(super) fn describe(self) -> &'static str {
+        match self {
+            Self::NoDecision => "the policy was not evaluated",
+            Self::Summarized => "stands for denials that were only counted",
+            Self::EngineError => "the engine failed, so the call was denied",
+            Self::NoResult => "an earlier release did not log the result",
+            Self::BadInput => "modified, or from a newer release",
+            Self::NoBundle => "add the revision's bundle with --bundles",
+        }
+    }
+}
+
+impl ExportSummary {
+    /// Returns whether a decision was left out that an intact log and a complete set of bundles would have yielded.
+    pub(super) fn is_incomplete(&self) -> bool {
+        [SkipReason::BadInput, SkipReason::NoBundle].iter().any(|reason| self.skipped.contains_key(reason))
+    }
+}
+
+impl Exporter {
+    /// Reads the revisions of `bundles`, which are files or directories, and creates `dir` with mode 0700.
+    pub(super) fn create(dir: &Path, bundles: &[PathBuf]) -> Result<Self, CliError> {
+        let bundles = index_bundles(bundles)?;
+        let create = || {
+            DirBuilder::new().mode(0o700).create(dir)?;
+            fs::write(dir.join("check.rego"), include_str!("check.rego"))?;
+            File::create(dir.join("skipped.jsonl"))
+        };
+        let skipped = create().map(BufWriter::new).map_err(|error| {
+            let remedy = "pass --out a new directory whose parent is writable";
+            CliError::BadInput(format!("failed to create {}: {error}; {remedy}", dir.display()))
+        })?;
+        let (revisions, batch, summary) = Default::default();
+        Ok(Self { dir: dir.to_owned(), bundles, revisions, batch, skipped, summary })
+    }
+
+    /// Exports the record at `location`, or lists it in `skipped.jsonl`.
+    pub(super) fn add(&mut self, location: &str, line: &[u8]) -> io::Result<()> {
+        let record: Value = serde_json::from_slice(line).unwrap_or_default();
+        let revision = record["revision"].as_str().unwrap_or_default();
+        let bundle = self.bundles.get(revision).ok_or(SkipReason::NoBundle);
+        let (input, bundle) = match recorded_input(&record).and_then(|input| Ok((input, bundle?))) {
+            Ok(found) => found,
+            Err(reason) => return self.skip(location, &record, reason),
+        };
+        let next = self.dir.join((self.revisions.len() + 1).to_string());
+        let dir = self.revisions.entry(revision.to_owned()).or_insert_with(|| next.clone());
+        if *dir == next {
+            fs::create_dir(&next)?;
+            fs::copy(bundle, next.join("bundle.tar.gz"))?;
+        }
+        self.batch.entry(dir.clone()).or_default().push(json!({
+            "location": location,
+            "decision_id": record["decision_id"],
+            "revision": revision,
+            "input": input,
+            "recorded": select(&record, &RESULT_FIELDS),
+        }));
+        self.summary.exported += 1;
+        if self.summary.exported.is_multiple_of(MAX_BATCH as u64) { self.write_batch() } else { Ok(()) }
+    }
+
+    pub(super) fn finish(mut self) -> io::Result<ExportSummary> {
+        self.write_batch()?;
+        self.skipped.flush()?;
+        Ok(ExportSummary { revisions: self.revisions.len(), ..self.summary })
+    }
+
+    fn skip(&mut self, location: &str, record: &Value, reason: SkipReason) -> io::Result<()> {
+        *self.summary.skipped.entry(reason).or_default() += 1;
+        let fields = select(record, &["kind", "decision_id", "revision", "verdict", "reason", "count"]);
+        writeln!(self.skipped, "{}", json!({"location": location, "skipped": reason, "recorded": fields}))
+    }
+
+    fn write_batch(&mut self) -> io::Result<()> {
+        let name = format!("decisions-{}.json", self.summary.exported.div_ceil(MAX_BATCH as u64));
+        for (dir, decisions) in self.batch.drain() {
+            fs::write(dir.join(&name), serde_json::to_vec(&BTreeMap::from([("decisions", decisions)]))?)?;
+        }
+        Ok(())
+    }
+}
+
+fn recorded_input(record: &Value) -> Result<Input, SkipReason> {
+    match record["kind"].as_str() {
+        None => return Err(SkipReason::BadInput),
+        Some("summary") => return Err(SkipReason::Summarized),
+        Some(_) => {}
+    }
+    let Some(input) = Input::from_audit_record(record).map_err(|_| SkipReason::BadInput)? else {
+        // Only the policy can grant a call, so such a record must have an input.
+        let is_grant = record["reason"] == "rule" || record["reason"] == "would_deny";
+        return Err(if is_grant { SkipReason::BadInput } else { SkipReason::NoDecision });
+    };
+    let reason = record.get("policy_reason").unwrap_or(&record["reason"]);
+    match reason.as_str().and_then(|reason| reason.parse().ok()) {
+        Some(DecisionReason::EngineError) if record["verdict"] == "deny" => Err(SkipReason::EngineError),
+        // An allowed call is exported whatever its reason, so that OPA reports it.
+        None if record["verdict"] == "deny" || record["verdict"] == "error" => Err(SkipReason::NoResult),
+        _ => Ok(input),
+    }
+}
+
+fn select(record: &Value, names: &[&str]) -> Map<String, Value> {
+    names.iter().filter_map(|name| Some(((*name).to_owned(), record.get(name)?.clone()))).collect()
+}
+
+/// Returns the path of each revision's bundle. Signatures are not checked, since the auditor must do that anyway.
+fn index_bundles(sources: &[PathBuf]) -> Result<HashMap<String, PathBuf>, CliError> {
+    let mut found = HashMap::new();
+    for source in sources {
+        let paths = if source.is_dir() {
+            let entries = fs::read_dir(source).and_then(|dir| dir.map(|entry| Ok(entry?.path())).collect());
+            let entries: Vec<PathBuf> = entries.map_err(|error| bad_bundle(source, &error))?;
+            entries.into_iter().filter(|path| path.to_string_lossy().ends_with(".tar.gz")).collect()
+        } else {
+            vec![source.clone()]
+        };
+        for path in paths {
+            let bytes = files::read(&path, MAX_BUNDLE_BYTES).map_err(|error| bad_bundle(&path, &error))?;
+            let bundle = nova_bundle::inspect(&bytes).map_err(|error| bad_bundle(&path, &error))?;
+            let revision = cell(&bundle.manifest.revision);
+            let (hash, first) =
+                found.entry(bundle.manifest.revision).or_insert_with(|| (bundle.sha256.clone(), path.clone()));
+            if *hash != bundle.sha256 {
+                let (first, second) = (first.display(), path.display());
+                let problem = format!("{first} and {second} differ, but both have revision {revision}");
+                return Err(CliError::BadInput(format!("{problem}; pass only the one that this node used")));
+            }
+        }
+    }
+    Ok(found.into_iter().map(|(revision, (_, path))| (revision, path)).collect())
+}
+
+fn bad_bundle(path: &Path, error: &impl std::fmt::Display) -> CliError {
+    let remedy = "pass --bundles the supervisor's policy.store, as a user that can read it";
+    CliError::BadInput(format!("failed to read bundles from {}: {error}; {remedy}", path.display()))
+}
