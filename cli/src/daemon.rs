@@ -2,17 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use flate2::Compression;
-use flate2::write::GzEncoder;
 use nix::sys::signal::Signal;
 use nix::sys::socket::{getsockopt, sockopt};
 use nova_agent::admin::{AdminRequest, display};
@@ -29,9 +26,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(3);
 /// Interval between checks of the free space.
 const SPACE_INTERVAL: Duration = Duration::from_millis(50);
-/// An audit log is rotated at this size, in bytes.
-const MAX_LOG_SIZE: u64 = 64 << 20;
-const MAX_ROTATED_LOGS: usize = 8;
 
 #[derive(clap::Subcommand)]
 pub(crate) enum NodeCommand {
@@ -173,9 +167,8 @@ fn maintain_forever(home: &Home) {
     let mut last_logged: Option<Instant> = None;
     loop {
         thread::sleep(MAINTENANCE_INTERVAL);
-        let rotated = node::audit_logs(home).into_iter().map(|log| rotate(&log).context("log rotation"));
         let refreshed = home.lock().and_then(|lock| node::refresh(home, &lock));
-        for error in rotated.chain([refreshed, lifecycle::collect_garbage(home)]).filter_map(Result::err) {
+        for error in [refreshed, lifecycle::collect_garbage(home)].into_iter().filter_map(Result::err) {
             if last_logged.is_none_or(|logged| logged.elapsed() > Duration::from_secs(600)) {
                 output::note(&format!("nova: maintenance failed: {error:#}"));
                 last_logged = Some(Instant::now());
@@ -223,50 +216,4 @@ fn storage_size(home: &Home, workload: &Workload) -> u64 {
     du.args(["-sxB1", "--"]).arg(home.container_dir(&workload.pod_uid)).args(volume::paths(home, workload));
     let report = du.output().map(|output| output.stdout).unwrap_or_default();
     String::from_utf8_lossy(&report).lines().filter_map(|line| line.split('\t').next()?.parse::<u64>().ok()).sum()
-}
-
-/// Rotates a large log to `LOG.1`, then `LOG.2.gz` and so on. The newest stays uncompressed, so that a restarted
-/// supervisor can continue its hash chain.
-fn rotate(log: &Path) -> io::Result<()> {
-    if !fs::metadata(log).is_ok_and(|metadata| metadata.len() >= MAX_LOG_SIZE) {
-        return Ok(());
-    }
-    let rotated = |index| PathBuf::from(format!("{}.{index}{}", log.display(), if index > 1 { ".gz" } else { "" }));
-    if let Ok(mut previous) = File::open(rotated(1)) {
-        let file = tempfile::Builder::new().prefix(".new").tempfile_in(log.parent().unwrap_or(log))?;
-        let mut compressed = GzEncoder::new(file, Compression::fast());
-        io::copy(&mut previous, &mut compressed)?;
-        let compressed = compressed.finish()?;
-        for index in (2..MAX_ROTATED_LOGS).rev().filter(|index| rotated(*index).exists()) {
-            fs::rename(rotated(index), rotated(index + 1))?;
-        }
-        compressed.persist(rotated(2))?;
-    }
-    fs::rename(log, rotated(1))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io::Read;
-
-    use super::*;
-
-    #[test]
-    fn rotation_keeps_order_and_compresses_older_logs() {
-        let dir = tempfile::tempdir().unwrap();
-        let log = dir.path().join("audit.jsonl");
-        fs::write(dir.path().join("audit.jsonl.2.gz"), "oldest").unwrap();
-        fs::write(dir.path().join("audit.jsonl.1"), "older").unwrap();
-        fs::write(&log, "current").unwrap();
-        rotate(&log).unwrap();
-        assert!(log.exists(), "a small log was rotated");
-
-        File::options().write(true).open(&log).unwrap().set_len(MAX_LOG_SIZE).unwrap();
-        rotate(&log).unwrap();
-        let open = |suffix| File::open(dir.path().join(format!("audit.jsonl.{suffix}"))).unwrap();
-        assert!(!log.exists());
-        assert_eq!(io::read_to_string(open("1").take(7)).unwrap(), "current");
-        assert_eq!(io::read_to_string(flate2::read::GzDecoder::new(open("2.gz"))).unwrap(), "older");
-        assert_eq!(io::read_to_string(open("3.gz")).unwrap(), "oldest");
-    }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 use std::fs;
-use std::net::{IpAddr, Ipv4Addr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::Command;
@@ -13,6 +13,7 @@ use nova_model::spec::{HealthSpec, PodSpec, PortSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use crate::forward::Forward;
 use crate::home::{Home, write_private};
 use crate::host::{self, MicrovmTools};
 use crate::workload::{TENANT, Workload};
@@ -26,6 +27,9 @@ const SUBNET: [u8; 3] = [10, 77, 0];
 /// The VMMs of a root node run as users from a random block of this size, above those that distributions assign.
 const VMM_USERS: u32 = 256;
 const FIRST_VMM_USER: u32 = 1_900_000_000;
+
+/// Total size of the rotated files of each audit log, in bytes.
+const AUDIT_RETAIN_BYTES: u64 = 256 << 20;
 
 /// Values that are chosen once per node, so that two nodes on one host do not collide.
 #[derive(Serialize, Deserialize)]
@@ -62,13 +66,19 @@ pub(super) fn secrets_dir(home: &Home, dedicated: Option<&str>) -> PathBuf {
     home.join("node/secrets").join(dedicated.unwrap_or("_shared"))
 }
 
-pub(super) fn host_name(workload: &str) -> String {
+pub(crate) fn host_name(workload: &str) -> String {
     format!("{workload}.{TENANT}.nova")
 }
 
 pub(crate) fn address(host_number: u8) -> Ipv4Addr {
     let [a, b, c] = SUBNET;
     Ipv4Addr::new(a, b, c, host_number)
+}
+
+/// Returns the address on which a supervisor with `routes.mode = "loopback"` serves a port of the workload.
+pub(crate) fn loopback_addr(home: &Home, workload: &Workload, port: u16) -> anyhow::Result<SocketAddr> {
+    let [high, low] = port.to_be_bytes();
+    Ok(SocketAddr::from(([127, workload.host_number, high, low], Allocation::load(home)?.port)))
 }
 
 /// Writes the daemons' configuration files. Returns whether the supervisors' changed, as it does with the host's DNS
@@ -92,7 +102,7 @@ fn supervisor(home: &Home, dedicated: Option<&str>) -> anyhow::Result<Value> {
         "guests": {"root": home.join("guests")},
         "routes": {"mode": "loopback", "subnet": format!("{}/24", address(0)), "port": Allocation::load(home)?.port},
         "resolver": {"hosts_file": node("policy/hosts")},
-        "audit": {"file": node("shared/audit.jsonl")},
+        "audit": {"file": node("shared/audit.jsonl"), "retain_bytes": AUDIT_RETAIN_BYTES},
         "admin": {"socket": node("shared/admin.sock")},
         "sandbox": sandbox(),
     });
@@ -111,7 +121,7 @@ fn syscall_supervisor(home: &Home) -> Value {
         "profiles": {"dir": node("syscall-inputs/profiles"), "keys": node("policy/keys.json")},
         "recording": {"dir": node("recordings")},
         "guests": {"root": home.join("guests")},
-        "audit": {"file": node("syscalls/audit.jsonl")},
+        "audit": {"file": node("syscalls/audit.jsonl"), "retain_bytes": AUDIT_RETAIN_BYTES},
         "admin": {"socket": node("syscalls/admin.sock")},
         "sandbox": sandbox(),
     })
@@ -214,12 +224,16 @@ pub(crate) fn pod(workload: &Workload) -> PodSpec {
         listen: Some(published.listen.to_string()),
         ..port(name, number, "tcp", "tcp")
     });
+    let forwarded = workload.forwards.iter().flat_map(Forward::named_ports).map(|(name, forwarded)| PortSpec {
+        target_port: Some(forwarded.target.into()),
+        ..port(name, forwarded.number, "mtls", "tcp")
+    });
     PodSpec {
         workload_id: workload.name.clone(),
         tenant: TENANT.to_owned(),
         pod_uid: workload.pod_uid.clone(),
         workload_ip: address(workload.host_number).to_string(),
-        ports: exposed.chain(published).collect(),
+        ports: exposed.chain(published).chain(forwarded).collect(),
         // Docker signals the app without waiting for its connections.
         drain_timeout_ms: Some(0),
         credentials: workload.secrets.iter().map(|secret| secret.credential.clone()).collect(),

@@ -33,6 +33,15 @@ pub(super) fn open_all(home: &Home) -> anyhow::Result<Vec<Log>> {
     node::audit_logs(home).into_iter().map(Log::open).collect()
 }
 
+/// Adds the logs that have appeared since [`open_all`]. A dedicated supervisor brings its own.
+pub(super) fn open_added(home: &Home, logs: &mut Vec<Log>) {
+    for path in node::audit_logs(home) {
+        if logs.iter().all(|log| *log.path() != path) {
+            logs.push(Log::from_start(path));
+        }
+    }
+}
+
 impl Log {
     pub(super) fn open(path: PathBuf) -> anyhow::Result<Self> {
         let at_end = |file: File| Ok(Cursor { offset: file.metadata()?.len(), file });
@@ -58,7 +67,7 @@ impl Log {
             {
                 return Ok(());
             }
-            for path in rotations(&self.path) {
+            for path in self.split_rotations()?.1 {
                 let Some(file) = unless_missing(File::open(path))? else { continue };
                 let flow = match decompress(&file)? {
                     Some(mut reader) => {
@@ -85,9 +94,30 @@ impl Log {
             && let Some(file) = unless_missing(File::open(&self.path))?
         {
             self.previous.iter_mut().try_for_each(|cursor| cursor.drain(&mut visit))?;
+            // A slow reader can miss whole files. The one just opened may have been rotated too.
+            let opened = file.metadata()?.ino();
+            for path in self.split_rotations()?.0.into_iter().rev() {
+                let Some(missed) = unless_missing(File::open(path))? else { continue };
+                if missed.metadata()?.ino() == opened {
+                    break;
+                }
+                self.current.iter_mut().try_for_each(|cursor| cursor.drain(&mut visit))?;
+                self.current = Some(Cursor { file: missed, offset: 0 });
+            }
             self.previous = self.current.replace(Cursor { file, offset: 0 });
         }
         self.previous.iter_mut().chain(&mut self.current).try_for_each(|cursor| cursor.drain(&mut visit))
+    }
+
+    /// Returns the rotated files that are newer and older than the open file, each newest first.
+    fn split_rotations(&self) -> io::Result<(Vec<PathBuf>, Vec<PathBuf>)> {
+        let paths = rotations(&self.path);
+        let open = self.current.as_ref().map(|cursor| cursor.file.metadata()).transpose()?.map(|open| open.ino());
+        let index = paths.iter().position(|path| fs::metadata(path).is_ok_and(|other| Some(other.ino()) == open));
+        Ok(match index {
+            Some(index) => (paths[..index].to_vec(), paths[index + 1..].to_vec()),
+            None => (Vec::new(), paths),
+        })
     }
 }
 

@@ -213,6 +213,13 @@ fn follows_rotation_without_losing_lines() {
     append(&path, "d\n");
     log.poll(|line| seen.push(line.to_owned())).unwrap();
     assert_eq!(seen, ["a", "bc", "d"]);
+    fs::remove_file(&rotated).unwrap();
+    for line in ["1", "2", "3"] {
+        fs::rename(&path, dir.path().join(format!("log-20260101T000000_00000{line}"))).unwrap();
+        append(&path, &format!("{line}\n"));
+    }
+    log.poll(|line| seen.push(line.to_owned())).unwrap();
+    assert_eq!(seen[3..], ["1", "2", "3"]);
 }
 
 #[test]

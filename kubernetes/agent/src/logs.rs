@@ -1,4 +1,4 @@
-//! Copies the children's logs to the agent's own, rotates audit logs, and removes what dedicated supervisors leave.
+//! Copies the children's logs to the agent's own, and removes what dedicated supervisors leave.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -19,9 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_READ_LEN: usize = 256 << 10;
 /// Size at which a child's log is truncated, because it is on tmpfs.
 const MAX_LOG_LEN: u64 = 1 << 20;
-/// Size at which an audit log is rotated, and the number of rotated files to keep.
-const MAX_AUDIT_LEN: u64 = 64 << 20;
-const ROTATED_AUDIT_FILES: u32 = 4;
+/// Total size of the rotated files of each audit log, in bytes.
+pub(crate) const AUDIT_RETAIN_BYTES: u32 = 256 << 20;
 /// Time for which the audit log of a dedicated supervisor is kept after its last record and its last pod.
 const DEDICATED_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -48,13 +47,7 @@ pub(crate) async fn run(agent: Arc<Agent>) -> Infallible {
         for (path, child) in logs {
             forward(tails.entry(path.clone()).or_default(), &path, &child);
         }
-        let audit_files = audit_files(&agent);
-        for path in audit_files.iter().chain([&paths::syscall_audit_file()]) {
-            if let Err(error) = rotate(path, MAX_AUDIT_LEN) {
-                tracing::warn!(%error, "failed to rotate {}", path.display());
-            }
-        }
-        remove_expired(&audit_files);
+        remove_expired(&audit_files(&agent));
     }
 }
 
@@ -81,18 +74,6 @@ fn forward(tail: &mut Tail, path: &Path, child: &str) {
         let _ = File::create(path);
         tail.offset = 0;
     }
-}
-
-/// Renames a full audit log. The supervisor notices that, and continues its hash chain in a new file.
-fn rotate(path: &Path, max_len: u64) -> io::Result<()> {
-    if !fs::symlink_metadata(path).is_ok_and(|meta| meta.len() > max_len) {
-        return Ok(());
-    }
-    let rotated = |index: u32| path.with_added_extension(index.to_string());
-    for index in (1..ROTATED_AUDIT_FILES).rev() {
-        files::unless_missing(fs::rename(rotated(index), rotated(index + 1)))?;
-    }
-    fs::rename(path, rotated(1))
 }
 
 /// Removes the files of dedicated supervisors that stopped long ago. Tenants can create any number of them.
@@ -156,20 +137,8 @@ mod tests {
         append(&path, "one\ntw");
         assert_eq!(tail.read(&path).unwrap(), "one\n");
         append(&path, "o\n");
-        rotate(&path, 0).unwrap();
+        fs::rename(&path, dir.path().join("audit.jsonl.1")).unwrap();
         append(&path, "three\n");
         assert_eq!((0..4).map(|_| tail.read(&path).unwrap()).collect::<String>(), "two\nthree\n");
-    }
-
-    #[test]
-    fn rotation_keeps_only_the_newest_files() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("audit.jsonl");
-        for index in 0..10 {
-            append(&path, &format!("{index}"));
-            rotate(&path, 1).unwrap();
-        }
-        let read = |index| fs::read_to_string(dir.path().join(format!("audit.jsonl.{index}"))).ok();
-        assert_eq!([1, 4, 5].map(read), [Some("89".to_owned()), Some("23".to_owned()), None]);
     }
 }

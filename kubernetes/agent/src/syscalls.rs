@@ -33,7 +33,7 @@ pub(crate) fn prepare(options: &Options, agent: &mut RunOptions) -> anyhow::Resu
         node = { id = (options.node.as_str()), uid = (UID), gid = (SUPERVISOR_UID) }
         endpoints = { file = (format!("{INPUTS}/endpoints.yaml")) }
         guests = { root = (paths::GUESTS), vsock = (options.kata) }
-        audit = { file = (text(paths::syscall_audit_file())) }
+        audit = { file = (text(paths::syscall_audit_file())), retain_bytes = (crate::logs::AUDIT_RETAIN_BYTES) }
         admin = { socket = (text(run.join("syscalls.sock"))) }
 
         [profiles]

@@ -72,6 +72,7 @@ fn common(options: &Options, dns: &ClusterDns) -> Table {
         policy = { keys = (secret("keys.json")) }
         identity = { trust_domain = (options.trust_domain.as_str()) }
         guests = { root = (paths::GUESTS), vsock = (options.kata) }
+        audit = { retain_bytes = (crate::logs::AUDIT_RETAIN_BYTES) }
         // nova-cni adds the routes.
         routes = { mode = "none" }
         // The supervisors' network namespace has no address of its own.
