@@ -1,8 +1,10 @@
 //! `cargo xtask bench`: builds with the `production` profile and runs the lab's benchmarks.
 
+use std::collections::BTreeMap;
 use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{bail, ensure};
+use serde::{Deserialize, Serialize};
 
 use crate::stage::Stage;
 use crate::tools::ToolSet;
@@ -48,6 +50,19 @@ enum Benchmark {
     Policy,
     /// The Kubernetes controller with 500 nodes and 10,000 pods (needs root)
     Kubernetes,
+}
+
+/// The results of the `start` benchmark.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct StartCost {
+    /// `debug` or `release`.
+    #[serde(default)]
+    pub(crate) profile: String,
+    /// QEMU's accelerator, `kvm` or `tcg`.
+    pub(crate) accel: String,
+    pub(crate) rounds: usize,
+    /// Medians by name. Each name includes its unit.
+    pub(crate) results: BTreeMap<String, f64>,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
@@ -109,21 +124,34 @@ fn lab(args: &Args, suite: Option<&str>) -> anyhow::Result<ExitCode> {
 /// Runs `cli/examples/bench_start.rs`, and updates the report.
 fn start(args: &Args) -> anyhow::Result<ExitCode> {
     ensure!(args.case.is_none(), "`start` has no cases");
+    check_start()?;
+    record("start", &mut start_command("release", args.seconds.unwrap_or(6.0), args.rounds.unwrap_or(3))?, args)
+}
+
+/// Installs the tools of the `start` benchmark. Fails with the reason if this machine cannot run it.
+pub(crate) fn check_start() -> anyhow::Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "`start` needs root");
-    setup::install(&[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Microvm, ToolSet::Nova])?;
-    let build = ["build", "--release", "--bins", "--example", "bench_start"];
-    report::command(
-        "building a release (takes minutes the first time)",
-        paths::cargo().args(build).args(paths::WITHOUT_KUBERNETES),
-    )?;
-    let mut bench = Command::new(paths::target_dir()?.join("release/examples/bench_start"));
-    bench.args([
-        "--seconds",
-        &args.seconds.unwrap_or(6.0).ceil().to_string(),
-        "--rounds",
-        &args.rounds.unwrap_or(3).to_string(),
-    ]);
-    record("start", bench.envs(Stage::default().env()?), args)
+    setup::install(&[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Microvm, ToolSet::Nova])
+}
+
+/// Runs a short `start` benchmark, on a release build or on the existing build of the tests.
+pub(crate) fn measure_start(release: bool) -> anyhow::Result<StartCost> {
+    let profile = if release { "release" } else { "debug" };
+    let json = report::command("measuring start-up", start_command(profile, 3.0, 3)?.arg("--json"))?;
+    Ok(StartCost { profile: profile.to_owned(), ..serde_json::from_str(&json)? })
+}
+
+fn start_command(profile: &str, seconds: f64, rounds: usize) -> anyhow::Result<Command> {
+    if profile == "release" {
+        let build = ["build", "--release", "--bins", "--example", "bench_start"];
+        report::command(
+            "building a release (takes minutes the first time)",
+            paths::cargo().args(build).args(paths::WITHOUT_KUBERNETES),
+        )?;
+    }
+    let mut bench = Command::new(paths::target_dir()?.join(profile).join("examples/bench_start"));
+    bench.args([format!("--seconds={}", seconds.ceil()), format!("--rounds={rounds}")]).envs(Stage::default().env()?);
+    Ok(bench)
 }
 
 /// Runs `policy/compiler/examples/bench_policy.rs`, and updates the report. A case is a list of fleet sizes.

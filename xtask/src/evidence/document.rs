@@ -1,0 +1,173 @@
+//! The evidence report, as Markdown, JSON or a summary for the terminal.
+
+use std::fmt;
+
+use serde::Serialize;
+
+use crate::bench::StartCost;
+
+const INTRODUCTION: &str = "\
+`cargo xtask evidence` generated this report; see [Testing](testing.md#security-evidence). It covers
+the claims of the [threat model](threat-model.md) on one machine, and is not an independent audit.
+Tests use the debug build. To repeat one, pass its name to `cargo xtask test --all`.";
+
+/// The results of one run. `Display` renders Markdown.
+#[derive(Serialize)]
+pub(super) struct Report {
+    pub(super) environment: Environment,
+    pub(super) items: Vec<ItemResult>,
+    pub(super) cost: Option<StartCost>,
+}
+
+#[derive(Default, Serialize)]
+pub(super) struct Environment {
+    /// Start of the run, in RFC 3339 format.
+    pub(super) date: String,
+    pub(super) commit: String,
+    pub(super) uncommitted_changes: bool,
+    pub(super) kernel: String,
+    pub(super) cores: usize,
+    pub(super) qemu: Option<String>,
+    pub(super) guest_kernel: Option<String>,
+}
+
+#[derive(Serialize)]
+pub(super) struct ItemResult {
+    pub(super) number: u8,
+    pub(super) title: String,
+    pub(super) claim: String,
+    pub(super) checks: Vec<CheckResult>,
+    /// Evidence that no check provides, with the reason.
+    pub(super) not_run: Vec<String>,
+}
+
+#[derive(Serialize)]
+pub(super) struct CheckResult {
+    pub(super) what: String,
+    /// Substrings of the tests' names.
+    pub(super) tests: Vec<String>,
+    pub(super) status: Status,
+    pub(super) detail: String,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Status {
+    Failed,
+    Passed,
+    /// A benchmark completed. It has no threshold.
+    Measured,
+    NotRun,
+}
+
+impl Report {
+    pub(super) fn has_failures(&self) -> bool {
+        self.items.iter().any(|item| item.count(Status::Failed) > 0)
+    }
+
+    /// Returns one line per item.
+    pub(super) fn summary(&self) -> String {
+        let line = |item: &ItemResult| format!("{} {:40} {}", item.number, item.title, item.tally());
+        self.items.iter().map(line).collect::<Vec<_>>().join("\n")
+    }
+}
+
+impl ItemResult {
+    fn count(&self, status: Status) -> usize {
+        let uncovered = if status == Status::NotRun { self.not_run.len() } else { 0 };
+        uncovered + self.checks.iter().filter(|check| check.status == status).count()
+    }
+
+    fn tally(&self) -> String {
+        let statuses = [Status::Failed, Status::Passed, Status::Measured, Status::NotRun];
+        let present = statuses.into_iter().filter(|status| self.count(*status) > 0);
+        present.map(|status| format!("{} {status}", self.count(status))).collect::<Vec<_>>().join(", ")
+    }
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Environment { date, commit, uncommitted_changes, kernel, cores, qemu, guest_kernel } = &self.environment;
+        let changes = if *uncommitted_changes { ", with uncommitted changes" } else { "" };
+        let [qemu, guest_kernel] = [qemu, guest_kernel].map(|version| version.as_deref().unwrap_or("not installed"));
+        let accel = self.cost.as_ref().map_or("unknown, because item 7 did not complete", |cost| &cost.accel);
+        writeln!(f, "# Security evidence\n\n{INTRODUCTION}\n\n- date: {date}\n- commit: `{commit}`{changes}")?;
+        writeln!(f, "- host: {kernel}, {cores} cores\n- guest kernel: {guest_kernel}")?;
+        writeln!(f, "- VMM: {qemu}\n- accelerator: {accel}\n\n| Item | Checks |\n|---|---|")?;
+        for item in &self.items {
+            writeln!(f, "| {}. {} | {} |", item.number, item.title, item.tally())?;
+        }
+        writeln!(f, "\nNot run for any item:\n")?;
+        writeln!(f, "- Kata Containers and Cloud Hypervisor: the checks use nova's own QEMU microVM.")?;
+        if accel == "tcg" {
+            writeln!(f, "- KVM: it cannot boot guests on this machine. QEMU's emulator is not a security boundary.")?;
+        }
+        self.items.iter().try_for_each(|item| write!(f, "\n{item}"))?;
+        if let Some(StartCost { profile, accel, rounds, results }) = &self.cost {
+            writeln!(f, "\n### Measurements\n\nFrom this run: {profile} build, {accel}, medians of {rounds} rounds.")?;
+            writeln!(f, "The targets apply to a release build.\n\n| Measurement | Value |\n|---|--:|")?;
+            results.iter().try_for_each(|(name, value)| writeln!(f, "| {name} | {value:.2} |"))?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Display for ItemResult {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "## {}. {}\n\n**Claim.** {}\n", self.number, self.title, self.claim)?;
+        writeln!(f, "| Check | Tests | Result |\n|---|---|---|")?;
+        for CheckResult { what, tests, status, detail } in &self.checks {
+            let tests: Vec<_> = tests.iter().map(|filter| format!("`{filter}`")).collect();
+            writeln!(f, "| {what} | {} | **{status}**: {} |", tests.join(", "), detail.replace(['\n', '|'], " "))?;
+        }
+        writeln!(f, "\nNot run:\n")?;
+        self.not_run.iter().try_for_each(|text| writeln!(f, "- {text}"))
+    }
+}
+
+impl fmt::Display for Status {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Failed => "FAILED",
+            Self::Passed => "passed",
+            Self::Measured => "measured",
+            Self::NotRun => "not run",
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn report(statuses: &[Status]) -> Report {
+        let check = |&status| CheckResult { what: "check".into(), tests: Vec::new(), status, detail: "a\nb".into() };
+        let (checks, not_run) = (statuses.iter().map(check).collect(), vec!["Exploits: none.".to_owned()]);
+        let item = ItemResult { number: 1, title: "VM".into(), claim: "Holds.".into(), checks, not_run };
+        Report { environment: Environment::default(), items: vec![item], cost: None }
+    }
+
+    #[test]
+    fn failed_and_skipped_never_read_as_passed() -> anyhow::Result<()> {
+        let failed = report(&[Status::Failed, Status::NotRun]);
+        assert!(failed.has_failures() && !report(&[Status::Passed, Status::NotRun]).has_failures());
+        for text in [failed.to_string(), failed.summary(), serde_json::to_string(&failed)?] {
+            assert!(!text.contains("passed"), "{text}");
+        }
+        for line in ["| 1. VM | 1 FAILED, 2 not run |", "| check |  | **not run**: a b |", "- Exploits: none."] {
+            assert!(failed.to_string().lines().any(|actual| actual == line), "{line}\n{failed}");
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn labels_measurements_and_emulation() {
+        let mut report = report(&[Status::Measured]);
+        assert!(report.to_string().contains("accelerator: unknown"));
+        let results = [("boot (s)".to_owned(), 5.5)].into();
+        report.cost = Some(StartCost { profile: "debug".into(), accel: "tcg".into(), rounds: 3, results });
+        for text in ["debug build, tcg, medians of 3 rounds", "| boot (s) | 5.50 |", "- KVM: "] {
+            assert!(report.to_string().contains(text), "{text}\n{report}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! `cargo xtask evidence`: runs the checks of `xtask/evidence.toml`, and writes the results to `docs/evidence.md`.
+
+mod document;
+
+use std::process::{Command, ExitCode};
+
+use anyhow::Context;
+
+use self::document::{CheckResult, Environment, ItemResult, Report, Status};
+use crate::claims::{self, Check, Item, Tool};
+use crate::test::{self, Outcome};
+use crate::{apt, bench, fuzz, paths, report};
+
+const REPORT_PATH: &str = "docs/evidence.md";
+
+/// Arguments of `cargo xtask evidence`.
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Items to run; the others are reported as not run [default: all]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=7))]
+    items: Vec<u8>,
+    /// Also run the node VM and the fuzzers, and measure a release build
+    #[arg(long)]
+    full: bool,
+    /// Print the report as JSON instead of a summary
+    #[arg(long)]
+    json: bool,
+}
+
+impl Args {
+    /// Returns the reason for leaving out a check of the item `number`, if there is one.
+    fn exclusion(&self, number: u8, check: &Check) -> Option<&'static str> {
+        if !self.items.is_empty() && !self.items.contains(&number) {
+            return Some("the item was not selected");
+        }
+        (check.full && !self.full).then_some("needs another build; use `--full`")
+    }
+}
+
+pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    let (items, environment) = (claims::items()?, environment()?);
+    let checks = (1..).zip(&items).flat_map(|(number, item)| item.checks.iter().map(move |check| (number, check)));
+    let selected = checks.filter(|(number, check)| args.exclusion(*number, check).is_none());
+    let outcomes = test::run_matching(selected.flat_map(|(_, check)| check.tests.clone()).collect())?;
+
+    let mut report = Report { environment, items: Vec::new(), cost: None };
+    report.items = evaluate(args, items, |check| match check.run {
+        None => judge(&check.tests, &outcomes),
+        Some(Tool::Fuzz) => run_fuzzers().unwrap_or_else(failure),
+        Some(Tool::Bench) => match bench::check_start() {
+            Err(reason) => (Status::NotRun, reason.to_string()),
+            Ok(()) => bench::measure_start(args.full).map_or_else(failure, |cost| {
+                report.cost = Some(cost);
+                (Status::Measured, "see the measurements below".to_owned())
+            }),
+        },
+    });
+    // Only now, because the run may have installed them.
+    report.environment.qemu = first_line(Command::new("qemu-system-x86_64").arg("--version")).ok();
+    report.environment.guest_kernel =
+        apt::kernel().and_then(|(_, modules)| Some(modules.file_name()?.to_str()?.to_owned()));
+
+    std::fs::write(paths::root().join(REPORT_PATH), report.to_string()).context(REPORT_PATH)?;
+    println!("{}", if args.json { serde_json::to_string(&report)? } else { report.summary() });
+    eprintln!("wrote {REPORT_PATH}");
+    Ok(if report.has_failures() { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+/// Calls `run` for each check that `args` selects, and reports the others as not run.
+fn evaluate(args: &Args, items: Vec<Item>, mut run: impl FnMut(&Check) -> (Status, String)) -> Vec<ItemResult> {
+    let mut results = Vec::new();
+    for (number, Item { title, claim, checks, not_run }) in (1..).zip(items) {
+        let checks = checks.into_iter().map(|check| {
+            let excluded = args.exclusion(number, &check).map(|reason| (Status::NotRun, reason.to_owned()));
+            let (status, detail) = excluded.unwrap_or_else(|| run(&check));
+            CheckResult { what: check.what, tests: check.tests, status, detail }
+        });
+        results.push(ItemResult { number, title, claim, checks: checks.collect(), not_run });
+    }
+    results
+}
+
+/// Combines the outcomes of the tests that match `filters`. The check passes only if all of them ran and passed.
+fn judge(filters: &[String], outcomes: &[(String, Outcome)]) -> (Status, String) {
+    if let Some(filter) = filters.iter().find(|filter| !outcomes.iter().any(|(name, _)| name.contains(*filter))) {
+        return (Status::Failed, format!("no test matches `{filter}`"));
+    }
+    let (mut passed, mut failed, mut skipped) = (0, Vec::new(), Vec::new());
+    for (name, outcome) in outcomes.iter().filter(|(name, _)| filters.iter().any(|filter| name.contains(filter))) {
+        match outcome {
+            Outcome::Passed => passed += 1,
+            Outcome::Failed => failed.push(format!("`{name}`")),
+            Outcome::Skipped(reason) => skipped.push(reason),
+        }
+    }
+    let count = format!("{passed} of {} tests", passed + failed.len() + skipped.len());
+    match skipped.first() {
+        _ if !failed.is_empty() => (Status::Failed, failed.join(", ")),
+        Some(reason) => (Status::NotRun, format!("{reason}; only {count} ran")),
+        None => (Status::Passed, count),
+    }
+}
+
+fn run_fuzzers() -> anyhow::Result<(Status, String)> {
+    let results = fuzz::run_targets(&fuzz::targets()?, test::FUZZ_SECONDS)?;
+    let failed: Vec<_> = results.iter().filter_map(|result| result.finding.as_ref().map(|_| &*result.target)).collect();
+    Ok(if failed.is_empty() {
+        (Status::Passed, format!("{} targets", results.len()))
+    } else {
+        (Status::Failed, format!("findings in {}", failed.join(", ")))
+    })
+}
+
+/// Prints `error` instead of recording it, because it may be long and name local paths.
+fn failure(error: anyhow::Error) -> (Status, String) {
+    eprintln!("error: {error:#}");
+    (Status::Failed, "it ended with an error".to_owned())
+}
+
+fn environment() -> anyhow::Result<Environment> {
+    let git = |args: &[&str]| first_line(Command::new("git").current_dir(paths::root()).args(args));
+    let changes = git(&["status", "--porcelain", "--", &format!(":!{REPORT_PATH}")])?;
+    Ok(Environment {
+        date: first_line(Command::new("date").args(["--utc", "+%FT%TZ"]))?,
+        commit: git(&["rev-parse", "--short=12", "HEAD"])?,
+        uncommitted_changes: !changes.is_empty(),
+        kernel: first_line(Command::new("uname").arg("-srm"))?,
+        cores: std::thread::available_parallelism()?.get(),
+        ..Environment::default()
+    })
+}
+
+fn first_line(command: &mut Command) -> anyhow::Result<String> {
+    Ok(report::quiet(command)?.lines().next().unwrap_or_default().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn check_passes_only_if_every_test_did() {
+        let outcomes = [
+            ("a::ok", Outcome::Passed),
+            ("b::broken", Outcome::Failed),
+            ("c::vm", Outcome::Skipped("needs root".to_owned())),
+        ];
+        let outcomes = outcomes.map(|(name, outcome)| (name.to_owned(), outcome));
+        for (filters, status, detail) in [
+            ("a:: ::ok", Status::Passed, "1 of 1 tests"),
+            ("a:: b:: c::", Status::Failed, "`b::broken`"),
+            ("a:: c::", Status::NotRun, "needs root; only 1 of 2 tests ran"),
+            ("a:: typo", Status::Failed, "no test matches `typo`"),
+        ] {
+            let filters: Vec<_> = filters.split(' ').map(str::to_owned).collect();
+            assert_eq!(judge(&filters, &outcomes), (status, detail.to_owned()));
+        }
+    }
+
+    #[test]
+    fn excluded_checks_are_not_run() -> anyhow::Result<()> {
+        use Status::{NotRun, Passed};
+        for (full, expected) in [(false, [Passed, Passed, NotRun]), (true, [Passed; 3])] {
+            let args = Args { items: vec![2], full, json: false };
+            let results = evaluate(&args, claims::items()?, |_| (Passed, String::new()));
+            assert_eq!(results.len(), 7);
+            for item in results {
+                let statuses: Vec<_> = item.checks.iter().map(|check| check.status).collect();
+                let expected = if item.number == 2 { expected.to_vec() } else { vec![NotRun; statuses.len()] };
+                assert_eq!(statuses, expected, "item {}", item.number);
+            }
+        }
+        Ok(())
+    }
+}
