@@ -6,7 +6,7 @@ use anyhow::Context;
 
 use self::Tool::{Cached, GoClients, Kernel, NodePackages, Package};
 use self::ToolSet::{
-    Bench, Cluster, Images, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch,
+    Bench, Cluster, Dist, Images, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
 };
 use crate::pinned::{self, Pinned};
 use crate::{apt, paths, report};
@@ -38,6 +38,10 @@ pub(crate) enum ToolSet {
     Cluster,
     /// Open vSwitch
     Switch,
+    /// Builders of the release files
+    Dist,
+    /// A container with systemd, for testing the Debian package
+    Systemd,
 }
 
 /// An external tool, classified by how it is installed.
@@ -65,6 +69,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Bench], Package("haproxy", "haproxy")),
     (&[Bench, Interop], Package("pip3", "python3-pip")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/requests/api.py", "python3-requests")),
+    (&[Interop], Package("/usr/lib/python3/dist-packages/jsonschema/validators.py", "python3-jsonschema")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/socks.py", "python3-socks")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/httpx/_api.py", "python3-httpx")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/h2/config.py", "python3-h2")),
@@ -96,18 +101,22 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Nova], Package("/usr/include/seccomp.h", "libseccomp-dev")),
     (&[Nova], Package("/usr/include/cap-ng.h", "libcap-ng-dev")),
     (&[Nova], Cached(&pinned::VIRTIOFSD)),
+    (&[Nova], Package("help2man", "help2man")),
     (&[Registry], Package("docker-registry", "docker-registry")),
+    (&[Registry], Package("tmux", "tmux")),
     (&[Registry], Package("skopeo", "skopeo")),
     (&[Registry], Package("/usr/lib/python3/dist-packages/statsd/__init__.py", "python3-statsd")),
     (&[Registry], Package("/usr/lib/python3/dist-packages/ntplib.py", "python3-ntplib")),
     (&[Registry], Package("umoci", "umoci")),
-    (&[Images], Package("mmdebstrap", "mmdebstrap")),
+    (&[Images, Systemd], Package("mmdebstrap", "mmdebstrap")),
     (&[Microvm], Kernel),
     // The guest kernel's modules are compressed.
     (&[Microvm], Package("xz", "xz-utils")),
     (&[Microvm], Cached(&pinned::VHOST)),
     (&[Interop], Cached(&pinned::VAULT)),
     (&[Interop], Cached(&pinned::OPA)),
+    (&[Interop], Package("jq", "jq")),
+    (&[Interop], Cached(&pinned::PROMETHEUS)),
     (&[Interop], Cached(&pinned::H2SPEC)),
     (&[Interop], Cached(&pinned::GRPCURL)),
     (&[Interop], Cached(&pinned::CSI_SANITY)),
@@ -116,11 +125,16 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Kubernetes], NodePackages),
     (&[Kubernetes], Cached(&pinned::KUBERNETES)),
     (&[Kubernetes], Cached(&pinned::KUBECTL)),
-    (&[Kubernetes], Cached(&pinned::HELM)),
+    (&[Dist, Kubernetes], Cached(&pinned::HELM)),
     (&[Cluster], Cached(&pinned::CONTAINERD)),
     (&[Cluster], Cached(&pinned::COREDNS)),
     (&[Cluster], Package("iptables", "iptables")),
-    (&[Cluster], Package("strip", "binutils")),
+    (&[Cluster, Dist], Package("strip", "binutils")),
+    (&[Dist], Package("dpkg-shlibdeps", "dpkg-dev")),
+    (&[Dist], Cached(&pinned::DEB)),
+    (&[Dist], Cached(&pinned::SYFT)),
+    (&[Systemd], Package("systemd-nspawn", "systemd-container")),
+    (&[Systemd], Package("/usr/share/doc/python3-seccomp/copyright", "python3-seccomp")),
 ];
 
 impl Tool {
