@@ -123,6 +123,12 @@ impl Placement {
         targets
     }
 
+    /// Returns whether the relay connects to any TCP port that the supervisor names, so that ports can be added while
+    /// the guest runs: by a Kubernetes Service, or by `nova port-forward`.
+    pub(crate) fn accepts_any_port(&self) -> bool {
+        self.sandbox.is_some() || self.guest.image.is_some()
+    }
+
     /// Returns whether changing from `self` to `next` requires rebooting the guest.
     pub(crate) fn needs_restart(&self, next: &Self) -> bool {
         self.boot_settings() != next.boot_settings()
@@ -138,8 +144,7 @@ impl Placement {
         let request = self.requested_socket().map(|(_, request)| request);
         let socket = self.is_container().then_some((request, &self.socket.volumes));
         let mut targets = self.ingress_targets();
-        // The relay of a sandbox accepts any TCP port.
-        targets.retain(|target| self.sandbox.is_none() || !matches!(target, PortTarget::Tcp(_)));
+        targets.retain(|target| !self.accepts_any_port() || !matches!(target, PortTarget::Tcp(_)));
         let link = (self.dedicated, &self.socket_file, self.half_close, socket, targets, &self.sandbox);
         let mut guest = Launch { restart: RestartPolicy::No, ..self.guest.clone() };
         guest.image.iter_mut().for_each(|image| image.attach = false);

@@ -147,7 +147,7 @@ impl GuestConfig {
             guest_ip: dependency.guest_ip.map(|ip| ip.to_string()).unwrap_or_default(),
         });
         let command = placement.guest.command.iter().map(|arg| guest_env.translate(arg)).collect();
-        // A Kubernetes pod's ports follow its Services, and its apps are given no proxy variables.
+        // A Kubernetes pod's apps are given no proxy variables.
         let is_pod = placement.sandbox.is_some();
         let ingress: Vec<Ingress> = placement.ingress_targets().into_iter().map(Ingress::from).collect();
         let free_port = (CONTAINER_PROXY_PORT..u16::MAX).find(|port| !ingress.contains(&Ingress::Tcp(*port)));
@@ -161,7 +161,7 @@ impl GuestConfig {
             framed: !placement.half_close && !guest_env.supports_half_close,
             proxy_port: free_port.filter(|_| is_pod).unwrap_or(PROXY_PORT),
             ingress,
-            any_port: is_pod,
+            any_port: placement.accepts_any_port(),
             socket_dir: SOCKET_DIR.to_owned(),
             dependencies: dependencies.collect(),
             egress_dir: EGRESS_DIR.to_owned(),
