@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::ErrorKind;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use crate::disk::Space;
 use crate::home::{Home, StateLock};
-use crate::workload::{PublishedPort, Workload};
+use crate::workload::Workload;
 use crate::{node, output, profile, volume};
 
 /// Time allowed for a boot or a removal. Both can take minutes under emulation on a loaded host.
@@ -163,18 +163,20 @@ pub(crate) fn wait_until_finished(home: &Home, workload: &Workload) -> anyhow::R
 
 /// Fails if a host address of the workload is unavailable. The supervisor would keep retrying instead.
 pub(crate) fn check_published_ports(workload: &Workload) -> anyhow::Result<()> {
-    let bind = |PublishedPort { listen, .. }: &PublishedPort| {
-        TcpListener::bind(listen).map_err(|error| {
-            let remedy = match error.kind() {
-                ErrorKind::PermissionDenied => "use a host port from 1024 up",
-                ErrorKind::AddrInUse => "stop the program that uses it, or choose another host port",
-                _ => "use an address of this host",
-            };
-            anyhow!("failed to publish {listen}: {error}; {remedy}")
-        })
-    };
     // All are held at once, so that they also conflict with each other.
-    workload.published.iter().map(bind).collect::<anyhow::Result<Vec<_>>>().map(drop)
+    workload.published.iter().map(|port| listen(port.listen)).collect::<anyhow::Result<Vec<_>>>().map(drop)
+}
+
+/// Listens on a host address that the user chose.
+pub(crate) fn listen(addr: SocketAddr) -> anyhow::Result<TcpListener> {
+    TcpListener::bind(addr).map_err(|error| {
+        let remedy = match error.kind() {
+            ErrorKind::PermissionDenied => "use a host port from 1024 up",
+            ErrorKind::AddrInUse => "stop the program that uses it, or choose another host port",
+            _ => "use an address of this host",
+        };
+        anyhow!("failed to listen on {addr}: {error}; {remedy}")
+    })
 }
 
 pub(crate) fn stop(home: &Home, names: &[String]) -> anyhow::Result<()> {

@@ -11,14 +11,17 @@ mod compose;
 mod daemon;
 mod disk;
 mod doctor;
+mod forward;
 mod grant;
 mod home;
 mod host;
 mod image;
 mod lifecycle;
+mod manual;
 mod node;
 mod observe;
 mod output;
+mod port_forward;
 mod profile;
 mod ps;
 mod rules;
@@ -60,6 +63,8 @@ enum Command {
     Logs(terminal::LogsArgs),
     /// Run a command in a workload
     Exec(terminal::ExecArgs),
+    /// Forward local ports to a running workload, authorized and audited
+    PortForward(port_forward::PortForwardArgs),
     /// Stop workloads
     Stop(lifecycle::Names),
     /// Start stopped workloads
@@ -68,6 +73,11 @@ enum Command {
     Restart(lifecycle::Names),
     /// Remove workloads
     Rm(lifecycle::RmArgs),
+    /// Watch request rates, latency and denials
+    ///
+    /// Figures cover the last minute. Select a denial with the arrow keys, then press w to explain it or a to allow
+    /// it. Press q to quit.
+    Top(observe::TopArgs),
     /// List network and syscall decisions
     Observe(observe::ObserveArgs),
     /// Explain a decision
@@ -96,8 +106,19 @@ enum Command {
     /// Manage the local node
     #[command(subcommand)]
     Node(daemon::NodeCommand),
-    /// Check this host and the local node
+    /// Diagnose this host and its node
     Doctor(doctor::DoctorArgs),
+    /// Print a shell's completion script
+    Completions {
+        /// Shell to complete in
+        shell: clap_complete::Shell,
+    },
+    /// Write the manual pages into a directory (internal)
+    #[command(hide = true)]
+    Man {
+        /// An existing directory
+        dir: std::path::PathBuf,
+    },
 }
 
 fn main() -> ExitCode {
@@ -111,6 +132,9 @@ fn main() -> ExitCode {
         Command::Observe(args) if args.cluster.is_selected() => observe::observe_cluster(&args).map(success),
         Command::Why(args) if args.cluster.is_selected() => observe::why_in_cluster(&args).map(success),
         Command::Allow(args) if args.cluster.is_selected() => observe::allow_in_cluster(&args).map(success),
+        Command::Completions { shell } => manual::print_completions(shell).map(success),
+        Command::Man { dir } => manual::write_pages(&dir).map(success),
+        Command::Doctor(args) => doctor::run(&args),
         command => Home::open().and_then(|home| {
             let is_daemon = matches!(command, Command::Node(daemon::NodeCommand::Run));
             let result = dispatch(&home, command);
@@ -131,9 +155,11 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Run(args) => return run::run(home, *args),
         Command::Exec(args) => return terminal::exec(home, &args),
-        Command::Doctor(args) => return doctor::run(home, &args),
+        Command::Doctor(args) => return doctor::run(&args),
         Command::Ps(args) => ps::run(home, &args),
         Command::Logs(args) => terminal::logs(home, &args),
+        Command::PortForward(args) => port_forward::run(home, &args),
+        Command::Top(args) => observe::top(home, &args),
         Command::Stop(args) => lifecycle::stop(home, &args.names),
         Command::Start(args) => lifecycle::start(home, &args.names),
         Command::Restart(args) => lifecycle::restart(home, &args.names),
@@ -150,6 +176,8 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
         Command::Rmi(args) => image::remove(home, &args),
         Command::Volume(command) => volume::run(home, &command),
         Command::Node(command) => daemon::run(home, &command),
+        Command::Completions { shell } => manual::print_completions(shell),
+        Command::Man { dir } => manual::write_pages(&dir),
     }?;
     Ok(ExitCode::SUCCESS)
 }

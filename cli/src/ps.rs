@@ -125,7 +125,7 @@ impl<'a> Listing<'a> {
     }
 }
 
-fn describe(state: &State) -> String {
+pub(crate) fn describe(state: &State) -> String {
     match state {
         State::Starting => "starting".to_owned(),
         State::Running { started_at, is_healthy } => {

@@ -9,6 +9,7 @@ use anyhow::{Context, bail, ensure};
 use nova_model::spec::{GuestSpec, PodSpec};
 use serde::{Deserialize, Serialize};
 
+use crate::forward::Forward;
 use crate::grant::Grant;
 use crate::home::{Home, StateLock, write_private};
 use crate::secret::Secret;
@@ -37,6 +38,9 @@ pub(crate) struct Workload {
     pub(crate) exposed: Vec<ExposedPort>,
     /// Ports on the host.
     pub(crate) published: Vec<PublishedPort>,
+    /// Running `nova port-forward` commands. Only [`crate::forward::workloads_with_forwards`] sets this.
+    #[serde(skip)]
+    pub(crate) forwards: Vec<Forward>,
     pub(crate) grants: Vec<Grant>,
     pub(crate) secrets: Vec<Secret>,
     /// Whether the syscall supervisor records or enforces its syscalls.

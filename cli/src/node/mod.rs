@@ -27,6 +27,7 @@ mod publish;
 use std::fs::{self, File};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -36,11 +37,12 @@ use nova_agent::admin::NodeStatus;
 use nova_agent::host::start_time;
 
 pub(crate) use self::client::{
-    Instance, audit_logs, instances, poll, query, remove_tree, request, signal, status, syscall_socket,
+    audit_logs, instances, poll, query, remove_tree, request, signal, status, syscall_socket,
 };
 pub(crate) use self::config::{
-    KEY_ID, TRUST_DOMAIN, address, agent_command, dns_servers, pod, syscall_supervisor_command,
+    KEY_ID, TRUST_DOMAIN, address, agent_command, dns_servers, host_name, loopback_addr, pod, syscall_supervisor_command,
 };
+pub(crate) use self::pki::issue_with_new_ca;
 pub(crate) use self::publish::{apply, compile, remove_secrets, store_secrets};
 use crate::home::{self, Home, StateLock};
 use crate::{disk, host, output};
@@ -104,6 +106,11 @@ pub(crate) fn is_stopped(home: &Home) -> bool {
 
 /// Returns the PID of `nova node run`, which holds a lock on its PID file.
 pub(crate) fn daemon_pid(home: &Home) -> Option<u32> {
+    daemon_pid_in(home.dir())
+}
+
+/// Like [`daemon_pid`], for a state directory that has not been opened.
+pub(crate) fn daemon_pid_in(home: &Path) -> Option<u32> {
     let path = home.join("node/node.pid");
     File::open(&path).ok()?.try_lock_shared().err()?;
     fs::read_to_string(path).ok()?.parse().ok()

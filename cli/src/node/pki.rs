@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context;
 use nova_bundle::VerifyKeys;
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, SanType,
+    BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair, KeyUsagePurpose, SanType,
 };
 use zeroize::Zeroizing;
 
@@ -32,9 +32,7 @@ pub(super) fn create(home: &Home) -> anyhow::Result<()> {
         write_private(&home.join("node/policy/keys.json"), keys.to_json().as_bytes())?;
     }
     if !home.join("node/ca.pem").exists() {
-        let (key, mut params) = (KeyPair::generate()?, params("nova local CA", CA_LIFETIME));
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let (key, params) = (KeyPair::generate()?, ca_params("nova local CA"));
         write_private(&home.join("node/ca.key"), Zeroizing::new(key.serialize_pem()).as_bytes())?;
         write_private(&home.join("node/ca.pem"), params.self_signed(&key)?.pem().as_bytes())?;
     }
@@ -66,6 +64,19 @@ pub(super) fn renew_svid(home: &Home, dir: &Path, workload: &str) -> anyhow::Res
     write_private(&certificate_path, params.signed_by(&key, &issuer)?.pem().as_bytes())
 }
 
+/// Issues one client certificate from a new CA, whose key is then discarded. Returns the CA's PEM, the certificate and
+/// its key.
+pub(crate) fn issue_with_new_ca(name: &str, spiffe_id: &str) -> anyhow::Result<(String, Certificate, KeyPair)> {
+    let (ca_key, ca) = (KeyPair::generate()?, ca_params(&format!("nova {name} CA")));
+    // The key does not outlive this process, so the certificate need not expire sooner than its CA.
+    let (key, mut params) = (KeyPair::generate()?, params(name, CA_LIFETIME));
+    params.subject_alt_names = vec![SanType::URI(spiffe_id.try_into()?)];
+    params.is_ca = IsCa::ExplicitNoCa;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    Ok((ca.self_signed(&ca_key)?.pem(), params.signed_by(&key, &Issuer::new(ca, ca_key))?, key))
+}
+
 /// Returns the names of a workload's certificate and key files.
 pub(super) fn svid_files(workload: &str) -> [String; 2] {
     ["crt", "key"].map(|extension| format!("{workload}.{TENANT}.{extension}"))
@@ -75,6 +86,13 @@ pub(super) fn svid_files(workload: &str) -> [String; 2] {
 fn is_fresh(path: &Path, max_age: Duration) -> bool {
     let modified = fs::metadata(path).and_then(|metadata| metadata.modified());
     modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age < max_age))
+}
+
+fn ca_params(common_name: &str) -> CertificateParams {
+    let mut params = params(common_name, CA_LIFETIME);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params
 }
 
 fn params(common_name: &str, lifetime: Duration) -> CertificateParams {

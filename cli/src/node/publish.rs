@@ -16,6 +16,7 @@ use nova_policy::publish::EngineKind;
 use super::client::{self, Instance};
 use super::config::{self, KEY_ID, NODE_ID};
 use super::pki;
+use crate::forward::workloads_with_forwards;
 use crate::home::{Home, StateLock, create_private_dir, write_private};
 use crate::output::now_ms;
 use crate::rules::{self, SecretValues};
@@ -38,7 +39,10 @@ pub(crate) fn compile(workloads: &[Workload]) -> anyhow::Result<Compiled> {
         SourceText { file: "rules.yaml", text: &rules },
         SourceText { file: "placements.yaml", text: &placements },
         &CompileOptions { node: NODE_ID.to_owned(), lab: false },
-        &|_| Err(std::io::Error::other("local rules refer to no files")),
+        &|name| {
+            let forward = workloads.iter().flat_map(|it| &it.forwards).find(|forward| forward.name == name);
+            Ok(forward.ok_or(std::io::ErrorKind::NotFound)?.ca_pem.clone().into_bytes())
+        },
     );
     // The locations are in generated files, so they would not help.
     let data = data.map_err(|report| {
@@ -51,7 +55,7 @@ pub(crate) fn compile(workloads: &[Workload]) -> anyhow::Result<Compiled> {
 /// Brings the node in line with the workload records, renewing whatever is due. When this returns, every running
 /// supervisor enforces the new rules.
 pub(crate) fn apply(home: &Home, lock: &StateLock) -> anyhow::Result<()> {
-    let workloads = Workload::list(home)?;
+    let workloads = workloads_with_forwards(home, lock)?;
     let Compiled { rules, placements, data } = compile(&workloads)?;
     let mut has_changed = write_identities(home, &workloads)?;
     has_changed |= write_private(&home.join("node/policy/hosts"), config::hosts(&workloads).as_bytes())?;

@@ -6,14 +6,14 @@ use nova_engine::input::Input;
 
 use super::cluster::ClusterArgs;
 use super::event::Event;
-use super::log;
+use super::log::{self, Log};
 use super::manifest::{self, Manifest};
 use super::proposal::{Proposal, Restriction, propose};
 use super::why::{self, current_forecast, owner};
 use crate::grant::{Destination, Grant, Scheme};
 use crate::home::Home;
 use crate::node;
-use crate::output::{self, escape, say};
+use crate::output::{self, escape};
 use crate::rules;
 use crate::workload::Workload;
 
@@ -53,66 +53,96 @@ pub(crate) fn allow_in_cluster(args: &AllowArgs) -> anyhow::Result<()> {
 
 pub(crate) fn allow(home: &Home, args: &AllowArgs) -> anyhow::Result<()> {
     let logs = log::open_all(home)?;
-    let event = Event::find(&logs, &args.id)?;
-    let (id, name) = (event.id(), escape(event.text("workload")));
-    ensure!(event.is_failure(), "{id} was not denied");
-    ensure!(
-        !event.is_syscall(),
-        "{id} is a system call, which no network rule allows. {}",
-        why::profile_advice(&event)
-    );
-    let refusal = || format!("cannot allow {} (see `nova why {id}`)", event.call());
-    let input =
-        Input::from_audit_record(&event.0)?.context("it was rejected before any rule applied").with_context(refusal)?;
-    let only = args.restriction();
-    let proposal = propose(&event, &input, &logs, only.as_ref()).with_context(refusal)?;
-    let Some(workload) = owner(home, &event)? else {
-        say(&format!("{name} no longer exists. Add this flag to its next `nova run`:"))?;
-        return describe(&proposal, &id);
-    };
-    if only.is_none() && current_forecast(home, &event, &input)?.verdict != ForecastVerdict::Deny {
-        return say(&format!("Nothing to add: the rules already cover this call. See `nova why {id}`."));
-    }
-    let (changed, yaml) =
-        rules::with_grant(&workload, &proposal.grant, &Workload::list(home)?).with_context(refusal)?;
-    say(&format!("Grant for {name}:"))?;
-    describe(&proposal, &id)?;
-    output::print(&format!("It becomes:\n{yaml}"))?;
+    let (text, pending) = plan(home, &logs, &Event::find(&logs, &args.id)?, args.restriction().as_ref())?;
+    output::print(&text)?;
+    let Some(pending) = pending else { return Ok(()) };
     if !args.yes {
         output::confirm("Allow?")?;
     }
-    save(home, &event, &proposal.grant)?;
-    let forecast = current_forecast(home, &event, &input)?;
-    ensure!(
-        forecast.verdict != ForecastVerdict::Deny,
-        "the grant is active, but the call would still be denied ({}): see `nova why {id}`",
-        forecast.reason
-    );
-    say("The grant is active.")?;
-    let intercepted = rules::intercepted_hosts(&workload);
-    if rules::intercepted_hosts(&changed).difference(&intercepted).next().is_some() {
-        say(&format!(
-            "nova now inspects HTTPS to this host with a new CA. Programs that are already running may not trust it \
-             until you run `nova restart {name}`."
-        ))?;
-    }
-    Ok(())
+    output::print(&pending.apply(home)?)
 }
 
-fn describe(Proposal { grant, warnings }: &Proposal, id: &str) -> anyhow::Result<()> {
+/// A grant for one denial that awaits the user's confirmation.
+pub(super) struct PendingGrant {
+    event: Event,
+    input: Input,
+    grant: Grant,
+    adds_interception: bool,
+}
+
+/// Describes the grant that allows a denied call, and returns it if it can be added. Changes nothing.
+pub(super) fn plan(
+    home: &Home,
+    logs: &[Log],
+    event: &Event,
+    only: Option<&Restriction<'_>>,
+) -> anyhow::Result<(String, Option<PendingGrant>)> {
+    let (id, name) = (event.id(), escape(event.text("workload")));
+    ensure!(event.is_failure(), "{id} was not denied");
+    ensure!(!event.is_syscall(), "{id} is a system call, which no network rule allows. {}", why::profile_advice(event));
+    let refusal = || format!("cannot allow {} (see `nova why {id}`)", event.call());
+    let input =
+        Input::from_audit_record(&event.0)?.context("it was rejected before any rule applied").with_context(refusal)?;
+    let proposal = propose(event, &input, logs, only).with_context(refusal)?;
+    let Some(workload) = owner(home, event)? else {
+        let heading = paragraph(&format!("{name} no longer exists. Add this flag to its next `nova run`:"));
+        return Ok((heading + &describe(&proposal, &id), None));
+    };
+    if only.is_none() && current_forecast(home, event, &input)?.verdict != ForecastVerdict::Deny {
+        let text = format!("Nothing to add: the rules already cover this call. See `nova why {id}`.");
+        return Ok((paragraph(&text), None));
+    }
+    let (changed, yaml) =
+        rules::with_grant(&workload, &proposal.grant, &Workload::list(home)?).with_context(refusal)?;
+    let text = format!("Grant for {name}:\n{}It becomes:\n{yaml}", describe(&proposal, &id));
+    let adds_interception = !rules::intercepted_hosts(&changed).is_subset(&rules::intercepted_hosts(&workload));
+    Ok((text, Some(PendingGrant { event: event.clone(), input, grant: proposal.grant, adds_interception })))
+}
+
+impl PendingGrant {
+    /// Puts the grant in force, and returns a message for the user.
+    pub(super) fn apply(&self, home: &Home) -> anyhow::Result<String> {
+        save(home, &self.event, &self.grant)?;
+        let forecast = current_forecast(home, &self.event, &self.input)?;
+        ensure!(
+            forecast.verdict != ForecastVerdict::Deny,
+            "the grant is active, but the call would still be denied ({}): see `nova why {}`",
+            forecast.reason,
+            self.event.id()
+        );
+        let mut text = paragraph("The grant is active.");
+        if self.adds_interception {
+            text += &paragraph(&format!(
+                "nova now inspects HTTPS to this host with a new CA. Programs that are already running may not trust \
+                 it until you run `nova restart {}`.",
+                escape(self.event.text("workload"))
+            ));
+        }
+        Ok(text)
+    }
+}
+
+fn describe(Proposal { grant, warnings }: &Proposal, id: &str) -> String {
     // Not wrapped, so that it can be pasted.
-    output::print(&format!("  {}\n", escape(&rules::flag(grant))))?;
+    let mut text = format!("  {}\n", escape(&rules::flag(grant)));
     let is_narrowable = matches!(grant.scheme, Scheme::Tcp | Scheme::Http) && grant.path.is_none();
     if is_narrowable && !matches!(grant.to, Destination::Workload(_)) {
-        say(
+        text += &paragraph(
             "Only the host and port of this call are known, so the grant covers every request to them. For HTTP, you \
              can narrow it:",
-        )?;
-        output::print(&format!("  nova allow {id} --only 'GET /path'\n"))?;
+        );
+        text += &format!("  nova allow {id} --only 'GET /path'\n");
     } else if is_narrowable {
-        say("The grant covers all traffic to this port. If it is exposed as http, you can narrow it with --only.")?;
+        text += &paragraph(
+            "The grant covers all traffic to this port. If it is exposed as http, you can narrow it with --only.",
+        );
     }
-    warnings.iter().try_for_each(|warning| say(&format!("Warning: {warning}.")))
+    text.extend(warnings.iter().map(|warning| paragraph(&format!("Warning: {warning}."))));
+    text
+}
+
+fn paragraph(text: &str) -> String {
+    output::wrap(text) + "\n"
 }
 
 /// Adds the grant to the record, which may have changed during the prompt, and waits until it is in force.

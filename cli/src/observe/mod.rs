@@ -1,12 +1,14 @@
-//! `nova observe`, `nova why` and `nova allow`.
+//! `nova observe`, `nova top`, `nova why` and `nova allow`.
 
 mod allow;
 mod cluster;
 mod event;
 mod log;
 mod manifest;
+mod peer;
 mod proposal;
 mod summary;
+mod top;
 mod why;
 
 use std::collections::HashSet;
@@ -19,10 +21,11 @@ pub(crate) use self::allow::{AllowArgs, allow, allow_in_cluster};
 use self::cluster::{ClusterArgs, ClusterLog};
 use self::event::{Event, Outcome};
 use self::log::{Log, raw_field};
+pub(crate) use self::peer::PeerFailures;
 pub(crate) use self::summary::print_summary;
+pub(crate) use self::top::{TopArgs, top};
 pub(crate) use self::why::{WhyArgs, why, why_in_cluster};
 use crate::home::Home;
-use crate::node;
 use crate::output::{self, WIDTH, escape};
 
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
@@ -53,10 +56,7 @@ pub(crate) struct ObserveArgs {
 pub(crate) fn observe(home: &Home, args: &ObserveArgs) -> anyhow::Result<()> {
     print_logs(log::open_all(home)?, args, |logs| {
         thread::sleep(FOLLOW_INTERVAL);
-        // A dedicated supervisor brings its own log.
-        let added: Vec<_> =
-            node::audit_logs(home).into_iter().filter(|path| logs.iter().all(|log| log.path() != path)).collect();
-        logs.extend(added.into_iter().map(Log::from_start));
+        log::open_added(home, logs);
         Ok(())
     })
 }

@@ -47,8 +47,13 @@ struct Outlook {
 pub(crate) fn why(home: &Home, args: &WhyArgs) -> anyhow::Result<()> {
     let logs = log::open_all(home)?;
     let event = Event::find(&logs, &args.id)?;
-    let (cause, outlook) = (explanation(&event, owner(home, &event)?.as_ref()), outlook(home, &logs, &event)?);
-    report(args, &logs, &event, &cause, outlook)
+    output::print(&explain(home, &logs, &event, args.json)?)
+}
+
+/// Returns the output of `nova why`.
+pub(super) fn explain(home: &Home, logs: &[Log], event: &Event, is_json: bool) -> anyhow::Result<String> {
+    let (cause, outlook) = (explanation(event, owner(home, event)?.as_ref()), outlook(home, logs, event)?);
+    report(is_json, logs, event, &cause, outlook)
 }
 
 /// Explains a decision in a cluster. Only nodes have the bundles, so it makes no forecast.
@@ -67,17 +72,18 @@ pub(crate) fn why_in_cluster(args: &WhyArgs) -> anyhow::Result<()> {
         Err(_) => Outlook::default(),
     };
     let cause = explain_with(&[CLUSTER_EXPLANATIONS, EXPLANATIONS], &event, None);
-    report(args, &logs, &event, &cause, outlook)
+    output::print(&report(args.json, &logs, &event, &cause, outlook)?)
 }
 
-fn report(args: &WhyArgs, logs: &[Log], event: &Event, cause: &str, outlook: Outlook) -> anyhow::Result<()> {
+fn report(is_json: bool, logs: &[Log], event: &Event, cause: &str, outlook: Outlook) -> anyhow::Result<String> {
     let callee = callee_record(logs, event)?;
-    if args.json {
+    if is_json {
         let now = outlook.forecast.map(|now| json!({"verdict": now.verdict, "reason": now.reason, "rule": now.rule}));
-        return output::print_json(&json!({
+        let report = json!({
             "short_id": event.id(), "call": event.call(), "cause": cause, "now": now, "advice": outlook.text,
             "flag": outlook.flag, "record": event.0, "callee_record": callee.map(|callee| callee.0),
-        }));
+        });
+        return Ok(serde_json::to_string_pretty(&report)? + "\n");
     }
     let time = escape(event.text("time").split('.').next().unwrap_or_default()).replace('T', " ");
     let heading = format!("{:?}: {}: {}", event.outcome(), escape(event.text("workload")), event.call());
@@ -87,7 +93,7 @@ fn report(args: &WhyArgs, logs: &[Log], event: &Event, cause: &str, outlook: Out
     let route = describe_route(event, callee.as_ref());
     let text = format!("{heading}\n  at {time} UTC ({})\n{cause}\n{route}{}", code.trim_end(), outlook.text);
     let flag = outlook.flag.map(|flag| format!("  {}\n", escape(&flag))).unwrap_or_default();
-    output::print(&format!("{}\n{flag}", output::wrap(text.trim_end())))
+    Ok(format!("{}\n{flag}", output::wrap(text.trim_end())))
 }
 
 /// Returns the callee's record of an outbound call, if it is in these logs.
@@ -103,6 +109,7 @@ pub(super) fn describe_route(event: &Event, callee: Option<&Event>) -> String {
     if let Some(id) = callee.unwrap_or(event).0["call_id"].as_str() {
         lines.push(format!("The caller's and the callee's records share the ID {}.", escape(id)));
     }
+    lines.extend(event.0["trace_id"].as_str().map(|id| format!("The trace ID is {}.", escape(id))));
     lines.extend(callee.map(|callee| format!("The callee's record is {}: {}", callee.id(), explanation(callee, None))));
     lines.iter().flat_map(|line| [line, "\n"]).collect()
 }
@@ -211,17 +218,20 @@ fn callee_failure(home: &Home, logs: &[Log], event: &Event, input: &Input) -> an
 }
 
 /// Explains the recorded outcome in sentences.
-fn explanation(event: &Event, owner: Option<&Workload>) -> String {
+pub(super) fn explanation(event: &Event, owner: Option<&Workload>) -> String {
     explain_with(&[EXPLANATIONS], event, owner)
 }
 
 fn explain_with(tables: &[&str], event: &Event, owner: Option<&Workload>) -> String {
-    // The record has a nominal number for a published port.
+    // The record has a nominal number for a published or forwarded port.
     let published = owner.and_then(|owner| owner.named_published().find(|(name, _)| name == event.text("dest_host")));
     let port = match published {
         Some((_, port)) => format!("port {} (published on {})", port.target, port.listen),
         None if event.text("dest_host").starts_with("published-") => "its published port".to_owned(),
-        None => format!("port {}", event.0["dest_port"]),
+        None => match event.text("dest_host").strip_prefix("forward-").and_then(|name| name.split_once('-')) {
+            Some((_, target)) if event.text("direction") == "ingress" => format!("port {}", escape(target)),
+            _ => format!("port {}", event.0["dest_port"]),
+        },
     };
     let lookup = |code: &str| {
         tables.iter().flat_map(|table| table.lines()).find_map(|line| line.strip_prefix(code)?.strip_prefix(' '))

@@ -25,11 +25,15 @@ pub(super) struct Rule {
     keys: Vec<String>,
 }
 
-/// Returns the rules file for `workloads`. It covers their grants, secrets and published ports.
+/// Returns the rules file for `workloads`. It covers their grants, secrets, published ports and forwards.
 pub(crate) fn render(workloads: &[Workload]) -> String {
     let secrets = workloads.iter().flat_map(|workload| &workload.secrets);
     let rules = workloads.iter().flat_map(|workload| rules_of(workload, workloads));
-    section("credentials", secrets.map(credential).collect()) + &section("rules", list_rules(rules))
+    let forwards = workloads.iter().flat_map(|workload| &workload.forwards);
+    let ca = |name: &str| item([format!("name: {name}"), format!("pem_file: {name}")].into_iter());
+    let cas: String = forwards.map(|forward| ca(&forward.name)).collect();
+    let cas = if cas.is_empty() { cas } else { section("external_cas", cas) };
+    cas + &section("credentials", secrets.map(credential).collect()) + &section("rules", list_rules(rules))
 }
 
 /// Formats rules as the items of a YAML list.
@@ -67,6 +71,13 @@ pub(super) fn rules_of(workload: &Workload, workloads: &[Workload]) -> Vec<Rule>
         rules.extend(ranges.into_iter().map(|range| Rule {
             name: format!("host {} to {}", port.listen.port(), workload.name),
             keys: vec![format!("from: {{cidr: {}}}", scalar(range)), to.clone()],
+        }));
+    }
+    for forward in &workload.forwards {
+        let from = format!("from: {{external_ca: {}, uri: {}}}", forward.name, scalar(&forward.identity));
+        rules.extend(forward.named_ports().map(|(name, _)| Rule {
+            keys: vec![from.clone(), format!("to: {{workload: {}, port: {name}}}", scalar(&workload.name))],
+            name,
         }));
     }
     rules

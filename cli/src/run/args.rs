@@ -188,9 +188,9 @@ fn parse_port(text: &str) -> Result<u16, String> {
 }
 
 /// Parses `-p`. An absent host port is 0, and is chosen later.
-fn parse_published(text: &str) -> Result<PublishedPort, String> {
+pub(crate) fn parse_published(text: &str) -> Result<PublishedPort, String> {
     if text.ends_with("/udp") {
-        return Err("only TCP ports can be published".to_owned());
+        return Err("only TCP ports are supported".to_owned());
     }
     let mut fields = text.strip_suffix("/tcp").unwrap_or(text).rsplitn(3, ':');
     let target = parse_port(fields.next().unwrap_or_default())?;

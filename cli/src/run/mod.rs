@@ -14,6 +14,7 @@ use nova_images::store::Image;
 use nova_model::spec::{GuestSpec, MountSpec, Validator};
 
 pub(crate) use self::args::{INERT_MOUNT_OPTIONS, RunArgs};
+pub(crate) use self::args::parse_published;
 use crate::home::{Home, StateLock};
 use crate::host::{self, MicrovmTools};
 use crate::image::{self, PullPolicy};

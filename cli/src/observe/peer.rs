@@ -1,0 +1,35 @@
+//! Follows the failed connections of one client, which sees only a reset.
+
+use std::collections::BTreeMap;
+
+use super::event::Event;
+use super::log::{self, Log, raw_field};
+use super::why;
+use crate::home::Home;
+use crate::workload::Workload;
+
+/// The audit logs, filtered by the client's identity.
+pub(crate) struct PeerFailures {
+    logs: Vec<Log>,
+    peer: String,
+}
+
+impl PeerFailures {
+    pub(crate) fn open(home: &Home, peer: &str) -> anyhow::Result<Self> {
+        Ok(Self { logs: log::open_all(home)?, peer: peer.to_owned() })
+    }
+
+    /// Explains the failures since the last call, once per cause.
+    pub(crate) fn poll(&mut self, callee: &Workload) -> anyhow::Result<Vec<String>> {
+        let mut causes = BTreeMap::new();
+        for log in &mut self.logs {
+            log.poll(|line| {
+                let line = Some(line).filter(|line| raw_field(line, "peer") == Some(&self.peer));
+                if let Some(event) = line.and_then(Event::parse).filter(Event::is_failure) {
+                    causes.insert(why::explanation(&event, Some(callee)), event.id());
+                }
+            })?;
+        }
+        Ok(causes.into_iter().map(|(cause, id)| format!("connection {id} failed. {cause}")).collect())
+    }
+}

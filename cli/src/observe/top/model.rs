@@ -1,0 +1,200 @@
+//! Traffic statistics and recent denials, in memory that does not grow with the number of records.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::UNIX_EPOCH;
+
+use serde::Serialize;
+
+use crate::observe::event::{Event, Outcome};
+
+/// The period that rates, percentiles and counts cover, in seconds.
+pub(super) const WINDOW_SECS: u64 = 60;
+pub(super) const MAX_DENIALS: usize = 200;
+
+#[derive(Default)]
+pub(super) struct Model {
+    /// By pod UID, then by Unix second. Records of other pods are not counted.
+    traffic: BTreeMap<String, BTreeMap<u64, Bucket>>,
+    /// Newest first. A repeated call keeps its place.
+    pub(super) denials: VecDeque<Denial>,
+    /// The key of the selected denial, which is never evicted.
+    selected: Option<String>,
+}
+
+#[derive(Default)]
+struct Bucket {
+    inbound: u64,
+    outbound: u64,
+    denied: u64,
+    failed: u64,
+    /// Requests by duration in microseconds, rounded to two digits so that there are few keys.
+    durations: BTreeMap<u64, u64>,
+}
+
+/// A denied or failed call, and its repetitions.
+pub(super) struct Denial {
+    key: String,
+    /// The first record, with the `count` of all and the `time` of the latest.
+    pub(super) event: Event,
+}
+
+/// A workload's traffic within the window.
+#[derive(Serialize)]
+pub(super) struct Stats {
+    pub(super) inbound_per_s: f64,
+    pub(super) outbound_per_s: f64,
+    pub(super) p50_us: Option<u64>,
+    pub(super) p99_us: Option<u64>,
+    pub(super) denied: u64,
+    pub(super) failed: u64,
+}
+
+impl Model {
+    /// Sets the pods to count traffic for, and forgets the traffic that has left the window.
+    pub(super) fn track<'a>(&mut self, pods: impl Iterator<Item = &'a str>, now: u64) {
+        let mut old = std::mem::take(&mut self.traffic);
+        self.traffic = pods.map(|pod| (pod.to_owned(), old.remove(pod).unwrap_or_default())).collect();
+        self.traffic.values_mut().for_each(|buckets| buckets.retain(|second, _| is_recent(*second, now)));
+    }
+
+    /// Counts a record in its workload's statistics.
+    pub(super) fn count(&mut self, event: &Event, now: u64) {
+        let second = unix_second(event.text("time"));
+        let Some(buckets) = self.traffic.get_mut(event.text("pod_uid")).filter(|_| is_recent(second, now)) else {
+            return;
+        };
+        let bucket = buckets.entry(second).or_default();
+        match event.outcome() {
+            Outcome::Unused => return,
+            Outcome::Denied => bucket.denied += event.count(),
+            Outcome::Failed => bucket.failed += event.count(),
+            Outcome::Allowed | Outcome::Closed => {
+                if let Some(duration) = event.0["duration_us"].as_u64().filter(|_| event.text("kind") == "request") {
+                    let unit = 10u64.pow(duration.checked_ilog10().unwrap_or(0).saturating_sub(1));
+                    *bucket.durations.entry(duration / unit * unit).or_default() += 1;
+                }
+            }
+        }
+        match event.text("direction") {
+            "ingress" => bucket.inbound += event.count(),
+            "egress" => bucket.outbound += event.count(),
+            _ => {}
+        }
+    }
+
+    /// Lists a record if it is a failure. One from the history is added at the end, if there is room.
+    pub(super) fn list(&mut self, event: Event, is_history: bool) {
+        // The caller has a record of the same call.
+        if !event.is_failure() || event.0["call_id"].is_string() {
+            return;
+        }
+        // An inbound call from an address names the client's port, which differs each time.
+        let call = match event.text("src").rsplit_once(':') {
+            Some((ip, _)) if event.text("direction") == "ingress" => event.call().replace(event.text("src"), ip),
+            _ => event.call(),
+        };
+        let key = format!("{} {} {} {call}", event.text("pod_uid"), event.reason(), event.0["dest_port"]);
+        if let Some(Denial { event: first, .. }) = self.denials.iter_mut().find(|denial| denial.key == key) {
+            first.0["count"] = (first.count() + event.count()).into();
+            first.0["time"] = first.text("time").max(event.text("time")).to_owned().into();
+        } else if !is_history {
+            self.denials.push_front(Denial { key, event });
+            if self.denials.len() > MAX_DENIALS {
+                let is_oldest_selected = self.selected_index() == Some(MAX_DENIALS);
+                self.denials.remove(MAX_DENIALS - usize::from(is_oldest_selected));
+            }
+        } else if self.denials.len() < MAX_DENIALS {
+            self.denials.push_back(Denial { key, event });
+        }
+    }
+
+    /// Returns the statistics of a pod that has existed for `age` seconds.
+    pub(super) fn stats(&self, pod_uid: &str, age: u64) -> Stats {
+        let buckets = || self.traffic.get(pod_uid).into_iter().flat_map(BTreeMap::values);
+        let mut durations = BTreeMap::<u64, u64>::new();
+        for (duration, count) in buckets().flat_map(|bucket| &bucket.durations) {
+            *durations.entry(*duration).or_default() += count;
+        }
+        let percentile = |percent: u64| {
+            let (rank, mut seen) = ((durations.values().sum::<u64>() * percent).div_ceil(100), 0);
+            durations.iter().find_map(|(duration, count)| {
+                seen += count;
+                (seen >= rank).then_some(*duration)
+            })
+        };
+        let rate = |count: u64| count as f64 / age.clamp(1, WINDOW_SECS) as f64;
+        Stats {
+            inbound_per_s: rate(buckets().map(|bucket| bucket.inbound).sum()),
+            outbound_per_s: rate(buckets().map(|bucket| bucket.outbound).sum()),
+            p50_us: percentile(50),
+            p99_us: percentile(99),
+            denied: buckets().map(|bucket| bucket.denied).sum(),
+            failed: buckets().map(|bucket| bucket.failed).sum(),
+        }
+    }
+
+    pub(super) fn selected_index(&self) -> Option<usize> {
+        self.denials.iter().position(|denial| Some(&denial.key) == self.selected.as_ref())
+    }
+
+    /// Moves the selection, or selects the newest denial if there is none, and returns the selected record.
+    pub(super) fn select(&mut self, rows: isize) -> Option<&Event> {
+        let index = self.selected_index().map_or(0, |index| index.saturating_add_signed(rows));
+        let denial = self.denials.get(index.min(self.denials.len().saturating_sub(1)))?;
+        self.selected = Some(denial.key.clone());
+        Some(&denial.event)
+    }
+
+    pub(super) fn deselect(&mut self) {
+        self.selected = None;
+    }
+}
+
+/// Parses an RFC 3339 time. An invalid one is in the distant past.
+pub(super) fn unix_second(time: &str) -> u64 {
+    let since_epoch = humantime::parse_rfc3339(time).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    since_epoch.unwrap_or_default().as_secs()
+}
+
+/// A record can be slightly newer than `now`, which was read first.
+pub(super) fn is_recent(second: u64, now: u64) -> bool {
+    second.abs_diff(now) < WINDOW_SECS
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn request(verdict: &str, path: &str, duration_us: u64) -> Event {
+        Event(json!({
+            "time": "1970-01-01T00:01:40.5Z", "kind": "request", "direction": "egress", "pod_uid": "p", "path": path,
+            "dest_host": "a.test", "dest_port": 80, "method": "GET", "verdict": verdict, "duration_us": duration_us,
+        }))
+    }
+
+    #[test]
+    fn flood_is_bounded_and_keeps_selection() {
+        let mut model = Model::default();
+        model.list(request("deny", "/chosen", 0), false);
+        model.select(0);
+        (0..5 * MAX_DENIALS).for_each(|n| model.list(request("deny", &format!("/{}", n / 2), 0), false));
+        assert_eq!(model.denials.len(), MAX_DENIALS);
+        assert_eq!((model.denials[0].event.text("path"), model.denials[0].event.count()), ("/499", 2));
+        assert_eq!(model.select(0).unwrap().text("path"), "/chosen");
+    }
+
+    #[test]
+    fn stats_cover_the_window() {
+        let mut model = Model::default();
+        model.track(["p"].into_iter(), 100);
+        (1..=119).for_each(|n| model.count(&request("allow", "/", n * 1001), 100));
+        model.count(&request("deny", "/", 1), 100);
+        let stats = model.stats("p", 1000);
+        assert_eq!((stats.outbound_per_s, stats.inbound_per_s, stats.denied), (2.0, 0.0, 1));
+        assert_eq!((stats.p50_us, stats.p99_us), (Some(60_000), Some(110_000)));
+        model.track(["p"].into_iter(), 100 + WINDOW_SECS);
+        assert!(model.traffic["p"].is_empty());
+    }
+}

@@ -1,0 +1,125 @@
+//! Draws the screen. All variable text is reduced to printable ASCII, so one byte takes one cell.
+
+use ratatui::Frame;
+use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::Stylize;
+use ratatui::text::Line;
+use ratatui::widgets::{List, ListState, Paragraph};
+
+use super::model::{WINDOW_SECS, unix_second};
+use super::{Dialog, Row, Top};
+use crate::observe::event::{Event, Outcome};
+use crate::output::{self, escape, truncate};
+
+const MIN_WIDTH: u16 = 40;
+const MIN_HEIGHT: u16 = 8;
+const NAME_WIDTH: usize = 14;
+
+pub(super) fn draw(frame: &mut Frame<'_>, top: &mut Top) {
+    let area = frame.area();
+    if area.width < MIN_WIDTH || area.height < MIN_HEIGHT {
+        top.dialog.iter_mut().for_each(|dialog| dialog.is_end_visible = false);
+        return frame.render_widget(Paragraph::new(format!("Too small\nNeeds {MIN_WIDTH}x{MIN_HEIGHT}\nq quit")), area);
+    }
+    let [title, body, keys] =
+        Layout::vertical([Constraint::Length(1), Constraint::Fill(1), Constraint::Length(1)]).areas(area);
+    let node = if top.is_node_running { "" } else { "   the node is not running" };
+    let summary = format!("   {} workloads   last {WINDOW_SECS} s", top.rows.len());
+    frame.render_widget(Line::from(vec!["nova top".bold(), node.red(), summary.into()]), title);
+    let help: &[_] = match &mut top.dialog {
+        Some(dialog) => {
+            draw_dialog(frame, body, dialog);
+            match (dialog.is_end_visible, dialog.pending.is_some()) {
+                (false, _) => &[("Down", "more"), ("Esc", "back")],
+                (true, true) => &[("y", "add this rule"), ("n", "cancel")],
+                (true, false) => &[("Esc", "back")],
+            }
+        }
+        None => {
+            draw_tables(frame, body, top);
+            &[("q", "quit"), ("w", "why"), ("a", "allow"), ("Up/Down", "select"), ("Esc", "follow newest")]
+        }
+    };
+    let help = help.iter().flat_map(|(key, action)| [key.cyan().bold(), format!(" {action}   ").into()]);
+    frame.render_widget(Line::from_iter(help), keys);
+}
+
+fn draw_tables(frame: &mut Frame<'_>, area: Rect, top: &Top) {
+    let width = usize::from(area.width);
+    let header = |text: String| Line::from(format!("{text:width$}").reversed());
+    let columns = ["WORKLOAD", "STATUS", "IN/S", "OUT/S", "P50", "P99", "DENIED", "FAILED"];
+    let mut lines = vec![header(workload_columns(columns))];
+    let room = usize::from(area.height / 2) - 1;
+    let shown = if top.rows.len() > room { room - 1 } else { room };
+    lines.extend(top.rows.iter().take(shown).map(workload_line));
+    if top.rows.len() > shown {
+        lines.push(format!("and {} more: see `nova top --json`", top.rows.len() - shown).into());
+    }
+    lines.push(Line::default());
+    lines.push(header(denial_columns("ID", "AGE", "WORKLOAD", "RESULT") + "CALL"));
+    let height = u16::try_from(lines.len()).unwrap_or(area.height);
+    let [tables, list] = Layout::vertical([Constraint::Length(height), Constraint::Fill(1)]).areas(area);
+    frame.render_widget(Paragraph::new(lines), tables);
+    if top.model.denials.is_empty() {
+        return frame.render_widget("  No denied or failed calls.", list);
+    }
+    let selected = top.model.selected_index();
+    let denials = top.model.denials.iter().enumerate();
+    let denials = denials.map(|(index, denial)| denial_line(&denial.event, selected == Some(index), width));
+    frame.render_stateful_widget(List::new(denials), list, &mut ListState::default().with_selected(selected));
+}
+
+fn workload_line(Row { name, status, stats, .. }: &Row) -> Line<'static> {
+    let rate = |rate: f64| format!("{rate:.0$}", if rate < 100.0 { 1 } else { 0 });
+    let duration = |micros: Option<u64>| match micros {
+        None => "-".to_owned(),
+        Some(micros @ ..10_000) => format!("{:.1}ms", micros as f64 / 1e3),
+        Some(micros @ ..10_000_000) => format!("{}ms", micros / 1000),
+        Some(micros) => format!("{}s", micros / 1_000_000),
+    };
+    let cells = [
+        truncate(&escape(name), NAME_WIDTH),
+        escape(status),
+        rate(stats.inbound_per_s),
+        rate(stats.outbound_per_s),
+        duration(stats.p50_us),
+        duration(stats.p99_us),
+        stats.denied.to_string(),
+        stats.failed.to_string(),
+    ];
+    let line = Line::from(workload_columns(cells.each_ref().map(String::as_str)));
+    if stats.denied + stats.failed > 0 { line.yellow() } else { line }
+}
+
+fn workload_columns([name, status, inbound, outbound, p50, p99, denied, failed]: [&str; 8]) -> String {
+    format!("  {name:NAME_WIDTH$} {status:20} {inbound:>6} {outbound:>6} {p50:>6} {p99:>6} {denied:>6} {failed:>6}")
+}
+
+fn denial_line(event: &Event, is_selected: bool, width: usize) -> Line<'static> {
+    let age = output::age(unix_second(event.text("time")) * 1000);
+    let is_denied = event.outcome() == Outcome::Denied;
+    let mut start =
+        denial_columns(&event.id(), &age, &escape(event.text("workload")), if is_denied { "deny" } else { "error" });
+    let call = event.brief(width.saturating_sub(start.len()));
+    start.replace_range(..1, if is_selected { ">" } else { " " });
+    let result = start.split_off(start.len() - "RESULT ".len());
+    let line = Line::from(vec![start.into(), if is_denied { result.red() } else { result.yellow() }, call.into()]);
+    if is_selected { line.cyan().bold() } else { line }
+}
+
+fn denial_columns(id: &str, age: &str, name: &str, result: &str) -> String {
+    format!("  {id:8} {age:>3} {:NAME_WIDTH$} {result:6} ", truncate(name, NAME_WIDTH))
+}
+
+/// Breaks long lines instead of clipping them, so that no part of a proposed rule is hidden.
+fn draw_dialog(frame: &mut Frame<'_>, area: Rect, dialog: &mut Dialog) {
+    let mut lines = vec![Line::default()];
+    for line in dialog.text.lines().map(escape) {
+        let parts = line.as_bytes().chunks(area.width.into());
+        lines.extend(parts.map(|part| Line::from(String::from_utf8_lossy(part).into_owned())));
+    }
+    let last = lines.len().saturating_sub(area.height.into());
+    dialog.scroll = dialog.scroll.min(last);
+    dialog.is_end_visible = dialog.scroll == last;
+    frame.render_widget(Paragraph::new(lines.split_off(dialog.scroll)), area);
+}
