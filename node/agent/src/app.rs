@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use nix::sys::stat::{Mode, umask};
 use nova_daemon::file_watch::{self, FileWatcher};
+use nova_daemon::watchdog;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
@@ -122,10 +123,12 @@ async fn serve(
     background.extend(replicas.map(ReplicaSource::run));
     let admin_server = tokio::spawn(admin::server::serve(admin_listener, Arc::clone(&agent)));
     tracing::info!(socket = %options.control_socket.display(), "ready for supervisor connections");
+    watchdog::notify_ready();
     tokio::select! {
         () = wait_for_stop(&agent, &mut signals) => {}
         Some(Err(error)) = source_tasks.join_next() => return Err(error).context("the source of placements failed"),
     }
+    watchdog::notify_stopping();
     source_tasks.shutdown().await;
     background.shutdown().await;
     if options.children.keep && !agent.is_shutting_down() {

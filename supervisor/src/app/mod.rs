@@ -33,7 +33,7 @@ use nova_daemon::component::{Component, ComponentRegistry};
 use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::ShutdownSignal;
 use nova_daemon::sandbox::{Confinement, SandboxError};
-use nova_daemon::watchdog::Watchdog;
+use nova_daemon::watchdog::{self, Watchdog};
 use nova_daemon::{clock, sys};
 use nova_proto::ids::PodUid;
 use tokio::sync::mpsc;
@@ -193,7 +193,9 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
     let startup_timer = tokio::spawn(startup_time::log_time_to_serving(started, Arc::clone(&shared.endpoints)));
     tracing::info!(node = %config.node.id, instance = %config.node.instance, admin = %admin_socket.path().display(), "serving");
     let stopped = async {
+        watchdog::notify_ready();
         shutdown_signal.wait().await;
+        watchdog::notify_stopping();
         stopping.begin();
         startup_timer.abort();
         tracing::info!("shutting down: draining endpoints");

@@ -38,9 +38,14 @@ fn sends_periodic_watchdog_notifications() {
     let node = Node::start_with(NodeOptions { env, ..NodeOptions::default() });
     let manager = UnixDatagram::bind(node.dir.path().join("notify.sock")).unwrap();
     manager.set_read_timeout(Some(TIMEOUT)).unwrap();
-    for _ in 0..3 {
+    let receive = || {
         let mut message = [0; 64];
         let length = manager.recv(&mut message).unwrap();
-        assert_eq!(&message[..length], b"WATCHDOG=1");
+        String::from_utf8_lossy(&message[..length]).into_owned()
+    };
+    for _ in 0..3 {
+        assert_eq!(receive(), "WATCHDOG=1");
     }
+    node.terminate();
+    wait_until("the supervisor reports that it is stopping", || receive() == "STOPPING=1");
 }

@@ -142,10 +142,12 @@ async fn serve(
         let server = MetricsServer::new(config, |_| false, || async { true });
         tokio::spawn(server.run(ComponentRegistry::new(vec![Arc::clone(&reporter) as _])));
     }
+    nova_daemon::watchdog::notify_ready();
     tokio::select! {
-        () = shutdown.wait() => Ok(()),
-        error = watch(controller, reporter) => Err(error.into()),
+        () = shutdown.wait() => nova_daemon::watchdog::notify_stopping(),
+        error = watch(controller, reporter) => return Err(error.into()),
     }
+    Ok(())
 }
 
 /// Polls and reconciles until that panics.
