@@ -6,7 +6,7 @@
 #   PROGRAM              the new nova-supervisor binary
 #   --config PATH        instance configuration (/etc/nova/supervisor-%.toml)
 #   --socket PATH        admin socket (/run/nova/%/admin.sock)
-#   --installed PATH     installed binary (/opt/nova/%/nova-supervisor)
+#   --installed PATH     instance's binary (/var/lib/nova/bin/%/nova-supervisor)
 #   --stop COMMAND       stops an instance and waits for it to exit
 #                        (systemctl stop nova-supervisor@%)
 #   --start COMMAND      starts an instance (systemctl start nova-supervisor@%)
@@ -20,7 +20,7 @@ set -eu
 
 config=/etc/nova/supervisor-%.toml
 socket=/run/nova/%/admin.sock
-installed=/opt/nova/%/nova-supervisor
+installed=/var/lib/nova/bin/%/nova-supervisor
 stop='systemctl stop nova-supervisor@%'
 start='systemctl start nova-supervisor@%'
 within='ip netns exec nova setpriv --reuid=nova --regid=nova --init-groups'

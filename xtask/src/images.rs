@@ -5,10 +5,10 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, ExitCode};
 
-use anyhow::{Context, bail};
+use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
@@ -66,28 +66,52 @@ struct Entry {
 }
 
 pub(crate) fn run(Args { profile, tag }: &Args) -> anyhow::Result<ExitCode> {
-    let mut cargo = paths::cargo();
-    cargo.args(["build", "--profile", profile]);
-    for (package, binary) in IMAGES.iter().flat_map(|image| image.programs) {
-        cargo.args(["--package", package, "--bin", binary]);
-    }
-    report::command("building the programs (takes minutes the first time)", &mut cargo)?;
-    let dir = pack(if profile == "dev" { "debug" } else { profile }, tag)?;
+    build(profile)?;
+    let dir = paths::work_dir("images")?;
+    pack(profile, tag, &dir)?;
     IMAGES.iter().for_each(|image| println!("{}/{}.tar", dir.display(), image.name));
     Ok(ExitCode::SUCCESS)
 }
 
-/// Packs the programs in `target/<build_dir>`, and returns the directory of the archives, `<name>.tar`.
-pub(crate) fn pack(build_dir: &str, tag: &str) -> anyhow::Result<PathBuf> {
-    let binaries = paths::target_dir()?.join(build_dir);
-    let dir = paths::work_dir("images")?;
-    for image in &IMAGES {
+/// Builds the programs of all images.
+pub(crate) fn build(profile: &str) -> anyhow::Result<()> {
+    let mut cargo = paths::cargo();
+    cargo.args(["build", "--locked", "--profile", profile]);
+    for (package, binary) in IMAGES.iter().flat_map(|image| image.programs) {
+        cargo.args(["--package", package, "--bin", binary]);
+    }
+    report::command("building the images' programs (takes minutes the first time)", &mut cargo).map(drop)
+}
+
+/// Returns the packages that have a program in an image.
+pub(crate) fn packages() -> impl Iterator<Item = &'static str> {
+    IMAGES.iter().flat_map(|image| image.programs).map(|(package, _)| *package)
+}
+
+/// Packs the programs that were built with `profile` into the archives `<dir>/<name>.tar`.
+pub(crate) fn pack(profile: &str, tag: &str, dir: &Path) -> anyhow::Result<()> {
+    let binaries = paths::profile_dir(profile)?;
+    IMAGES.iter().try_for_each(|image| {
         let path = dir.join(format!("{}.tar", image.name));
         report::step(&format!("packing {}:{tag}", image.name), || {
-            image.write(&image.files(&binaries, &dir)?, tag, File::create(&path)?)
-        })?;
-    }
-    Ok(dir)
+            image.write(&image.files(&binaries, dir)?, tag, File::create(&path)?)
+        })
+    })
+}
+
+/// Copies a program without its symbols.
+pub(crate) fn strip(program: &Path, output: &Path) -> anyhow::Result<()> {
+    report::quiet(Command::new("strip").arg("-o").arg(output).arg(program)).map(drop)
+}
+
+/// Fails if a program needs a dynamic loader.
+pub(crate) fn ensure_static(program: &Path) -> anyhow::Result<()> {
+    ensure!(
+        !report::quiet(Command::new("readelf").arg("--program-headers").arg(program))?.contains("INTERP"),
+        "{} is linked dynamically; install the static C library (libc6-dev or glibc-static)",
+        program.display()
+    );
+    Ok(())
 }
 
 impl Image {
@@ -95,10 +119,8 @@ impl Image {
         let stripped = work_dir.join("stripped");
         let mut files = Vec::new();
         for (_, binary) in self.programs {
-            report::quiet(Command::new("strip").arg("-o").arg(&stripped).arg(binaries.join(binary)))?;
-            if report::quiet(Command::new("readelf").arg("--program-headers").arg(&stripped))?.contains("INTERP") {
-                bail!("{binary} is linked dynamically; install the static C library (libc6-dev or glibc-static)");
-            }
+            ensure_static(&binaries.join(binary))?;
+            strip(&binaries.join(binary), &stripped)?;
             let name = binary.replace("nova-kube-supervisor", "nova-supervisor");
             files.push(Entry { path: format!("{BIN_DIR}/{name}"), mode: 0o755, data: fs::read(&stripped)? });
         }

@@ -5,20 +5,30 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, ensure};
 
+use self::Verdict::{NotRun, Passed};
 use crate::pinned::DENY;
 use crate::{paths, report};
 
 /// The feature set that CI both lints and tests.
 pub(crate) const WASM: &str = "--features=nova-supervisor/wasm,nova-policy/wasm";
 
-type Check = fn() -> anyhow::Result<()>;
+/// The result of a check that did not fail.
+#[must_use]
+pub(crate) enum Verdict {
+    Passed,
+    /// The check could not run, for this reason.
+    NotRun(&'static str),
+}
 
-pub(crate) const CHECKS: [(&str, Check); 5] = [
-    ("rustfmt", rustfmt),
-    ("clippy", clippy),
-    ("rustdoc", rustdoc),
-    ("cargo-deny", deny),
-    ("CSI driver dependencies", csi_dependencies),
+type Check = fn() -> anyhow::Result<Verdict>;
+
+pub(crate) const CHECKS: [(&str, Check); 6] = [
+    ("rustfmt", || rustfmt().map(|()| Passed)),
+    ("clippy", || clippy().map(|()| Passed)),
+    ("rustdoc", || rustdoc().map(|()| Passed)),
+    ("cargo-deny", || execute(deny()?.args(["check", "bans", "licenses", "sources"])).map(|()| Passed)),
+    ("advisories", advisories),
+    ("CSI driver dependencies", || csi_dependencies().map(|()| Passed)),
 ];
 
 /// Crates that may be linked into `nova-uds-csi`, which runs as root on every node.
@@ -47,7 +57,11 @@ const CSI_DEPENDENCIES: [&str; 8] = [
 ];
 
 pub(crate) fn run() -> anyhow::Result<ExitCode> {
-    CHECKS.iter().try_for_each(|(name, check)| check().context(*name))?;
+    for (name, check) in CHECKS {
+        if let NotRun(reason) = check().context(name)? {
+            println!("{name}: not run: {reason}");
+        }
+    }
     Ok(ExitCode::SUCCESS)
 }
 
@@ -68,18 +82,18 @@ fn rustdoc() -> anyhow::Result<()> {
     execute(paths::cargo().args(args).env("RUSTDOCFLAGS", "-D warnings"))
 }
 
-fn deny() -> anyhow::Result<()> {
-    let program = DENY.program()?;
-    let deny = |args: &[&str]| {
-        let mut command = Command::new(&program);
-        command.current_dir(paths::root()).args(["--log-level", "error"]).args(args);
-        command
-    };
-    let online = report::quiet(&mut deny(&["fetch", "db"])).is_ok();
-    if !online {
-        eprintln!("warning: advisories are not checked, because their database is unreachable");
+/// Checks the dependencies against a fresh copy of the RustSec database.
+pub(crate) fn advisories() -> anyhow::Result<Verdict> {
+    if report::quiet(deny()?.args(["fetch", "db"])).is_err() {
+        return Ok(NotRun("`cargo deny fetch db` failed to fetch the database"));
     }
-    execute(deny(&["check", "bans", "licenses", "sources"]).args(online.then_some("advisories")))
+    execute(deny()?.args(["check", "advisories"])).map(|()| Passed)
+}
+
+fn deny() -> anyhow::Result<Command> {
+    let mut command = Command::new(DENY.program()?);
+    command.current_dir(paths::root()).args(["--log-level", "error"]);
+    Ok(command)
 }
 
 fn csi_dependencies() -> anyhow::Result<()> {

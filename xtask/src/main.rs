@@ -3,11 +3,15 @@
 mod apt;
 mod bench;
 mod cache;
+mod claims;
 mod demo;
+mod dist;
+mod evidence;
 mod fuzz;
 mod images;
 mod install;
 mod lab;
+mod layout;
 mod lint;
 mod paths;
 mod pinned;
@@ -42,12 +46,16 @@ enum Command {
     Install(install::Args),
     /// Build the container images for Kubernetes
     Images(images::Args),
+    /// Build the Debian package, tarball, images, chart and SBOM
+    Dist(dist::Args),
     /// Run the tests and print a one-line summary
     Test(test::Args),
     /// Compare real clients and servers with and without the supervisor
     Transparency(transparency::Args),
     /// Run benchmarks and update docs/benchmarks.md
     Bench(bench::Args),
+    /// Check the security claims and write docs/evidence.md
+    Evidence(evidence::Args),
     /// Run the fuzz targets on the stable compiler
     Fuzz(fuzz::Args),
     /// Install the tools needed by the demo, tests and benchmarks
@@ -64,9 +72,11 @@ fn main() -> ExitCode {
         Command::Lab(args) => lab::run(&args),
         Command::Install(args) => install::run(&args),
         Command::Images(args) => images::run(&args),
+        Command::Dist(args) => dist::run(&args),
         Command::Test(args) => test::run(&args),
         Command::Transparency(args) => transparency::run(&args),
         Command::Bench(args) => bench::run(&args),
+        Command::Evidence(args) => evidence::run(&args),
         Command::Fuzz(args) => fuzz::run(&args),
         Command::Setup(args) => setup::run(&args),
         Command::PolicyWasm(args) => policy_wasm::run(&args),

@@ -41,6 +41,11 @@ pub(crate) fn target_dir() -> anyhow::Result<PathBuf> {
     Ok(TARGET_DIR.get_or_init(|| dir.into()).clone())
 }
 
+/// Returns the directory of the programs that a Cargo profile builds.
+pub(crate) fn profile_dir(profile: &str) -> anyhow::Result<PathBuf> {
+    Ok(target_dir()?.join(if profile == "dev" { "debug" } else { profile }))
+}
+
 /// Finds a program in [`search_path`], or checks an absolute path.
 pub(crate) fn find(program: &str) -> Option<PathBuf> {
     search_path().into_iter().map(|dir| dir.join(program)).find(|file| file.is_file())

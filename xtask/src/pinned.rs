@@ -1,4 +1,4 @@
-//! Third-party programs that Debian does not package, pinned by version and installed into the cache.
+//! Third-party programs that are installed into the cache rather than on the system, pinned by version.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,7 +7,7 @@ use anyhow::{Context, anyhow, ensure};
 
 use self::Source::{Conda, Crate, Custom, Go};
 use crate::cache::Entry;
-use crate::{paths, report, spire};
+use crate::{apt, paths, report, spire};
 
 /// A tool with a fixed version.
 pub(crate) struct Pinned {
@@ -42,6 +42,14 @@ pub(crate) const DENY: Pinned = Pinned {
     version: "0.19.0",
     programs: &["cargo-deny"],
     sources: &[Conda(&["cargo-deny"]), Crate],
+};
+pub(crate) const DEB: Pinned =
+    Pinned { name: "cargo-deb", version: "3.8.0", programs: &["cargo-deb"], sources: &[Crate] };
+pub(crate) const SYFT: Pinned = Pinned {
+    name: "syft",
+    version: "1.44.0",
+    programs: &["syft"],
+    sources: &[Conda(&["syft"]), Go("github.com/anchore/syft/cmd/syft")],
 };
 pub(crate) const OPA: Pinned = Pinned {
     name: "opa",
@@ -100,6 +108,13 @@ pub(crate) const VHOST: Pinned =
 /// The server for shared directories. Debian 12 has only QEMU's older implementation, which fails on `microvm`.
 pub(crate) const VIRTIOFSD: Pinned =
     Pinned { name: "virtiofsd", version: "1.13.2", programs: &["virtiofsd"], sources: &[Crate] };
+/// The distribution's version, because conda-forge's package lacks `promtool`.
+pub(crate) const PROMETHEUS: Pinned = Pinned {
+    name: "prometheus",
+    version: "deb",
+    programs: &["prometheus", "promtool"],
+    sources: &[Custom(|_, dir| apt::unpack_prometheus(dir))],
+};
 pub(crate) const ENVOY: Pinned =
     Pinned { name: "envoy", version: "1.40.0", programs: &["envoy"], sources: &[Custom(envoy)] };
 

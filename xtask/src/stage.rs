@@ -19,6 +19,8 @@ pub(crate) struct Stage {
     pub(crate) optimized: Option<PathBuf>,
     /// Directory of the container images.
     pub(crate) images: Option<PathBuf>,
+    /// Directory of the release files.
+    pub(crate) dist: Option<PathBuf>,
 }
 
 impl Stage {
@@ -42,6 +44,7 @@ impl Stage {
         });
         let path = std::env::join_paths([link_tools()?].into_iter().chain(paths::search_path()))?;
         let mut env = vec![("NOVA_STAGE", stage.to_string().into()), ("PATH", path)];
+        env.extend(self.dist.clone().map(|dir| ("NOVA_DIST", dir.into())));
         env.extend(paths::GO_ENV.map(|(name, value)| (name, value.into())));
         Ok(env)
     }

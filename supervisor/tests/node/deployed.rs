@@ -21,13 +21,13 @@ create_netns() {
 
 # Emulates systemd-tmpfiles.
 create_dirs() {
-    grep '^d ' deploy/systemd/nova.conf | while read -r _ path mode user group; do
+    grep -E '^d /run/nova(/guests[^ ]*)? ' deploy/systemd/tmpfiles.conf | while read -r _ path mode user group; do
         install -d -m "$mode" -o "$user" -g "$group" "$path"
     done
 }
 "#;
 
-/// Shell snippet that installs two instances as described in docs/upgrade.md, without starting them.
+/// Shell snippet that installs two instances as described in docs/guides/install.md, without starting them.
 const INSTANCES: &str = r#"
 touch /run/supervisor
 mount --no-canonicalize --bind /proc/self/fd/9 /run/supervisor

@@ -13,6 +13,7 @@ mod examples;
 mod kubernetes;
 mod node_vm;
 mod ovs;
+mod package;
 mod scenario;
 mod source;
 mod two_nodes;

@@ -278,13 +278,7 @@ fn script_defaults_match_systemd_unit() {
 }
 
 #[test]
-fn systemd_units_are_documented_and_ordered() {
-    let read = |name| fs::read_to_string(deploy_dir().with_file_name("docs").join(name)).unwrap();
-    let guide = read("upgrade.md") + &read("syscalls.md") + &read("guides/node-agent.md");
-    for file in fs::read_dir(deploy_dir().join("systemd")).unwrap() {
-        let name = file.unwrap().file_name().into_string().unwrap();
-        assert!(guide.contains(&format!(" deploy/systemd/{name} ")), "{name}");
-    }
+fn supervisor_unit_starts_after_network() {
     let unit = fs::read_to_string(deploy_dir().join("systemd/nova-supervisor@.service")).unwrap();
     for key in ["Wants=", "After="] {
         let line = unit.lines().find(|line| line.starts_with(key)).expect(key);

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use self::HostRequirement::{InitialNetwork, Linux, Root, UserNamespaces};
 use crate::report;
 use crate::tools::ToolSet::{
-    self, Cluster, Images, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch,
+    self, Cluster, Dist, Images, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
 };
 
 /// How much of the suite runs. Each tier includes the previous one.
@@ -56,8 +56,10 @@ pub(super) const GROUPS: &[Group] = &[
     Group { name: "kubernetes",  tier: Tier::Ci,  host: &[Root], tools: &[Namespaces, Lab, Interop, Kubernetes] },
     Group { name: "long",        tier: Tier::All, host: &[UserNamespaces], tools: &[Namespaces, Lab, Interop] },
     Group { name: "images",      tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm, Nova, Registry, Images] },
+    Group { name: "containment", tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm] },
     Group { name: "node-vm",     tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Microvm] },
     Group { name: "two-nodes",   tier: Tier::All, host: &[Root], tools: &[Namespaces, Lab, Interop, Spire, Kubernetes, Cluster] },
+    Group { name: "package",     tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Microvm, Nova, Dist, Systemd] },
     Group { name: "mutations",   tier: Tier::All, host: &[Root, UserNamespaces], tools: &[Namespaces, Lab, Interop, Microvm, Nova] },
 ];
 

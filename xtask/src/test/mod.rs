@@ -18,10 +18,10 @@ use self::summary::Summary;
 use crate::pinned::NEXTEST;
 use crate::stage::Stage;
 use crate::tools::ToolSet;
-use crate::{fuzz, images, lint, paths, previous, report, setup};
+use crate::{claims, dist, fuzz, images, lint, paths, previous, report, setup};
 
 /// Duration of each fuzz target in `--all`.
-const FUZZ_SECONDS: u64 = 10;
+pub(crate) const FUZZ_SECONDS: u64 = 10;
 
 /// Arguments of `cargo xtask test`.
 #[derive(clap::Args)]
@@ -58,6 +58,15 @@ impl Args {
     }
 }
 
+/// The result of one test.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Passed,
+    Failed,
+    /// This machine cannot run it, for the given reason.
+    Skipped(String),
+}
+
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let mut summary = Summary::default();
     if let Err(error) = run_phases(args, &mut summary) {
@@ -67,6 +76,37 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(if summary.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
+/// Builds as `--ci` does, runs the tests of any tier that match `filter`, and returns their outcomes by name.
+pub(crate) fn run_matching(filter: Vec<String>) -> anyhow::Result<Vec<(String, Outcome)>> {
+    let (cargo_args, mut summary) = (&["--workspace", lint::WASM], Summary::default());
+    let all = summary.phase("build", |_| list::build(cargo_args))?;
+    check_claims(&all)?;
+    if filter.is_empty() {
+        return Ok(Vec::new());
+    }
+    let args = Args { ci: false, all: true, group: Vec::new(), no_nextest: false, json: false, filter };
+    let selected = summary.phase("tools", |summary| select(&args, &all, summary));
+    if !selected.is_empty() {
+        let runner = Runner { all: &all, cargo_args, env: other_builds(&selected, cargo_args)?.env()? };
+        summary.phase("tests", |summary| runner.nextest(&NEXTEST.program()?, &selected, summary))?;
+    }
+    let matching = all.iter().filter(|test| args.matches(test));
+    Ok(matching.map(|test| (test.name.clone(), outcome(test, &selected, &summary))).collect())
+}
+
+/// A selected test has failed unless it, and each of its namesakes in other binaries, was reported as passed.
+fn outcome(test: &Test, selected: &[&Test], summary: &Summary) -> Outcome {
+    match selected.iter().filter(|other| other.name == test.name).count() {
+        0 => Outcome::Skipped(format!("group {} {}", test.group.name, summary.group_status(test.group.name))),
+        count if summary.successes.iter().filter(|name| **name == test.name).count() == count => Outcome::Passed,
+        _ => Outcome::Failed,
+    }
+}
+
+fn check_claims(all: &[Test]) -> anyhow::Result<()> {
+    claims::check_names(&all.iter().map(|test| test.name.as_str()).collect::<Vec<_>>())
+}
+
 fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
     let (tier, unfiltered) = (args.tier(), args.group.is_empty() && args.filter.is_empty());
     if unfiltered && tier >= Tier::Ci {
@@ -74,6 +114,9 @@ fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
     }
     let cargo_args: &[&str] = if tier >= Tier::Ci { &["--workspace", lint::WASM] } else { &["--workspace"] };
     let all = summary.phase("build", |_| list::build(cargo_args))?;
+    if unfiltered && tier >= Tier::Ci {
+        summary.check("evidence table", check_claims(&all).map(|()| lint::Verdict::Passed));
+    }
     let (selected, nextest) = summary.phase("tools", |summary| {
         let fallback = |error: &_| eprintln!("{error:#}\nrunning as `cargo test` does, without per-test timeouts");
         let nextest = if args.no_nextest { None } else { NEXTEST.program().inspect_err(fallback).ok() };
@@ -163,10 +206,15 @@ fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage
     if has("long") {
         stage.previous = previous::build()?;
     }
-    if has("two-nodes") {
+    if has("two-nodes") || has("package") {
         // With `--tests`, the features are those of the first build, so only the missing programs are compiled.
         report::command("building the programs", paths::cargo().args(["build", "--bins", "--tests"]).args(cargo_args))?;
-        stage.images = Some(images::pack("debug", "test")?);
+    }
+    if has("two-nodes") {
+        images::pack("dev", "test", stage.images.insert(paths::work_dir("images")?))?;
+    }
+    if has("package") {
+        dist::package("dev", false, stage.dist.insert(paths::work_dir("release")?))?;
     }
     if has("node-vm") {
         // Debug builds are too slow under nested emulation.
@@ -181,7 +229,8 @@ fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage
 
 fn run_fuzzers(targets: &[String], summary: &mut Summary) -> anyhow::Result<()> {
     for outcome in fuzz::run_targets(targets, FUZZ_SECONDS)? {
-        let result = outcome.finding.map_or(Ok(()), |input| Err(anyhow!("fails on {}", input.display())));
+        let result =
+            outcome.finding.map_or(Ok(lint::Verdict::Passed), |input| Err(anyhow!("fails on {}", input.display())));
         summary.check(&format!("fuzz target {}", outcome.target), result);
     }
     Ok(())
@@ -197,9 +246,26 @@ mod tests {
     }
 
     #[test]
+    fn only_reported_tests_pass() -> anyhow::Result<()> {
+        let group = Group::named("root")?;
+        let test = |name: &str| Test { binary: "".into(), package: "".into(), name: name.into(), group };
+        let [passed, lost, twin, skipped] = ["passed", "lost", "twin", "skipped"].map(test);
+        let mut summary = Summary::default();
+        summary.successes.extend(["passed".to_owned(), "twin".to_owned()]);
+        summary.group("root", 1, "skipped: needs root");
+        let outcomes =
+            [&passed, &lost, &twin, &skipped].map(|test| outcome(test, &[&passed, &lost, &twin, &twin], &summary));
+        let reason = "group root skipped: needs root".to_owned();
+        assert_eq!(outcomes, [Outcome::Passed, Outcome::Failed, Outcome::Failed, Outcome::Skipped(reason)]);
+        Ok(())
+    }
+
+    #[test]
     fn ci_installs_every_test_tool() {
         for (needs, tool) in TOOLS {
-            let is_outside_ci = matches!(**needs, [ToolSet::Bench | ToolSet::Images | ToolSet::Cluster]);
+            let is_outside_ci = needs.iter().all(|need| {
+                [ToolSet::Bench, ToolSet::Images, ToolSet::Cluster, ToolSet::Dist, ToolSet::Systemd].contains(need)
+            });
             assert!(is_needed(needs, Tier::Ci) || is_outside_ci, "no group needs {}", tool.name());
         }
     }

@@ -1,9 +1,12 @@
 //! The result of a run, as text or JSON.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Instant;
 
 use serde::Serialize;
+
+use crate::lint::Verdict;
 
 /// Number of slowest tests that are reported.
 const MAX_SLOWEST: usize = 20;
@@ -12,10 +15,15 @@ const MAX_SLOWEST: usize = 20;
 pub(super) struct Summary {
     passed: usize,
     pub(super) failed: usize,
-    /// Selected tests that this machine cannot run. Tests of a higher tier are not counted.
+    /// Selected tests and checks that this machine cannot run. Tests of a higher tier are not counted.
     pub(super) skipped: usize,
     /// Names of failed tests and checks.
     pub(super) failures: Vec<String>,
+    /// Checks that could not run, with the reasons. They count as skipped.
+    not_run: BTreeMap<String, &'static str>,
+    /// Names of the tests that nextest reported as passed.
+    #[serde(skip)]
+    pub(super) successes: Vec<String>,
     groups: Vec<GroupStatus>,
     phases: Vec<Timing>,
     slowest: Vec<Timing>,
@@ -49,6 +57,10 @@ impl Summary {
         self.groups.push(GroupStatus { name, tests: tests.into(), status: status.into() });
     }
 
+    pub(super) fn group_status(&self, name: &str) -> &str {
+        self.groups.iter().find(|group| group.name == name).map_or("", |group| &group.status)
+    }
+
     /// Adds a runner's result. A selected test that was not reported as passed has failed, and so has a runner that
     /// exits with an error or runs more than was selected.
     pub(super) fn record(&mut self, selected: usize, passed: usize, success: bool) {
@@ -57,9 +69,13 @@ impl Summary {
     }
 
     /// Adds the result of a check that is not part of a test binary.
-    pub(super) fn check(&mut self, name: &str, result: anyhow::Result<()>) {
+    pub(super) fn check(&mut self, name: &str, result: anyhow::Result<Verdict>) {
         match result {
-            Ok(()) => self.passed += 1,
+            Ok(Verdict::Passed) => self.passed += 1,
+            Ok(Verdict::NotRun(reason)) => {
+                self.not_run.insert(name.to_owned(), reason);
+                self.skipped += 1;
+            }
             Err(error) => self.fail(name, &error),
         }
     }
@@ -92,6 +108,9 @@ impl fmt::Display for Summary {
             let tests = tests.map_or("-".to_owned(), |count| count.to_string());
             writeln!(f, "{tests:>6}  {name:12} {status}")?;
         }
+        for (name, reason) in &self.not_run {
+            writeln!(f, "NOT RUN {name}: {reason}")?;
+        }
         for name in &self.failures {
             writeln!(f, "FAILED  {name}")?;
         }
@@ -102,6 +121,15 @@ impl fmt::Display for Summary {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn check_that_did_not_run_is_skipped() -> anyhow::Result<()> {
+        let mut summary = Summary::default();
+        summary.check("advisories", Ok(Verdict::NotRun("offline")));
+        assert!(summary.to_string().ends_with("NOT RUN advisories: offline\n\n0 passed, 0 failed, 1 skipped"));
+        assert_eq!(serde_json::to_value(&summary)?["not_run"]["advisories"], "offline");
+        Ok(())
+    }
 
     #[test]
     fn unreported_tests_count_as_failed() {

@@ -1,0 +1,211 @@
+//! Tests the files of `cargo xtask dist`, following docs/guides/install.md.
+
+mod machine;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use nova_testkit::programs::try_run;
+use nova_testkit::{oci, workspace_root};
+use serde_json::Value;
+
+use self::machine::Machine;
+
+const UNITS: &str = "nova-supervisor@a nova-supervisor@b nova-syscall-supervisor nova-agent";
+
+const PLACEMENTS: &str = r#"
+endpoints:
+  - workload_id: web
+    tenant: shop
+    pod_uid: web-1
+    workload_ip: 10.64.3.21
+    guest: { image: "IMAGE", user: nobody, command: [httpd, -f, -p, "8080"] }
+    ports: [{ name: https, port: 8443, target_port: 8080, mode: mtls, protocol: http }]
+"#;
+
+/// Issues the SVID of the workload in [`PLACEMENTS`], and makes the supervisors use it instead of SPIRE.
+const ISSUE_SVID: &str = r#"
+key='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
+cd /etc/nova/certificates
+openssl req -x509 $key -subj /CN=ca -addext keyUsage=critical,keyCertSign -keyout /root/ca.key -out bundle.pem
+openssl req -x509 $key -subj /CN=web -CA bundle.pem -CAkey /root/ca.key -keyout web.shop.key -out web.shop.crt \
+    -addext subjectAltName=URI:spiffe://example.org/t/shop/w/web -addext basicConstraints=critical,CA:FALSE \
+    -addext keyUsage=critical,digitalSignature -addext extendedKeyUsage=serverAuth,clientAuth
+chown nova web.shop.key
+sed -i 's/^source = .*/source = "files"/; s|^socket = "/run/spire.*|dir = "/etc/nova/certificates"|' ../supervisor-?.toml
+systemctl restart nova-supervisor@a nova-supervisor@b
+"#;
+
+const WAIT_UNTIL_SERVING: &str = r#"
+for instance in a b; do
+    eventually "nova-supervisor endpoints --json --socket /run/nova/$instance/admin.sock | grep '\"phase\":\"SERVING\"'"
+done
+"#;
+
+/// Repacks the package as a later version, with a different supervisor.
+const BUILD_UPGRADE: &str = r#"
+dpkg-deb --raw-extract /mnt/nova.deb /var/tmp/next
+sed -i 's/^Version: .*/&+next/' /var/tmp/next/DEBIAN/control
+echo next >> /var/tmp/next/usr/lib/nova/nova-supervisor
+dpkg-deb -Znone --build /var/tmp/next /var/tmp/next.deb
+"#;
+
+#[test]
+#[ignore = "package: needs the files of `cargo xtask dist`"]
+fn checksums_and_sbom_cover_release() {
+    let checked = try_run(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(dist())).unwrap();
+    assert_eq!(checked.lines().count() + 1, fs::read_dir(dist()).unwrap().count(), "{checked}");
+    for suffix in [".tgz", "nova-node.tar", "nova-controller.tar", "nova-uds-csi.tar"] {
+        assert!(checked.contains(&format!("{suffix}: OK")), "{checked}");
+    }
+    let sbom: Value = serde_json::from_slice(&fs::read(release_file(".cdx.json")).unwrap()).unwrap();
+    assert_eq!(sbom["bomFormat"], "CycloneDX");
+    let has = |name: &str| sbom["components"].as_array().unwrap().iter().any(|component| component["name"] == name);
+    for name in ["rustls", "kube", "virtiofsd", "vhost-device-vsock", "linux-kernel"] {
+        assert!(has(name), "{name} is missing");
+    }
+    assert!(!has("proptest"), "test dependencies are not released");
+}
+
+#[test]
+#[ignore = "package: needs the files of `cargo xtask dist`"]
+fn guest_programs_are_static_and_stripped() {
+    let dir = tempfile::tempdir().unwrap();
+    try_run(Command::new("dpkg-deb").arg("--extract").arg(release_file(".deb")).arg(dir.path())).unwrap();
+    let mut readelf = Command::new("readelf");
+    readelf.args(["--sections", "nova-init", "nova-relay", "nova-shim"]).current_dir(dir.path().join("usr/lib/nova"));
+    let sections = try_run(&mut readelf).unwrap();
+    assert!(sections.contains(".text") && !sections.contains(".symtab") && !sections.contains(".interp"), "{sections}");
+}
+
+#[test]
+#[ignore = "package: needs root, systemd-nspawn and mmdebstrap"]
+fn package_lifecycle() {
+    let machine = boot();
+    machine.run(&format!(
+        "apt-get install --yes /mnt/nova.deb
+        fails systemctl is-active {UNITS}
+        ls /usr/share/man/man1/nova{{,-run,-agent,-supervisor}}.1.gz
+        (source /usr/share/bash-completion/completions/nova; complete -p nova)
+        for part in virtiofsd vhost-device-vsock 'guest kernel'; do
+            grep -q \"^====.*$part\" /usr/share/doc/nova-runtime/THIRD-PARTY
+        done"
+    ));
+    run_image_as_new_user(&machine);
+    start_node(&machine);
+    start_pod(&machine);
+    upgrade(&machine);
+
+    machine.reboot();
+    machine.run(&format!("{WAIT_UNTIL_SERVING} for unit in {UNITS}; do systemctl is-active $unit; done"));
+    remove(&machine);
+}
+
+#[test]
+#[ignore = "package: needs root, systemd-nspawn and mmdebstrap"]
+fn tarball_starts_node() {
+    let machine = boot();
+    let tarball = release_file(".tar.gz");
+    fs::copy(&tarball, machine.share().join(tarball.file_name().unwrap())).unwrap();
+    machine.run(&format!("cd /mnt\n{}", guide_commands("## Install the tarball")));
+    start_node(&machine);
+}
+
+fn boot() -> Machine {
+    let machine = Machine::boot(&release_file(".deb"));
+    fs::create_dir(machine.share().join("busybox")).unwrap();
+    oci::busybox().write(&machine.share().join("busybox"));
+    try_run(Command::new("chmod").args(["-R", "a+rX"]).arg(machine.share())).unwrap();
+    machine
+}
+
+fn run_image_as_new_user(machine: &Machine) {
+    let output = machine.run(
+        "useradd --create-home user
+        runuser --login user --command 'set -e; mkdir src; echo shared > src/file
+            nova run --rm -v ./src:/src oci:/mnt/busybox -- sh -c \"cat /src/file; uname -r\"
+            nova node stop'",
+    );
+    assert!(output.contains("shared\n") && output.contains("-cloud-amd64\n"), "{output}");
+}
+
+/// Starts the units from the unchanged sample configuration, which has no bundle.
+fn start_node(machine: &Machine) {
+    machine.run(&format!(
+        "{}
+        systemctl enable --now nova-syscall-supervisor
+        for unit in {UNITS}; do
+            [ $(systemctl show --value --property Type $unit) = notify ]
+            systemctl is-active $unit
+        done
+        nova-supervisor endpoints
+        fails nova-supervisor ready",
+        guide_commands("## Start a node")
+    ));
+}
+
+fn start_pod(machine: &Machine) {
+    fs::write(machine.share().join("placements.yaml"), PLACEMENTS.replace("IMAGE", &oci::busybox().id())).unwrap();
+    machine.run(&format!(
+        "{ISSUE_SVID}
+        cd /root
+        NOVA_HOME=/var/lib/nova/agent nova pull oci:/mnt/busybox
+        cp /mnt/placements.yaml /etc/nova
+        echo 'rules: []' > rules.yaml
+        {}
+        runuser -u nova-syscalls -- nova-syscall-supervisor check --config /etc/nova/syscalls.toml
+        {WAIT_UNTIL_SERVING}",
+        guide_commands("### Publish a policy")
+    ));
+}
+
+fn upgrade(machine: &Machine) {
+    machine.run(&format!(
+        "{BUILD_UPGRADE}
+        echo '# edited' >> /etc/nova/supervisor-a.toml
+        snapshot() {{
+            sha256sum /etc/nova/*.* /var/lib/nova/?/store/*.tar.gz
+            head -n 1 /var/log/nova/?/audit.jsonl
+            pgrep qemu
+        }}
+        before=$(snapshot) agent=$(pid nova-agent)
+        apt-get install --yes /var/tmp/next.deb | tee /tmp/upgrade.log
+        grep 'upgrade complete' /tmp/upgrade.log
+        for instance in a b; do cmp /proc/$(pid nova-supervisor@$instance)/exe /var/tmp/next/usr/lib/nova/nova-supervisor; done
+        [ $(pid nova-agent) != $agent ]
+        {WAIT_UNTIL_SERVING}
+        [ \"$(snapshot)\" = \"$before\" ]"
+    ));
+}
+
+fn remove(machine: &Machine) {
+    machine.run(&format!(
+        "apt-get remove --yes nova-runtime
+        fails systemctl is-active {UNITS} nova-network
+        eventually \"! pgrep 'nova|qemu|vhost'\"
+        fails ls /etc/systemd/system/*/nova*
+        grep edited /etc/nova/supervisor-a.toml
+        apt-get purge --yes nova-runtime | grep 'kept the audit logs in /var/log/nova'
+        [ ! -e /etc/nova/supervisor-a.toml ]
+        [ ! -e /usr/lib/nova ]
+        [ -s /var/log/nova/syscalls/audit.jsonl ]
+        [ -e /var/log/nova/a/audit.jsonl ]"
+    ));
+}
+
+/// Returns the first shell block after a heading of the installation guide.
+fn guide_commands(heading: &str) -> String {
+    let guide = fs::read_to_string(workspace_root().join("docs/guides/install.md")).unwrap();
+    let (_, section) = guide.split_once(&format!("\n{heading}\n")).unwrap();
+    section.split_once("```sh\n").unwrap().1.split_once("```").unwrap().0.to_owned()
+}
+
+fn dist() -> PathBuf {
+    std::env::var_os("NOVA_DIST").expect("run `cargo xtask test --group package`").into()
+}
+
+fn release_file(suffix: &str) -> PathBuf {
+    let has_suffix = |path: &Path| path.to_string_lossy().ends_with(suffix);
+    fs::read_dir(dist()).unwrap().map(|entry| entry.unwrap().path()).find(|path| has_suffix(path)).expect(suffix)
+}

@@ -1,0 +1,126 @@
+//! `cargo xtask dist`: builds the files of a release.
+
+mod deb;
+mod third_party;
+
+use std::fmt::Write;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+
+use anyhow::Context;
+use nix::sys::stat::{Mode, umask};
+use sha2::{Digest, Sha256};
+
+use self::third_party::Inventory;
+use crate::lint::{self, Verdict};
+use crate::pinned::HELM;
+use crate::tools::ToolSet;
+use crate::{images, layout, paths, report, setup};
+
+const NAME: &str = "nova-runtime";
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Arguments of `cargo xtask dist`.
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// Cargo profile of the programs
+    #[arg(long, default_value = "production")]
+    profile: String,
+    /// Package the programs that are already built
+    #[arg(long)]
+    no_build: bool,
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    setup::install(&[ToolSet::Microvm, ToolSet::Nova, ToolSet::Dist])?;
+    let advisories = match lint::advisories().context("the advisory check failed")? {
+        Verdict::Passed => "passed".to_owned(),
+        Verdict::NotRun(reason) => format!("not run: {reason}"),
+    };
+    let dir = paths::target_dir()?.join("dist");
+    package(&args.profile, !args.no_build, &dir)?;
+    let files = layout::files(&dir)?;
+    if args.json {
+        println!("{}", serde_json::json!({"directory": dir, "files": files, "advisories": advisories}));
+    } else {
+        println!("{}", dir.display());
+        files.iter().for_each(|file| println!("  {}", file.display()));
+        println!("advisories: {advisories}");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Replaces the contents of `output` with the release files.
+pub(crate) fn package(profile: &str, should_build: bool, output: &Path) -> anyhow::Result<()> {
+    umask(Mode::from_bits_truncate(0o022));
+    let work = paths::work_dir("dist")?;
+    for dir in [output, &work] {
+        if dir.exists() {
+            fs::remove_dir_all(dir)?;
+        }
+        fs::create_dir_all(dir)?;
+    }
+    // The two builds have different features and some programs in common, so each is packed before the next.
+    if should_build {
+        images::build(profile)?;
+    }
+    images::pack(profile, VERSION, output)?;
+    if should_build {
+        layout::build(profile, &[lint::WASM])?;
+    }
+    let programs = report::step("stripping the programs", || strip(&layout::programs(profile)?, &work))?;
+    let inventory = report::step("listing third-party code", Inventory::read)?;
+    let (sbom, notices) = (output.join(format!("{NAME}-{VERSION}.cdx.json")), inventory.notices()?);
+    report::step("writing the SBOM", || inventory.write_sbom(&work.join("sbom"), &sbom))?;
+    let install = |root: &Path, prefix: &str| {
+        layout::install(&programs, root, Path::new(prefix))?;
+        anyhow::Ok(fs::write(root.join(layout::DOC_DIR).join("THIRD-PARTY"), &notices)?)
+    };
+    // Debug programs are large, and are packaged only for tests.
+    let is_fast = profile == "dev";
+    report::step("packing the tarball", || {
+        let name = format!("{NAME}-{VERSION}-linux-{}", std::env::consts::ARCH);
+        install(&work.join(&name), "/usr/local")?;
+        let mut tar = Command::new("tar");
+        tar.args(["--create", "--sort=name", "--owner=0", "--group=0", "--numeric-owner", "--use-compress-program"]);
+        tar.arg(if is_fast { "gzip -1" } else { "gzip -9" }).arg("--file").arg(output.join(format!("{name}.tar.gz")));
+        report::quiet(tar.arg(name).current_dir(&work))
+    })?;
+    report::step("packing the Debian package", || {
+        install(&work.join("deb/usr"), "/usr")?;
+        deb::pack(&work.join("deb"), is_fast, output)
+    })?;
+    let mut helm = Command::new(HELM.program()?);
+    helm.args(["package", "--version", VERSION, "--app-version", VERSION, "--destination"]).arg(output);
+    report::command("packing the chart", helm.arg(paths::root().join("deploy/helm/nova")))?;
+    write_checksums(output)?;
+    Ok(fs::remove_dir_all(work)?)
+}
+
+/// Writes stripped copies into `dir`, and returns their paths.
+fn strip(programs: &[PathBuf], dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let strip = |program: &PathBuf| {
+        let stripped = dir.join(program.file_name().unwrap_or_default());
+        images::strip(program, &stripped)?;
+        if layout::GUEST_PROGRAMS.iter().any(|name| program.ends_with(name)) {
+            images::ensure_static(program)?;
+        }
+        Ok(stripped)
+    };
+    programs.iter().map(strip).collect()
+}
+
+/// Writes `SHA256SUMS` in the format of sha256sum(1).
+fn write_checksums(dir: &Path) -> anyhow::Result<()> {
+    let mut sums = String::new();
+    for file in layout::files(dir)? {
+        let mut hash = Sha256::new();
+        std::io::copy(&mut File::open(dir.join(&file))?, &mut hash)?;
+        writeln!(sums, "{:x}  {}", hash.finalize(), file.display())?;
+    }
+    Ok(fs::write(dir.join("SHA256SUMS"), sums)?)
+}

@@ -1,0 +1,193 @@
+//! The files of an installation. `cargo xtask install`, the tarball and the Debian package share this layout.
+//!
+//! ```text
+//! bin/{nova,nova-agent,...} -> ../lib/nova/
+//! lib/nova/{nova,nova-agent,...,virtiofsd,vhost-device-vsock,upgrade.sh}
+//! lib/nova/kernel/{boot/vmlinuz-VERSION,lib/modules/VERSION}
+//! lib/{systemd/system,sysusers.d,tmpfiles.d}
+//! share/{man,bash-completion,fish,zsh}
+//! share/doc/nova-runtime                the documentation and licences
+//! share/nova-runtime/etc                the sample of /etc/nova
+//! ```
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use anyhow::Context;
+
+use crate::pinned::{VHOST, VIRTIOFSD};
+use crate::{apt, paths, report};
+
+pub(crate) const DOC_DIR: &str = "share/doc/nova-runtime";
+pub(crate) const SAMPLE_DIR: &str = "share/nova-runtime/etc";
+pub(crate) const PACKAGES: [&str; 6] =
+    ["nova-relay", "nova-agent", "nova-supervisor", "nova-syscall-supervisor", "nova-policy", "nova-cli"];
+pub(crate) const GUEST_PROGRAMS: [&str; 3] = ["nova-init", "nova-relay", "nova-shim"];
+/// Host programs besides `nova`, with the summaries of their manual pages.
+const NODE_PROGRAMS: [(&str, &str); 4] = [
+    ("nova-agent", "run the guests of a node"),
+    ("nova-policy", "compile, sign and publish policy bundles"),
+    ("nova-supervisor", "authorize and proxy the traffic of a node's workloads"),
+    ("nova-syscall-supervisor", "decide the system calls of a node's workloads"),
+];
+/// Files in `deploy` and their destinations. They are written for the prefix `/usr`.
+const SYSTEMD_FILES: [(&str, &str); 6] = [
+    ("systemd/nova-agent.service", "lib/systemd/system/nova-agent.service"),
+    ("systemd/nova-network.service", "lib/systemd/system/nova-network.service"),
+    ("systemd/nova-supervisor@.service", "lib/systemd/system/nova-supervisor@.service"),
+    ("systemd/nova-syscall-supervisor.service", "lib/systemd/system/nova-syscall-supervisor.service"),
+    ("systemd/sysusers.conf", "lib/sysusers.d/nova.conf"),
+    ("systemd/tmpfiles.conf", "lib/tmpfiles.d/nova.conf"),
+];
+const COMPLETIONS: [(&str, &str); 3] = [
+    ("bash", "share/bash-completion/completions/nova"),
+    ("fish", "share/fish/vendor_completions.d/nova.fish"),
+    ("zsh", "share/zsh/vendor-completions/_nova"),
+];
+/// Prefixes of the files that guests need from the kernel's module directory.
+const MODULE_PREFIXES: [&str; 8] = [
+    "modules.builtin",
+    "kernel/drivers/block/virtio_blk.",
+    "kernel/drivers/net/tun.",
+    "kernel/drivers/virtio/",
+    "kernel/fs/fuse/",
+    "kernel/fs/overlayfs/",
+    "kernel/fs/squashfs/",
+    "kernel/net/vmw_vsock/",
+];
+
+/// Builds nova's own programs.
+pub(crate) fn build(profile: &str, cargo_args: &[&str]) -> anyhow::Result<()> {
+    let mut cargo = paths::cargo();
+    cargo.args(["build", "--locked", "--profile", profile]).args(cargo_args);
+    cargo.args(PACKAGES.iter().flat_map(|package| ["-p", package]));
+    report::command("building nova, which takes several minutes", &mut cargo).map(drop)
+}
+
+/// Returns the paths of all programs in `lib/nova`, as built with `profile`.
+pub(crate) fn programs(profile: &str) -> anyhow::Result<Vec<PathBuf>> {
+    let dir = paths::profile_dir(profile)?;
+    let own = GUEST_PROGRAMS.into_iter().chain(commands()).map(|program| dir.join(program));
+    Ok([VHOST.program()?, VIRTIOFSD.program()?].into_iter().chain(own).collect())
+}
+
+/// Writes an installation of `programs` into `root`. Its systemd units expect to find it at `prefix`.
+pub(crate) fn install(programs: &[PathBuf], root: &Path, prefix: &Path) -> anyhow::Result<()> {
+    let (source, lib) = (paths::root(), root.join("lib/nova"));
+    let (image, modules) = apt::kernel().context("no guest kernel was installed")?;
+    install_kernel(&image, &modules, &lib.join("kernel"))?;
+    for program in programs.iter().chain([&source.join("deploy/upgrade/upgrade.sh")]) {
+        copy(program, &lib.join(program.file_name().unwrap_or_default()), 0o755)?;
+    }
+    for name in commands() {
+        replace(&root.join("bin").join(name), |temporary| symlink(format!("../lib/nova/{name}"), temporary))?;
+    }
+    for (from, to) in SYSTEMD_FILES {
+        let text = fs::read_to_string(source.join("deploy").join(from)).with_context(|| from.to_owned())?;
+        write(&root.join(to), &text.replace("/usr/lib/nova", &prefix.join("lib/nova").to_string_lossy()))?;
+    }
+    copy_dir(&source.join("deploy/etc"), &root.join(SAMPLE_DIR))?;
+    copy_dir(&source.join("docs"), &root.join(DOC_DIR).join("docs"))?;
+    for file in ["CHANGELOG.md", "LICENSE", "NOTICE", "README.md"] {
+        copy(&source.join(file), &root.join(DOC_DIR).join(file), 0o644)?;
+    }
+    install_help(root)
+}
+
+/// Returns the programs that are linked into `bin`.
+fn commands() -> impl Iterator<Item = &'static str> {
+    NODE_PROGRAMS.into_iter().map(|(name, _)| name).chain(["nova"])
+}
+
+/// Generates the manual pages and shell completions with the installed programs.
+fn install_help(root: &Path) -> anyhow::Result<()> {
+    let (lib, pages) = (root.join("lib/nova"), root.join("share/man/man1"));
+    for (name, summary) in NODE_PROGRAMS {
+        let page = report::quiet(Command::new("help2man").args(["--no-info", "--name", summary]).arg(lib.join(name)))?;
+        write(&pages.join(format!("{name}.1")), &page)?;
+    }
+    report::quiet(Command::new(lib.join("nova")).arg("man").arg(pages))?;
+    for (shell, path) in COMPLETIONS {
+        write(&root.join(path), &report::quiet(Command::new(lib.join("nova")).args(["completions", shell]))?)?;
+    }
+    Ok(())
+}
+
+/// Copies the needed modules and then the image, by which `nova` finds them. Older kernels stay, because a running
+/// node boots from them.
+fn install_kernel(image: &Path, modules: &Path, root: &Path) -> anyhow::Result<()> {
+    let destination = root.join("lib/modules").join(modules.file_name().unwrap_or_default());
+    for path in files(modules)? {
+        if MODULE_PREFIXES.iter().any(|prefix| path.to_string_lossy().starts_with(prefix)) {
+            copy(&modules.join(&path), &destination.join(path), 0o644)?;
+        }
+    }
+    copy(image, &root.join("boot").join(image.file_name().unwrap_or_default()), 0o644)
+}
+
+/// Lists the files and symbolic links below `root`, sorted and relative to it.
+pub(crate) fn files(root: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let (mut files, mut pending) = (Vec::new(), vec![PathBuf::new()]);
+    while let Some(dir) = pending.pop() {
+        for entry in fs::read_dir(root.join(&dir)).with_context(|| format!("failed to list {}", root.display()))? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() { &mut pending } else { &mut files }.push(dir.join(entry.file_name()));
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+pub(crate) fn copy_dir(from: &Path, to: &Path) -> anyhow::Result<()> {
+    files(from)?.iter().try_for_each(|path| copy(&from.join(path), &to.join(path), 0o644))
+}
+
+fn write(path: &Path, text: &str) -> anyhow::Result<()> {
+    replace(path, |temporary| fs::write(temporary, text))
+}
+
+fn copy(from: &Path, to: &Path, mode: u32) -> anyhow::Result<()> {
+    let write = |temporary: &Path| {
+        fs::copy(from, temporary)?;
+        fs::set_permissions(temporary, Permissions::from_mode(mode))?;
+        fs::File::open(temporary)?.sync_all()
+    };
+    replace(to, write).with_context(|| format!("failed to copy {}", from.display()))
+}
+
+/// Creates a file beside `path` and renames it, so that running programs and interrupted installations are unharmed.
+fn replace(path: &Path, create: impl FnOnce(&Path) -> std::io::Result<()>) -> anyhow::Result<()> {
+    let temporary = path.with_file_name(format!(".nova-install-{}", std::process::id()));
+    let replaced = fs::create_dir_all(path.parent().unwrap_or(path))
+        .and_then(|()| create(&temporary))
+        .and_then(|()| fs::rename(&temporary, path));
+    replaced
+        .inspect_err(|_| drop(fs::remove_file(&temporary)))
+        .with_context(|| format!("failed to write {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaces_kernel_without_changing_open_files() -> anyhow::Result<()> {
+        let dir = tempfile::tempdir()?;
+        let (image, modules, root) = (dir.path().join("vmlinuz-1"), dir.path().join("1"), dir.path().join("kernel"));
+        fs::create_dir_all(modules.join("kernel/drivers/net"))?;
+        for file in ["modules.builtin", "kernel/drivers/net/tun.ko.xz", "kernel/drivers/net/veth.ko.xz"] {
+            fs::write(modules.join(file), "")?;
+        }
+        fs::write(&image, "old")?;
+        install_kernel(&image, &modules, &root)?;
+        let open = fs::File::open(root.join("boot/vmlinuz-1"))?;
+        fs::write(&image, "new")?;
+        install_kernel(&image, &modules, &root)?;
+        assert_eq!([std::io::read_to_string(open)?, fs::read_to_string(root.join("boot/vmlinuz-1"))?], ["old", "new"]);
+        let is_installed = |name: &str| root.join("lib/modules/1/kernel/drivers/net").join(name).exists();
+        assert!(is_installed("tun.ko.xz") && !is_installed("veth.ko.xz"));
+        Ok(())
+    }
+}
