@@ -11,7 +11,6 @@ use nova_daemon::files::unless_missing;
 use serde::{Deserialize, Serialize};
 
 use crate::home::{Home, StateLock};
-use crate::workload::Workload;
 
 const EXTENSION: &str = "forward";
 
@@ -53,9 +52,9 @@ impl Forward {
     }
 }
 
-/// Returns the workloads with their running forwards, and deletes the records of those that have ended.
-pub(crate) fn workloads_with_forwards(home: &Home, _lock: &StateLock) -> anyhow::Result<Vec<Workload>> {
-    let mut workloads = Workload::list(home)?;
+/// Returns the running forwards, and deletes the records of those that have ended.
+pub(crate) fn running(home: &Home, _lock: &StateLock) -> anyhow::Result<Vec<Forward>> {
+    let mut forwards = Vec::new();
     let mut paths: Vec<_> =
         fs::read_dir(home.join("workloads"))?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?;
     // A stable order keeps the bundle from being signed again.
@@ -68,9 +67,7 @@ pub(crate) fn workloads_with_forwards(home: &Home, _lock: &StateLock) -> anyhow:
         }
         let forward: Forward = serde_json::from_reader(io::BufReader::new(file))
             .with_context(|| format!("{} is damaged: stop its `nova port-forward`", path.display()))?;
-        if let Some(workload) = workloads.iter_mut().find(|it| it.pod_uid == forward.pod_uid && it.damage.is_none()) {
-            workload.forwards.push(forward);
-        }
+        forwards.push(forward);
     }
-    Ok(workloads)
+    Ok(forwards)
 }

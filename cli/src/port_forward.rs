@@ -22,7 +22,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_rustls::TlsConnector;
 
-use crate::forward::{Forward, ForwardedPort, workloads_with_forwards};
+use crate::forward::{Forward, ForwardedPort};
 use crate::home::{Home, StateLock};
 use crate::lifecycle::{self, State};
 use crate::observe::PeerFailures;
@@ -121,7 +121,7 @@ fn prepare(
     workload: &Workload,
     ports: &[PublishedPort],
 ) -> anyhow::Result<(Forward, TlsConnector)> {
-    let current = workloads_with_forwards(home, lock)?.into_iter().find(|it| it.pod_uid == workload.pod_uid);
+    let current = Workload::list_with_forwards(home, lock)?.into_iter().find(|it| it.pod_uid == workload.pod_uid);
     let current = current.context("the workload has just been removed")?;
     let mut taken: BTreeSet<u64> = node::pod(&current).ports.iter().map(|port| port.port).collect();
     let mut assign = |target: u16| {

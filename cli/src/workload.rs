@@ -9,7 +9,7 @@ use anyhow::{Context, bail, ensure};
 use nova_model::spec::{GuestSpec, PodSpec};
 use serde::{Deserialize, Serialize};
 
-use crate::forward::Forward;
+use crate::forward::{self, Forward};
 use crate::grant::Grant;
 use crate::home::{Home, StateLock, write_private};
 use crate::secret::Secret;
@@ -38,7 +38,7 @@ pub(crate) struct Workload {
     pub(crate) exposed: Vec<ExposedPort>,
     /// Ports on the host.
     pub(crate) published: Vec<PublishedPort>,
-    /// Running `nova port-forward` commands. Only [`crate::forward::workloads_with_forwards`] sets this.
+    /// Running `nova port-forward` commands. Only [`Self::list_with_forwards`] sets this.
     #[serde(skip)]
     pub(crate) forwards: Vec<Forward>,
     pub(crate) grants: Vec<Grant>,
@@ -163,6 +163,15 @@ impl Workload {
     /// Returns the records that are not being removed, oldest first.
     pub(crate) fn list(home: &Home) -> anyhow::Result<Vec<Self>> {
         Ok(Self::all(home)?.into_iter().filter(|workload| !workload.is_removed).collect())
+    }
+
+    /// Like [`Self::list`], and adds the running forwards to the undamaged workloads.
+    pub(crate) fn list_with_forwards(home: &Home, lock: &StateLock) -> anyhow::Result<Vec<Self>> {
+        let (mut workloads, forwards) = (Self::list(home)?, forward::running(home, lock)?);
+        for workload in workloads.iter_mut().filter(|workload| workload.damage.is_none()) {
+            workload.forwards = forwards.iter().filter(|it| it.pod_uid == workload.pod_uid).cloned().collect();
+        }
+        Ok(workloads)
     }
 
     /// Returns the workload with this name or pod UID.

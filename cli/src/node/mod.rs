@@ -40,7 +40,8 @@ pub(crate) use self::client::{
     audit_logs, instances, poll, query, remove_tree, request, signal, status, syscall_socket,
 };
 pub(crate) use self::config::{
-    KEY_ID, TRUST_DOMAIN, address, agent_command, dns_servers, host_name, loopback_addr, pod, syscall_supervisor_command,
+    KEY_ID, TRUST_DOMAIN, address, agent_command, dns_servers, host_name, loopback_addr, pod,
+    syscall_supervisor_command,
 };
 pub(crate) use self::pki::issue_with_new_ca;
 pub(crate) use self::publish::{apply, compile, remove_secrets, store_secrets};

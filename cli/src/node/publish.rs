@@ -16,7 +16,6 @@ use nova_policy::publish::EngineKind;
 use super::client::{self, Instance};
 use super::config::{self, KEY_ID, NODE_ID};
 use super::pki;
-use crate::forward::workloads_with_forwards;
 use crate::home::{Home, StateLock, create_private_dir, write_private};
 use crate::output::now_ms;
 use crate::rules::{self, SecretValues};
@@ -55,7 +54,7 @@ pub(crate) fn compile(workloads: &[Workload]) -> anyhow::Result<Compiled> {
 /// Brings the node in line with the workload records, renewing whatever is due. When this returns, every running
 /// supervisor enforces the new rules.
 pub(crate) fn apply(home: &Home, lock: &StateLock) -> anyhow::Result<()> {
-    let workloads = workloads_with_forwards(home, lock)?;
+    let workloads = Workload::list_with_forwards(home, lock)?;
     let Compiled { rules, placements, data } = compile(&workloads)?;
     let mut has_changed = write_identities(home, &workloads)?;
     has_changed |= write_private(&home.join("node/policy/hosts"), config::hosts(&workloads).as_bytes())?;

@@ -13,8 +13,8 @@ use nova_agent::admin::NodeStatus;
 use nova_images::store::Image;
 use nova_model::spec::{GuestSpec, MountSpec, Validator};
 
-pub(crate) use self::args::{INERT_MOUNT_OPTIONS, RunArgs};
 pub(crate) use self::args::parse_published;
+pub(crate) use self::args::{INERT_MOUNT_OPTIONS, RunArgs};
 use crate::home::{Home, StateLock};
 use crate::host::{self, MicrovmTools};
 use crate::image::{self, PullPolicy};

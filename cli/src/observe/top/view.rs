@@ -24,7 +24,8 @@ pub(super) fn draw(frame: &mut Frame<'_>, top: &mut Top) {
     let [title, body, keys] =
         Layout::vertical([Constraint::Length(1), Constraint::Fill(1), Constraint::Length(1)]).areas(area);
     let node = if top.is_node_running { "" } else { "   the node is not running" };
-    let summary = format!("   {} workloads   last {WINDOW_SECS} s", top.rows.len());
+    let plural = if top.rows.len() == 1 { "" } else { "s" };
+    let summary = format!("   {} workload{plural}   last {WINDOW_SECS} s", top.rows.len());
     frame.render_widget(Line::from(vec!["nova top".bold(), node.red(), summary.into()]), title);
     let help: &[_] = match &mut top.dialog {
         Some(dialog) => {
