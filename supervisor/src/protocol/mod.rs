@@ -7,3 +7,4 @@ pub mod headers;
 pub mod preamble;
 pub mod proxy_v2;
 pub mod socks5;
+pub mod trace_context;

@@ -1,5 +1,5 @@
 //! Fuzzes header sanitization. No supervisor-reserved header may survive in any spelling, and each identity header must
-//! be set exactly once.
+//! be set exactly once. A trace ID must be the one in `traceparent`.
 #![no_main]
 
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -7,8 +7,10 @@ use libfuzzer_sys::fuzz_target;
 use nova_supervisor::protocol::headers::{
     XFCC, XFF, set_identity, strip_request_headers, strip_response_headers, strip_trailers,
 };
+use nova_supervisor::protocol::trace_context::TraceId;
 
 fuzz_target!(|data: &[u8]| {
+    check_trace_id(data);
     let headers = parse(data);
     let mut request = headers.clone();
     let identity = HeaderValue::from_static("identity");
@@ -22,6 +24,16 @@ fuzz_target!(|data: &[u8]| {
     strip_trailers(&mut trailers);
     assert!(trailers.keys().all(|name| !is_reserved(name)));
 });
+
+/// Overlays a valid `traceparent` with `data`, since random input would almost never get past the length checks.
+fn check_trace_id(data: &[u8]) {
+    let mut value = data.to_vec();
+    value.extend(b"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".iter().skip(data.len()));
+    let Ok(field) = HeaderValue::from_bytes(&value) else { return };
+    if let Some(id) = TraceId::from_headers(&HeaderMap::from_iter([(HeaderName::from_static("traceparent"), field)])) {
+        assert_eq!(id.to_string().as_bytes(), &value[3..35]);
+    }
+}
 
 /// Parses `name: value` lines, skipping invalid ones.
 fn parse(data: &[u8]) -> HeaderMap {

@@ -25,6 +25,7 @@ pub(super) async fn handle(
     call: &CallState,
 ) -> Response<ResponseBody> {
     let mut record = guest.open_record();
+    record.set_trace_id(request.headers());
     record.set_request("CONNECT", "");
     let target = request.uri().authority().map(|authority| authority.as_str().to_owned()).unwrap_or_default();
     let opened = match parse_target(&target) {

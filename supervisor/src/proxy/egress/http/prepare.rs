@@ -38,6 +38,7 @@ impl Connection {
         call: &CallState,
     ) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
         let mut record = self.guest.open_record();
+        record.set_trace_id(request.headers());
         if self.plaintext.is_none() {
             record.mark_intercepted();
         }

@@ -34,6 +34,7 @@ impl Connection<'_> {
         call: &CallState,
     ) -> Result<PreparedRequest, Box<Response<ResponseBody>>> {
         let mut record = self.open_record();
+        record.set_trace_id(request.headers());
         let is_from_supervisor = self.hello.as_ref().is_some_and(|hello| hello.forwards_requests);
         if is_from_supervisor {
             record.mark_from_supervisor();

@@ -1,0 +1,94 @@
+//! Reads the trace ID of a request for its audit record ([W3C Trace Context], section 3.2).
+//!
+//! The supervisor creates no spans, so it forwards `traceparent` and `tracestate` unchanged, even if they are invalid.
+//!
+//! [W3C Trace Context]: https://www.w3.org/TR/trace-context/#traceparent-header
+
+use std::fmt;
+use std::num::NonZeroU128;
+
+use http::{HeaderMap, HeaderName};
+
+const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+
+/// A trace ID, displayed as 32 lowercase hexadecimal digits. The client chooses it, so it proves nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TraceId(NonZeroU128);
+
+impl TraceId {
+    /// Returns the trace ID if there is exactly one `traceparent` field and it is valid.
+    pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
+        let mut values = headers.get_all(TRACEPARENT).into_iter();
+        let (Some(only), None) = (values.next(), values.next()) else { return None };
+        Self::parse(only.as_bytes())
+    }
+
+    /// Parses `version-traceid-parentid-flags`. Versions after 00 may append fields.
+    fn parse(value: &[u8]) -> Option<Self> {
+        let mut fields = value.split(|byte| *byte == b'-');
+        let mut next = |digits| parse_hex(fields.next().filter(|field| field.len() == digits)?);
+        let (version, trace_id, parent_id, _flags) = (next(2)?, next(32)?, next(16)?, next(2)?);
+        let is_valid = version != 0xff && parent_id != 0 && (version != 0 || fields.next().is_none());
+        NonZeroU128::new(trace_id).filter(|_| is_valid).map(Self)
+    }
+}
+
+/// Unlike `from_str_radix`, rejects upper case and a sign.
+fn parse_hex(digits: &[u8]) -> Option<u128> {
+    digits.iter().try_fold(0, |value: u128, digit| {
+        let digit = char::from(*digit).to_digit(16).filter(|_| !digit.is_ascii_uppercase())?;
+        Some((value << 4) | u128::from(digit))
+    })
+}
+
+impl fmt::Display for TraceId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ID: &str = "0af7651916cd43dd8448eb211c80319c";
+
+    fn parse(values: &[&str]) -> Option<String> {
+        let field = |value: &&str| (TRACEPARENT, value.replace("ID", ID).parse().unwrap());
+        TraceId::from_headers(&values.iter().map(field).collect()).map(|id| id.to_string())
+    }
+
+    #[test]
+    fn accepts_any_flags_and_later_versions() {
+        for value in ["00-ID-b7ad6b7169203331-01", "00-ID-0000000000000001-ff", "cc-ID-b7ad6b7169203331-00-More"] {
+            assert_eq!(parse(&[value]).as_deref(), Some(ID), "{value}");
+        }
+    }
+
+    #[test]
+    fn rejects_invalid_values() {
+        for value in [
+            "",
+            "ff-ID-b7ad6b7169203331-01",
+            "0-ID-b7ad6b7169203331-01",
+            "00-00000000000000000000000000000000-b7ad6b7169203331-01",
+            "00-0AF7651916CD43DD8448EB211C80319C-b7ad6b7169203331-01",
+            "00-+af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
+            "00-ID0-b7ad6b7169203331-01",
+            "00-ID-0000000000000000-01",
+            "00-ID-B7AD6B7169203331-01",
+            "00-ID-b7ad6b7169203331",
+            "00-ID-b7ad6b7169203331-0g",
+            "00-ID-b7ad6b7169203331-01-",
+            "00-ID-b7ad6b7169203331-01,00-ID-b7ad6b7169203331-01",
+            "cc-ID-b7ad6b7169203331-01.more",
+        ] {
+            assert_eq!(parse(&[value]), None, "{value}");
+        }
+    }
+
+    #[test]
+    fn rejects_duplicates() {
+        assert_eq!(parse(&["00-ID-b7ad6b7169203331-01"; 2]), None);
+    }
+}
