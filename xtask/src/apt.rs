@@ -114,6 +114,17 @@ pub(crate) fn unpack_node() -> anyhow::Result<()> {
     cache_entry("containerd")?.get_or_install(install).map(drop)
 }
 
+/// Unpacks Prometheus and `promtool` into `dir/bin`. Installing them would enable a service.
+pub(crate) fn unpack_prometheus(dir: &Path) -> anyhow::Result<()> {
+    update_lists();
+    unpack("downloading prometheus", &["prometheus"], dir)?;
+    // It has its own package after Debian 12.
+    if !dir.join("usr/bin/promtool").exists() {
+        unpack("downloading promtool", &["promtool"], dir)?;
+    }
+    Ok(std::os::unix::fs::symlink("usr/bin", dir.join("bin"))?)
+}
+
 /// Returns the directory populated by [`unpack_node`], if it exists.
 pub(crate) fn node_dir() -> Option<PathBuf> {
     cache_entry("containerd").ok()?.get()

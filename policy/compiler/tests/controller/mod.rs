@@ -144,7 +144,10 @@ fn renews_repairs_and_reports() {
     });
     let reference = fs::read_to_string(workspace_root().join("docs/reference/metrics.md")).unwrap();
     let exported: Vec<_> = metrics.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect();
-    assert_eq!(exported.len(), reference.matches("| `nova_controller_").count());
+    assert_eq!(
+        exported.len(),
+        reference.split_once("## nova-policy controller").unwrap().1.matches("\n| `nova_").count()
+    );
     exported.iter().for_each(|(name, kind)| assert!(reference.contains(&format!("| `{name}` | {kind} |")), "{name}"));
 
     assert_error(&fixture.once(""), "stop the other controller");
