@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::Permissions;
 use std::io::{self, Write};
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
@@ -187,7 +187,8 @@ impl SyscallIntegration {
         change(&mut rows);
         // JSON is valid YAML.
         let text = format!("{:#}\n", json!({ "endpoints": rows.values().collect::<Vec<_>>() }));
-        replace_file(&path, &text, run_as).map_err(|error| SyscallError::Write(path, error))?;
+        let reader = run_as.or_else(|| assigned_owner(&path));
+        replace_file(&path, &text, reader).map_err(|error| SyscallError::Write(path, error))?;
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(ready::request_reload(socket));
         }
@@ -235,6 +236,13 @@ fn endpoint_entry(placement: &Placement, generation: u64, token: &[u8; 16], back
         entry["guest"] = json!({"image": endpoint.image, "record_syscalls": true});
     }
     entry
+}
+
+/// Returns the owner of an existing file, if only root can have created it. This identifies a syscall supervisor that
+/// gets its user from the service manager rather than from its configuration.
+fn assigned_owner(path: &Path) -> Option<(u32, u32)> {
+    let (dir, file) = (parent_dir(path).metadata().ok()?, path.symlink_metadata().ok()?);
+    (dir.uid() == 0 && dir.mode() & 0o022 == 0).then(|| (file.uid(), file.gid()))
 }
 
 /// Atomically replaces a file. Only `reader` can read the result, because it contains boot tokens.
