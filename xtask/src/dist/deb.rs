@@ -39,6 +39,7 @@ fn asset(root: &Path, path: &Path) -> anyhow::Result<Value> {
     Ok(if source.is_symlink() {
         json!({"dest": path, "link_name": source.read_link()?})
     } else {
-        json!({"source": source, "dest": path, "mode": format!("{:o}", source.metadata()?.permissions().mode() & 0o777)})
+        let mode = source.metadata()?.permissions().mode() & 0o777;
+        json!({"source": source, "dest": path, "mode": format!("{mode:o}")})
     })
 }

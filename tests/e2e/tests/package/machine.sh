@@ -44,6 +44,6 @@ trap clean_up EXIT
   echo $BASHPID > "$cgroup/cgroup.procs"
   exec /usr/bin/python3 -c "$deny_vsock" unshare --cgroup --pid --fork --mount-proc \
     bash -euc "$(declare -f boot); boot \"\$@\"" bash "$tree" "$dir"
-) < /dev/null &
+) < /dev/null > /dev/null &
 disown
 cat > /dev/null

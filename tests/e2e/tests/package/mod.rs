@@ -33,7 +33,8 @@ openssl req -x509 $key -subj /CN=web -CA bundle.pem -CAkey /root/ca.key -keyout 
     -addext subjectAltName=URI:spiffe://example.org/t/shop/w/web -addext basicConstraints=critical,CA:FALSE \
     -addext keyUsage=critical,digitalSignature -addext extendedKeyUsage=serverAuth,clientAuth
 chown nova web.shop.key
-sed -i 's/^source = .*/source = "files"/; s|^socket = "/run/spire.*|dir = "/etc/nova/certificates"|' ../supervisor-?.toml
+sed -i 's/^source = .*/source = "files"/' ../supervisor-?.toml
+sed -i 's|^socket = "/run/spire.*|dir = "/etc/nova/certificates"|' ../supervisor-?.toml
 systemctl restart nova-supervisor@a nova-supervisor@b
 "#;
 
@@ -109,7 +110,9 @@ fn tarball_starts_node() {
     let tarball = release_file(".tar.gz");
     fs::copy(&tarball, machine.share().join(tarball.file_name().unwrap())).unwrap();
     machine.run(&format!("cd /mnt\n{}", guide_commands("## Install the tarball")));
+    machine.run("sed -i 's|--trust-domain|--syscalls /etc/nova/syscalls.toml &|' /etc/nova/agent.env");
     start_node(&machine);
+    machine.run("runuser -u nova-syscalls -- cat /run/nova/syscall-endpoints.yaml");
 }
 
 fn boot() -> Machine {
@@ -123,7 +126,7 @@ fn boot() -> Machine {
 fn run_image_as_new_user(machine: &Machine) {
     let output = machine.run(
         "useradd --create-home user
-        runuser --login user --command 'set -e; mkdir src; echo shared > src/file
+        runuser --login user --command 'set -e; nova doctor; mkdir src; echo shared > src/file
             nova run --rm -v ./src:/src oci:/mnt/busybox -- sh -c \"cat /src/file; uname -r\"
             nova node stop'",
     );
@@ -166,13 +169,15 @@ fn upgrade(machine: &Machine) {
         echo '# edited' >> /etc/nova/supervisor-a.toml
         snapshot() {{
             sha256sum /etc/nova/*.* /var/lib/nova/?/store/*.tar.gz
-            head -n 1 /var/log/nova/?/audit.jsonl
+            grep -m 1 . /var/log/nova/syscalls/audit.jsonl
             pgrep qemu
         }}
         before=$(snapshot) agent=$(pid nova-agent)
         apt-get install --yes /var/tmp/next.deb | tee /tmp/upgrade.log
         grep 'upgrade complete' /tmp/upgrade.log
-        for instance in a b; do cmp /proc/$(pid nova-supervisor@$instance)/exe /var/tmp/next/usr/lib/nova/nova-supervisor; done
+        for instance in a b; do
+            cmp /proc/$(pid nova-supervisor@$instance)/exe /var/tmp/next/usr/lib/nova/nova-supervisor
+        done
         [ $(pid nova-agent) != $agent ]
         {WAIT_UNTIL_SERVING}
         [ \"$(snapshot)\" = \"$before\" ]"
@@ -190,7 +195,7 @@ fn remove(machine: &Machine) {
         [ ! -e /etc/nova/supervisor-a.toml ]
         [ ! -e /usr/lib/nova ]
         [ -s /var/log/nova/syscalls/audit.jsonl ]
-        [ -e /var/log/nova/a/audit.jsonl ]"
+        [ -s /var/log/nova/a/audit.jsonl ]"
     ));
 }
 
