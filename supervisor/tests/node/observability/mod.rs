@@ -52,7 +52,8 @@ fn queries_have_data_and_alerts_fire() {
     stack.node.write_bundle(b"not a bundle");
     let no_guest = json!({"hybrid": {"file": "missing.sock"}});
     stack.node.edit_endpoint("b", json!({"generation": 2, "boot_token": "32".repeat(16), "backend": no_guest}));
-    let alerts = ["NovaBundleRejected", "NovaWorkloadDown", "NovaDnsFailing", "NovaReplicaEjected"];
+    // The workload is not down, because node-2 still reports a healthy endpoint.
+    let alerts = ["NovaBundleRejected", "NovaEndpointUnhealthy", "NovaDnsFailing", "NovaReplicaEjected"];
     wait_for_alerts(&stack, &alerts, |firing, expected| {
         send_all_traffic(&stack);
         firing.is_superset(expected)
