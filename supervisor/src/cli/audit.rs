@@ -105,6 +105,14 @@ impl LogArgs {
             let remedy = "restore the older files, or pass --partial if they were removed on purpose";
             report.faults.push(format!("the start of the chain is missing, and no record explains that:\n  {remedy}"));
         }
+        // Anyone who can delete files can also append the record of a deletion.
+        if report.is_deletion_after_known && !self.partial {
+            let remedy = "check it against the retention settings, then pass --partial";
+            report.faults.push(format!("older files were deleted after the known hash was taken:\n  {remedy}"));
+        }
+        if report.lines == 0 && report.faults.is_empty() && !self.partial {
+            report.faults.push("the log has no records: pass --partial if it has not been used yet".to_owned());
+        }
         if self.known.is_some() && !report.has_known {
             let causes = "the log was truncated or rewritten, or an older\n  file is missing";
             report.faults.push(format!("no record has the known hash: {causes}"));

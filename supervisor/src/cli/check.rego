@@ -35,9 +35,17 @@ explains_verdict(record, result) if {
 	record.verdict == "deny"
 }
 
-# The policy allowed the call, and then it failed or the supervisor denied it for another reason.
+# The policy allowed the call, and then the supervisor denied it for another reason.
 explains_verdict(record, result) if {
 	result.allow == true
-	record.verdict in {"deny", "error"}
+	record.verdict == "deny"
 	record.reason != result.reason
+}
+
+# The policy allowed the call, and then it failed. Its credential may already have been sent.
+explains_verdict(record, result) if {
+	result.allow == true
+	record.verdict == "error"
+	record.reason != result.reason
+	object.get(record, "credential", result.credential) == result.credential
 }

@@ -145,8 +145,11 @@ fn recorded_input(record: &Value) -> Result<Input, SkipReason> {
         Some(_) => {}
     }
     let Some(input) = Input::from_audit_record(record).map_err(|_| SkipReason::BadInput)? else {
-        // Only the policy can grant a call, so such a record must have an input.
-        let is_grant = record["reason"] == "rule" || record["reason"] == "would_deny";
+        // Only the policy can grant a call, so such a record must have an input. A guest's connection to the
+        // supervisor is not a call.
+        let is_guest_link = record["kind"] == "connection" && record["direction"] == "egress";
+        let is_allowed = record["verdict"] == "allow" || record["verdict"] == "would_deny";
+        let is_grant = record["reason"] == "rule" || record["reason"] == "would_deny" || (is_allowed && !is_guest_link);
         return Err(if is_grant { SkipReason::BadInput } else { SkipReason::NoDecision });
     };
     let reason = record.get("policy_reason").unwrap_or(&record["reason"]);

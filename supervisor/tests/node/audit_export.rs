@@ -79,6 +79,13 @@ fn verify_accepts_only_recorded_deletions() {
     stop(&node);
     let (is_ok, report) = audit(&node, "verify audit.jsonl");
     assert!(is_ok && report["deleted_start"]["file"].is_string() && report["files"] == 3, "{report}");
+    assert!(audit(&node, &format!("verify audit.jsonl --known {}", report["last"].as_str().unwrap())).0);
+    // A hash from before the deletion cannot tell retention from an attacker.
+    let (_, oldest) = audit(&node, &format!("verify {} --partial", log_files(&node)[0].display()));
+    let known = format!("verify audit.jsonl --known {}", oldest["last"].as_str().unwrap());
+    assert!(!audit(&node, &known).0 && audit(&node, &format!("{known} --partial")).0);
+    node.write_file("emptied", b"");
+    assert!(!audit(&node, "verify emptied").0);
     for file in &log_files(&node)[..2] {
         let aside = node.dir.path().join("aside");
         fs::rename(file, &aside).unwrap();
@@ -228,6 +235,8 @@ fn detects_forgeries(node: &Node, allowed: &Value, denied: &Value, audited: &Val
         (allowed, json!({"path": "/other"})),
         (allowed, json!({"revision": "unknown"})),
         (allowed, json!({"input_hash": null, "input": null})),
+        (allowed, json!({"input_hash": null, "input": null, "reason": "done"})),
+        (allowed, json!({"verdict": "error", "reason": "reset", "policy_reason": "rule", "credential": "stolen"})),
         (allowed, json!({})),
     ];
     let lines = forgeries.map(|(record, changes)| {
@@ -240,9 +249,9 @@ fn detects_forgeries(node: &Node, allowed: &Value, denied: &Value, audited: &Val
     node.write_file("forged", lines.concat().as_bytes());
     fs::remove_dir_all(node.dir.path().join("export")).unwrap();
     let (is_ok, summary) = audit(node, "export forged --bundles store --out export");
-    assert!(!is_ok && summary["decisions"]["skipped"] == json!({"bad_input": 2, "no_bundle": 1}), "{summary}");
+    assert!(!is_ok && summary["decisions"]["skipped"] == json!({"bad_input": 3, "no_bundle": 1}), "{summary}");
     let skipped = fs::read_to_string(node.dir.path().join("export/skipped.jsonl")).unwrap();
     assert!(skipped.contains("forged:7") && skipped.contains("forged:8"), "{skipped}");
     let report = decide_with_opa(node);
-    assert!(report["agreed"] == 1 && report["disagreements"].as_array().unwrap().len() == 6, "{report}");
+    assert!(report["agreed"] == 1 && report["disagreements"].as_array().unwrap().len() == 7, "{report}");
 }

@@ -168,6 +168,8 @@ pub struct VerifyReport {
     pub begins_inside: bool,
     /// The recorded deletion of the file that ended with that predecessor, if there is one.
     pub deleted_start: Option<Deletion>,
+    /// Whether that deletion was recorded after the known line, so that the known hash does not vouch for it.
+    pub is_deletion_after_known: bool,
     /// Descriptions of the first 100 chain violations.
     pub faults: Vec<String>,
     /// Hash of the last line. If stored elsewhere, it later proves that the log is unmodified up to this point.
@@ -309,11 +311,13 @@ impl<'a> Verifier<'a> {
                 format!("{} does not chain to {}: {cause}", location(path, number), location(file, line_number))
             }),
         }
-        if text.starts_with(DELETED_PREFIX)
+        if self.report.deleted_start.is_none()
+            && text.starts_with(DELETED_PREFIX)
             && let Ok(deletion) = serde_json::from_slice::<Deletion>(text)
             && self.missing_start.is_some_and(|start| hex::encode(start) == deletion.last_hash)
         {
             self.report.deleted_start = Some(deletion);
+            self.report.is_deletion_after_known = self.report.has_known;
         }
         let hash = hash(text);
         self.report.lines += 1;
