@@ -16,7 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use k8s_openapi::jiff::Timestamp;
 use kube::Api;
 use kube::api::{ObjectMeta, PostParams};
-use nova_daemon::audit::RECORD_ANNOTATION;
+use nova_daemon::audit::{LogTail, RECORD_ANNOTATION};
 use serde::Deserialize;
 use tokio::time::Instant;
 
@@ -66,7 +66,7 @@ struct Budget(HashMap<String, u32>);
 
 /// Publishes the records that are written from now on.
 pub(crate) async fn run(context: Context) -> Infallible {
-    let mut tails: BTreeMap<_, _> = audit_logs().map(|path| (path.clone(), Tail::from_end(&path, 0))).collect();
+    let mut tails: BTreeMap<_, _> = audit_logs().map(|path| (path.clone(), Tail::from_end(&path))).collect();
     let (mut budget, mut window_end) = (Budget::default(), Instant::now() + WINDOW);
     // The previous window's pods are kept too, because a Job's last call is read after its pod has finished.
     let (mut pods, mut earlier_pods) = (HashMap::new(), HashMap::new());
@@ -136,14 +136,14 @@ pub(crate) async fn publish(client: kube::Client, event: Event) {
 pub(crate) fn print_history(namespace: Option<&str>) -> anyhow::Result<()> {
     let mut stdout = io::BufWriter::new(io::stdout().lock());
     let is_selected = |record: Record| namespace.is_none_or(|namespace| record.tenant == namespace);
-    for path in audit_logs().filter(|path| path.exists()) {
-        let mut tail = Tail::from_end(&path, HISTORY_LEN);
-        while let Some(lines) = Some(tail.read(&path)?).filter(|lines| !lines.is_empty()) {
-            // This also drops the partial first line.
-            for line in lines.lines().filter(|line| serde_json::from_str(line).is_ok_and(is_selected)) {
-                writeln!(stdout, "{line}")?;
+    for tail in audit_logs().flat_map(|path| LogTail::open_with_rotations(&path, HISTORY_LEN)) {
+        let mut selected = Vec::new();
+        tail.for_each_line(|line| {
+            if serde_json::from_slice(line).is_ok_and(is_selected) {
+                selected.extend(line.trim_ascii_end().iter().chain(b"\n"));
             }
-        }
+        })?;
+        stdout.write_all(&selected)?;
     }
     Ok(stdout.flush()?)
 }

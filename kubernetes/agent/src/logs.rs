@@ -94,9 +94,9 @@ fn remove_expired(in_use: &[PathBuf]) {
 }
 
 impl Tail {
-    /// Starts `len` bytes before the current end of `path`.
-    pub(crate) fn from_end(path: &Path, len: u64) -> Self {
-        Self { file: None, offset: fs::metadata(path).map_or(0, |meta| meta.len().saturating_sub(len)) }
+    /// Starts at the current end of `path`.
+    pub(crate) fn from_end(path: &Path) -> Self {
+        Self { file: None, offset: fs::metadata(path).map_or(0, |meta| meta.len()) }
     }
 
     /// Returns the complete lines that were added to `path` since the last call.
