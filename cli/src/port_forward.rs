@@ -160,6 +160,9 @@ fn announce(args: &PortForwardArgs, forward: &Forward, bound: &[PublishedPort]) 
     }
     for PublishedPort { listen, target } in bound {
         output::say(&format!("Forwarding {listen} to port {target} of {}", args.name))?;
+        if !listen.ip().is_loopback() {
+            output::note(&format!("warning: other machines can connect to {listen}, and are audited as you"));
+        }
     }
     output::note(&format!("Audited as {}. Press Ctrl-C to stop.", forward.identity));
     Ok(())

@@ -1,6 +1,7 @@
 //! Queries a node's daemons, and traces the problems that they report to their root causes.
 
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, mpsc};
@@ -267,6 +268,11 @@ fn query<T: Send + 'static>(
     let peer_pid = Arc::clone(&pid);
     let run = move || {
         let path = socket.display();
+        // A daemon owns its socket's directory, and could otherwise point root at another service.
+        let is_foreign = |link: &std::fs::Metadata| ![0, nix::unistd::geteuid().as_raw()].contains(&link.uid());
+        if socket.symlink_metadata().is_ok_and(|link| link.is_symlink() && is_foreign(&link)) {
+            return Err(Finding::new("admin.failed", format!("{path} is a symbolic link of another user")));
+        }
         let stream = UnixStream::connect(&socket).map_err(|error| match error.kind() {
             ErrorKind::PermissionDenied => Finding::new("access.denied", format!("permission denied on {path}")),
             ErrorKind::NotFound => Finding::new(down, format!("not running: {path} does not exist")),
