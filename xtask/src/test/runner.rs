@@ -15,7 +15,8 @@ use crate::{paths, report};
 
 /// Most tests spend their time waiting. `.config/nextest.toml` gives CPU-bound ones several slots.
 const SLOTS_PER_CORE: usize = 4;
-const SERIAL_GROUPS: [&str; 8] = ["stress", "system", "microvm", "nova", "kubernetes", "long", "images", "node-vm"];
+const SERIAL_GROUPS: [&str; 9] =
+    ["stress", "system", "microvm", "nova", "kubernetes", "long", "images", "containment", "node-vm"];
 
 /// Settings common to both runners.
 pub(super) struct Runner<'a> {
@@ -135,6 +136,7 @@ fn read_junit(xml: &str, summary: &mut Summary) -> anyhow::Result<usize> {
         if case.children().any(|node| ["failure", "error", "skipped"].contains(&node.tag_name().name())) {
             summary.failures.push(name.to_owned());
         } else {
+            summary.successes.push(name.to_owned());
             passed += 1;
         }
     }
@@ -162,6 +164,7 @@ mod tests {
             <testcase name="c" time="0"><error/></testcase><testcase name="d" time="0"><skipped/></testcase></testsuite>"#;
         let mut summary = Summary::default();
         assert_eq!(read_junit(xml, &mut summary)?, 1);
+        assert_eq!(summary.successes, ["a"]);
         assert_eq!(summary.failures, ["b", "c", "d"]);
         Ok(())
     }
