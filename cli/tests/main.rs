@@ -17,6 +17,6 @@ mod run;
 mod share_modes;
 mod shares;
 mod terminal;
-mod tutorial;
 mod top;
+mod tutorial;
 mod udp;

@@ -363,16 +363,17 @@ fn check_command(line: &str) -> Option<String> {
         character == ' ' && !is_quoted
     };
     let words = line.split(is_separator).filter(|word| !word.is_empty());
-    let words: Vec<&str> = words.take_while(|word| !["&", "&&", "|", "<", ">", "2>"].contains(word)).collect();
+    let words: Vec<&str> = words.take_while(|word| !["&", "&&", "|", "<", ">", "2>", "#"].contains(word)).collect();
     let program = *words.first()?;
-    if program == "nova" {
+    let needs_no_state = matches!(words[..], ["nova", "doctor" | "completions", ..]);
+    if program == "nova" && !needs_no_state {
         // After the image, `--help` would go to the container. Without a state directory, nova stops after parsing.
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", &words.join(" ")]).env("PATH", programs()).env("NOVA_HOME", "/dev/null/nova");
         let (_, stderr) = stdout_stderr(&shell.stdin(Stdio::null()).output().unwrap());
         return (!stderr.contains("/dev/null/nova")).then_some(stderr);
     }
-    if !PROGRAMS.contains(&program) || words.len() == 1 {
+    if !(PROGRAMS.contains(&program) || needs_no_state) || words.len() == 1 {
         return None;
     }
     let is_subcommand =
