@@ -57,7 +57,8 @@ fn guest_link_in_vm() -> anyhow::Result<()> {
     build_image(&stage, &initrd);
     // Under emulation, this machine type has no reference clock for TSC calibration.
     let cmdline = "console=ttyS0 panic=-1 quiet tsc_early_khz=2600000 nova.vsock_check -- --config /nova/guest.json";
-    let console = vm::run(&stage, &initrd, &["-machine", "microvm", "-m", "512", "-append", cmdline], RUN_TIMEOUT)?;
+    // The debug binaries must fit in memory twice: in the archive, and unpacked.
+    let console = vm::run(&stage, &initrd, &["-machine", "microvm", "-m", "768", "-append", cmdline], RUN_TIMEOUT)?;
     vm::check_results(&console, CHECKS.iter().copied())
 }
 
