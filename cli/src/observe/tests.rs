@@ -23,7 +23,12 @@ fn denial(number: usize, host: &str, request: &str) -> Value {
         "workload": "app", "pod_uid": "pod-1", "verdict": "deny", "reason": "no_grant", "intercepted": true,
         "kind": "request", "input": input,
     });
-    with(input, &fields)
+    with_hash(with(input, &fields))
+}
+
+fn with_hash(mut record: Value) -> Value {
+    record["input_hash"] = json!(serde_json::from_value::<Input>(record["input"].clone()).unwrap().audit_hash());
+    record
 }
 
 fn with(mut record: Value, fields: &Value) -> Value {
@@ -85,7 +90,7 @@ fn method_override_is_shown_and_never_proposed() {
     let mut record = denial(1, "a.test", "GET /a");
     record["input"]["method_override"] = "DELETE".into();
     assert!(line(&Event(record.clone())).ends_with("GET as DELETE a.test/a\n"));
-    assert!(proposed(&[record]).unwrap_err().to_string().contains("--only 'GET,DELETE /PATH'"));
+    assert!(proposed(&[with_hash(record)]).unwrap_err().to_string().contains("--only 'GET,DELETE /PATH'"));
 }
 
 #[test]

@@ -8,11 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_bundle::canonical::Json;
 use nova_bundle::{VerifyKeys, VerifyOptions};
-use nova_engine::engine::{Evaluator, Policy};
-use nova_engine::explain::explain;
-use nova_engine::input::Input;
 use nova_engine::verify;
-use nova_model::host::Host;
 use serde::Deserialize;
 
 use crate::cli_support::data_path;
@@ -83,37 +79,6 @@ fn matches_recommended_verdicts() {
             assert_eq!(Some(&reason), reasons.get(case.name.as_str()), "{}", case.name);
         }
     }
-}
-
-#[test]
-fn loads_bundle_built_by_opa() {
-    // Built by OPA 1.22.3 with `opa build -b . --signing-key key.pem --signing-alg ES256 --claims-file claims.json`.
-    let keys = std::fs::read_to_string(data_path("opa-built-keys.json")).unwrap();
-    let keys = VerifyKeys::from_json(&keys).unwrap();
-    let bytes = std::fs::read(data_path("opa-built.tar.gz")).unwrap();
-    let (key_id, now) = (Some("k1"), 1_796_005_100);
-    let options = VerifyOptions { keys: &keys, key_id, scope: "node-1", now, stale_grace: 0, newer_than: None };
-    let policy = Policy::load(verify(&bytes, &options).unwrap()).unwrap();
-    assert!(policy.has_workload("t/service-a"));
-    let other_node = VerifyOptions { scope: "node-2", ..options };
-    assert_eq!(verify(&bytes, &other_node).map_err(|error| error.reason()).err(), Some("scope_mismatch"));
-}
-
-#[test]
-fn previous_schema_distinguishes_tenants() {
-    let bytes = std::fs::read(data_path("opa-built.tar.gz")).unwrap();
-    let policy = Policy::load(nova_engine::dangerous_unverified(&bytes).unwrap()).unwrap();
-    assert_eq!(policy.data().schema, 1);
-    policy.self_test().unwrap();
-    let host = Host::parse("service-a.t.nova").unwrap();
-    for (source, expected) in [("t/x", true), ("x", true), ("u/x", false)] {
-        let input = Input::egress_connect(source, &host, 443);
-        assert_eq!(Evaluator::new().decide(&policy, &input).allow, expected, "{source}");
-        assert_eq!(explain(&policy, &input).decision.allow, expected, "{source}");
-        assert_eq!(policy.egress_targets(source, &host, 443).next().is_some(), expected, "{source}");
-        assert_eq!(policy.has_workload(source), expected, "{source}");
-    }
-    assert_eq!(policy.qualify(&Input::egress_connect("x", &host, 443)).workload(), "t/x");
 }
 
 #[test]

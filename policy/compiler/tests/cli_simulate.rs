@@ -96,17 +96,6 @@ fn exit_code_reflects_changes() {
 }
 
 #[test]
-fn reads_records_without_tenant_or_hash() {
-    let input = with(request("a", "/old"), "source", "x");
-    let old = json!({"kind": "request", "direction": "egress", "phase": "request", "rule": "old", "input": input});
-    let (dir, log) = (fixture(), lines(&[old]));
-    assert_field(&simulate(dir.path(), &log, "--json"), 2, "/newly_denied/groups/0/from", "t/x");
-    let namesake = "  - {workload_id: x, tenant: u, pod_uid: ux, workload_ip: 10.0.0.3}";
-    fs::write(dir.path().join("endpoints.yaml"), format!("{WORKLOADS}{namesake}")).unwrap();
-    assert_field(&simulate(dir.path(), &log, "--json"), 1, "/unjudged/unknown_workload/count", 1);
-}
-
-#[test]
 fn reads_gzip_and_standard_input() {
     let dir = fixture();
     let log = lines(&[record(&request("a", "/old"), "rule")]);

@@ -79,8 +79,8 @@ fn forward() -> Result<(), Box<dyn std::error::Error>> {
     if !cfg!(any(static_link, target_feature = "crt-static")) {
         tracing::warn!(
             "nova-shim is dynamically linked: control of the environment of `nova-shim exec` or of its \
-             container's libraries allows running code before the filter is installed; build it statically as \
-             described in docs/kata.md"
+             container's libraries allows running code before the filter is installed; install the static C \
+             library (libc6-dev or glibc-static) and build it again"
         );
     }
     let config = ForwardConfig::read(std::io::stdin())?;

@@ -123,8 +123,6 @@ pub struct ConnectionView {
     /// `ingress` or `egress`.
     pub direction: String,
     pub workload: String,
-    /// Empty if the supervisor is of an older release.
-    #[serde(default)]
     pub tenant: String,
     pub peer: String,
     /// Port name or destination.

@@ -87,10 +87,8 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
     notes.extend(describe_addresses(&record));
     notes.extend(describe_other_end(state, &record));
     let original = recorded_policy(state, &recorded.revision, &mut notes);
-    // An old record has no tenant, and another tenant may have taken the name since.
-    let qualified = original.as_ref().map_or_else(|| input.clone(), |policy| policy.qualify(&input));
     let then = original.map(|policy| view::explanation(&policy, &input));
-    let current_input = attach_features(qualified, &state.capabilities);
+    let current_input = attach_features(input.clone(), &state.capabilities);
     let now = state.policy.load().map(|policy| view::repeated(state, &policy, &current_input, &record));
     if now.is_none() {
         notes.push("no policy is active now, so everything is denied; publish a bundle for this node".to_owned());

@@ -100,8 +100,7 @@ pub(super) fn may_send(policy: &Policy, input: &Input, decision: &Decision) -> b
 fn find_declaration<'p>(policy: &'p Policy, input: &Input, decision: &Decision) -> Option<&'p CredentialEntry> {
     let declaration = policy.data().credentials.get(&*decision.credential)?;
     let (host, (_, workload)) = (input.dest_host()?, policy.data().find(input.workload())?);
-    // Declarations in schema 1 have no tenant.
-    let is_own = declaration.tenant.is_empty() || declaration.tenant == workload.tenant;
+    let is_own = declaration.tenant == workload.tenant;
     (is_own && declaration.hosts.iter().any(|listed| listed == host)).then_some(declaration)
 }
 

@@ -29,7 +29,6 @@ pub(super) enum SkipReason {
     NoDecision,
     Summarized,
     EngineError,
-    NoResult,
     BadInput,
     NoBundle,
 }
@@ -60,7 +59,6 @@ impl SkipReason {
             Self::NoDecision => "the policy was not evaluated",
             Self::Summarized => "stands for denials that were only counted",
             Self::EngineError => "the engine failed, so the call was denied",
-            Self::NoResult => "an earlier release did not log the result",
             Self::BadInput => "modified, or from a newer release",
             Self::NoBundle => "add the revision's bundle with --bundles",
         }
@@ -156,7 +154,7 @@ fn recorded_input(record: &Value) -> Result<Input, SkipReason> {
     match reason.as_str().and_then(|reason| reason.parse().ok()) {
         Some(DecisionReason::EngineError) if record["verdict"] == "deny" => Err(SkipReason::EngineError),
         // An allowed call is exported whatever its reason, so that OPA reports it.
-        None if record["verdict"] == "deny" || record["verdict"] == "error" => Err(SkipReason::NoResult),
+        None if record["verdict"] == "deny" || record["verdict"] == "error" => Err(SkipReason::BadInput),
         _ => Ok(input),
     }
 }

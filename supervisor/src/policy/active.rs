@@ -132,8 +132,7 @@ pub(crate) mod testing {
         budget.set_live_slots(2);
         assert!(!cell.serves(&endpoint), "the policy lacks the workload");
         let (tenant, spiffe_id) = ("t".to_owned(), spec.workload.spiffe_id.clone());
-        let entry =
-            WorkloadEntry { tenant, spiffe_id, groups: Vec::new(), labels: BTreeMap::new(), ports: BTreeMap::new() };
+        let entry = WorkloadEntry { tenant, spiffe_id, groups: Vec::new(), ports: BTreeMap::new() };
         let workloads = BTreeMap::from([(spec.workload.key().to_string(), entry)]);
         cell.activate(Some(policy(2, NodeData { workloads, ..NodeData::default() })));
         assert!(cell.serves(&endpoint), "external hosts are reachable without an SVID");

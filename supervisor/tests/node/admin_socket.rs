@@ -122,9 +122,10 @@ impl AdminFixture {
     /// Appends an audit record in the format of the audit sink.
     fn append_record(&self, id: &str, revision: &str, verdict: &str, reason: &str, input: &str) {
         let mut file = fs::OpenOptions::new().append(true).open(&self.audit).unwrap();
-        let input: Value = serde_json::from_str(input).unwrap();
+        let input: Input = serde_json::from_str(input).unwrap();
         let record = json!({"time": "2026-11-30T01:02:03.000004Z", "kind": "request", "decision_id": id,
-            "revision": revision, "verdict": verdict, "reason": reason, "input": input});
+            "revision": revision, "verdict": verdict, "reason": reason, "direction": input.direction(),
+            "phase": input.phase(), "input": input, "input_hash": input.audit_hash()});
         writeln!(file, "{record}").unwrap();
     }
 

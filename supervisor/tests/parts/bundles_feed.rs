@@ -113,7 +113,7 @@ fn limits_workload_bundle_to_its_supervisor() {
         let feed = node.feed().dedicated_to(dedicated.parse().ok());
         assert_eq!(feed.start(now()), outcome, "{dedicated}");
     }
-    // A node-wide bundle, the only kind that earlier releases write, is accepted too.
+    // A node-wide bundle is accepted too.
     node.publish(&node.bundle(7, ONLY_A));
     assert_eq!(node.feed().dedicated_to("t/b".parse().ok()).start(now()), FeedOutcome::Activated(7));
 }

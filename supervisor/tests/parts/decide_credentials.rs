@@ -21,18 +21,18 @@ fn rules(hosts: &Value) -> NodeData {
     let rule = json!({"id": "x-to-pay", "rank": 1, "methods": {"GET": true}, "prefix": ["/"], "credential": "pay-key"});
     let target = json!({"kind": "external", "host": "pay.example", "port": 443, "tls": "originate"});
     let data = json!({
-        "schema": 1, "node": NODE, "trust_domain": "prod.example", "ingress": {}, "external_cas": {},
-        "egress": {"x": {"exact": {"pay.example:443": [rule]}}},
-        "targets": {"x": {"x-to-pay": [target]}},
-        "workloads": {"x": {"tenant": "t", "spiffe_id": "spiffe://prod.example/t/t/w/x"}},
-        "credentials": {"pay-key": {"form": "bearer", "hosts": hosts, "owner": "security"}},
+        "schema": 2, "node": NODE, "trust_domain": "prod.example", "ingress": {}, "external_cas": {},
+        "egress": {"t/x": {"exact": {"pay.example:443": [rule]}}},
+        "targets": {"t/x": {"x-to-pay": [target]}},
+        "workloads": {"t/x": {"tenant": "t", "spiffe_id": "spiffe://prod.example/t/t/w/x"}},
+        "credentials": {"pay-key": {"tenant": "t", "form": "bearer", "hosts": hosts, "owner": "security"}},
     });
     serde_json::from_value(data).unwrap()
 }
 
 fn get_input() -> Input {
     let path = CanonicalPath::parse(b"/v1").unwrap();
-    Input::egress_request("x", &Host::parse("pay.example").unwrap(), 443, "GET", &path)
+    Input::egress_request("t/x", &Host::parse("pay.example").unwrap(), 443, "GET", &path)
 }
 
 /// Decides `input` for x, and returns the denial reason, if any, and the audit record.
@@ -71,13 +71,13 @@ fn denies_credential_without_originated_tls() {
         edit(&mut data);
         serde_json::from_value::<NodeData>(data).unwrap()
     };
-    let with_tls_mode = |mode: &str| edited(&|data| data["targets"]["x"]["x-to-pay"][0]["tls"] = json!(mode));
-    let opaque = edited(&|data| data["egress"]["x"]["exact"]["pay.example:443"][0]["l4"] = json!(true));
-    let without_target = edited(&|data| data["targets"]["x"]["x-to-pay"] = json!([]));
+    let with_tls_mode = |mode: &str| edited(&|data| data["targets"]["t/x"]["x-to-pay"][0]["tls"] = json!(mode));
+    let opaque = edited(&|data| data["egress"]["t/x"]["exact"]["pay.example:443"][0]["l4"] = json!(true));
+    let without_target = edited(&|data| data["targets"]["t/x"]["x-to-pay"] = json!([]));
     for (rules, input) in [
         (with_tls_mode("none"), get_input()),
         (with_tls_mode("passthrough"), get_input()),
-        (opaque, Input::egress_opaque("x", &Host::parse("pay.example").unwrap(), 443)),
+        (opaque, Input::egress_opaque("t/x", &Host::parse("pay.example").unwrap(), 443)),
         (without_target, get_input()),
     ] {
         let (denial, record) = decide_with_rules(&rules, input);

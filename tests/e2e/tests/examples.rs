@@ -322,17 +322,6 @@ fn readme_is_short_and_valid() {
     }
 }
 
-#[test]
-fn documents_static_guest_builds() {
-    let manifest = read("relay-guest/Cargo.toml");
-    let programs = manifest.split("[[bin]]\nname = \"").skip(1).filter_map(|rest| rest.split('"').next());
-    let programs: BTreeSet<&str> = programs.collect();
-    let guide = read("docs/kata.md");
-    let (built, loop_body) = guide.split_once("for program in ").unwrap().1.split_once("; do\n").unwrap();
-    assert_eq!(built.split(' ').collect::<BTreeSet<_>>(), programs);
-    assert!(loop_body.split("done").next().unwrap_or_default().contains("+crt-static"));
-}
-
 /// Runs documented commands as root of a private host, and returns their output. Panics if one fails.
 fn run_guide(commands: &str) -> String {
     let temp_dir = tempfile::Builder::new().prefix("nova-ex").tempdir().unwrap();

@@ -16,8 +16,7 @@ use crate::pods::{Phase, PodStatus};
 use crate::table::SlotEndpointStatus;
 
 /// Rejection reasons that clear once a conflicting endpoint is removed.
-/// Only older supervisors send `workload_in_use`.
-const TRANSIENT_REASONS: [&str; 3] = ["ip_in_use", "cid_in_use", "workload_in_use"];
+const TRANSIENT_REASONS: [&str; 2] = ["ip_in_use", "cid_in_use"];
 
 /// A failure reason with a human-readable message.
 type FailureDetail = (FailureReason, String);

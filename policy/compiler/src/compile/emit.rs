@@ -254,7 +254,6 @@ fn workload_entry(replicas: &[&Workload], own: &[usize], groups: &[Group<'_>]) -
         tenant: workload.tenant.to_string(),
         spiffe_id: workload.spiffe_id.clone(),
         groups: selectors.map(|group| group.id.clone()).collect::<BTreeSet<_>>().into_iter().collect(),
-        labels: BTreeMap::new(),
         ports: ports
             .into_iter()
             .map(|(name, port, mode, protocol)| (name, PortEntry { port, mode, protocol }))

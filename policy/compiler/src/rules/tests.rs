@@ -393,7 +393,7 @@ fn compiles_placeholder_injection_points() {
                 rules:\n- {id: r, tenant: t, from: {workload: x}, to: {external: api.example.com, port: 443}, http: {methods: [GET]}, credential: k}\n";
     let entry = &data(text, WORKLOADS, "n1").unwrap().credentials["k"];
     let json = serde_json::to_value(&entry.form).unwrap();
-    let points = serde_json::json!({"header": "x-key", "parameter": "key", "body": ["json", "text"]});
+    let points = serde_json::json!({"header": ["x-key"], "parameter": ["key"], "body": ["json", "text"]});
     assert_eq!(json, serde_json::json!({"placeholder": points}));
     assert_eq!(serde_json::from_value::<CredentialForm>(json).unwrap(), entry.form);
 }

@@ -1,7 +1,5 @@
 //! Compares the policy decision in one audit record with the decision of the proposed rules.
 
-use std::collections::HashMap;
-
 use nova_engine::data::NodeData;
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::input::{Direction, Input, LOCAL_CA, Phase};
@@ -55,37 +53,15 @@ pub(super) struct Comparison {
     pub(super) proposed: Decision,
 }
 
-/// The proposed rules, compiled for all workloads.
-pub(super) struct ProposedPolicy {
-    data: NodeData,
-    /// The key for each workload name, or `None` if it is ambiguous. Records of earlier releases have no tenant, and
-    /// [`NodeData::find`] would search all workloads for each of them.
-    keys_by_name: HashMap<String, Option<String>>,
-}
-
-impl ProposedPolicy {
-    pub(super) fn new(data: NodeData) -> Self {
-        let mut keys_by_name = HashMap::new();
-        for key in data.workloads.keys() {
-            let name = key.rsplit('/').next().unwrap_or_default().to_owned();
-            keys_by_name.entry(name).and_modify(|key| *key = None).or_insert_with(|| Some(key.clone()));
-        }
-        Self { data, keys_by_name }
+/// Decides a recorded call with `data`, the proposed rules compiled for all workloads.
+pub(super) fn compare(data: &NodeData, record: &Value) -> Result<Comparison, Unjudged> {
+    let (mut input, was_allowed) = recorded_decision(record)?;
+    if !data.workloads.contains_key(input.workload()) {
+        return Err(Unjudged::UnknownWorkload);
     }
-
-    /// Rewrites the names in a recorded input to those that the compiled rules use.
-    fn translate(&self, mut input: Input) -> Result<Input, Unjudged> {
-        if !self.data.workloads.contains_key(input.workload()) {
-            let key = self.keys_by_name.get(input.workload()).and_then(Option::as_ref);
-            input = input.with_workload(key.ok_or(Unjudged::UnknownWorkload)?);
-        }
-        Ok(if self.data.trust_domain == DEV_TRUST_DOMAIN { input.with_trust_domain(DEV_TRUST_DOMAIN) } else { input })
+    if data.trust_domain == DEV_TRUST_DOMAIN {
+        input = input.with_trust_domain(DEV_TRUST_DOMAIN);
     }
-}
-
-pub(super) fn compare(policy: &ProposedPolicy, record: &Value) -> Result<Comparison, Unjudged> {
-    let (input, was_allowed) = recorded_decision(record)?;
-    let (data, mut input) = (&policy.data, policy.translate(input)?);
     let mut proposed = decide(data, &input);
     if input.direction() == Direction::Egress && proposed.reason == DecisionReason::NeedsOpaqueGrant {
         // The supervisor would accept the tunnel and inspect it.

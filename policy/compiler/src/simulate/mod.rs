@@ -10,13 +10,14 @@ use std::hash::BuildHasher;
 
 use nova_daemon::report::Report;
 use nova_daemon::terminal::escape;
+use nova_engine::data::NodeData;
 use nova_engine::input::{Input, Phase};
 use nova_model::Table;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
+use self::judge::Comparison;
 pub use self::judge::Unjudged;
-use self::judge::{Comparison, ProposedPolicy};
 use crate::compile::Compiled;
 use crate::rules::RuleSet;
 
@@ -30,7 +31,7 @@ const MAX_OPEN_STREAMS: usize = 1 << 20;
 
 /// A replay in progress.
 pub struct Simulation {
-    policy: ProposedPolicy,
+    policy: NodeData,
     /// Hashed IDs of the streams whose `open` record has been counted.
     open_streams: HashSet<u64>,
     hasher: RandomState,
@@ -96,7 +97,7 @@ impl Simulation {
         table.endpoints.iter_mut().for_each(|row| row.node = None);
         let compiled = Compiled::new(rules, &table);
         let (open_streams, hasher, outcome) = Default::default();
-        let policy = ProposedPolicy::new(compiled.node_data(""));
+        let policy = compiled.node_data("");
         (Self { policy, open_streams, hasher, outcome }, compiled.report())
     }
 

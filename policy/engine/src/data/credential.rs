@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CredentialEntry {
-    /// The only tenant whose rules may use the credential. Empty in data of schema 1.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    /// The only tenant whose rules may use the credential.
     pub tenant: String,
     /// Injection method and its parameters.
     pub form: CredentialForm,
@@ -53,10 +52,10 @@ pub enum CredentialForm {
 #[serde(deny_unknown_fields)]
 pub struct InjectionPoints {
     /// Lowercase names of the headers to substitute in.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty", with = "one_or_many")]
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub header: BTreeSet<String>,
     /// Names of the query parameters to substitute in.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty", with = "one_or_many")]
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub parameter: BTreeSet<String>,
     /// Body types to substitute in.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -97,33 +96,5 @@ impl CredentialForm {
     /// Returns whether a credential may be injected into the header `name`, which must be lowercase.
     pub fn is_allowed_header(name: &str) -> bool {
         !FORBIDDEN_HEADERS.contains(&name) && !name.starts_with("x-nova-")
-    }
-}
-
-/// Encodes a single name as a string, which is the only form that earlier releases read.
-mod one_or_many {
-    use std::collections::BTreeSet;
-
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(names: &BTreeSet<String>, serializer: S) -> Result<S::Ok, S::Error> {
-        if names.len() == 1 {
-            serializer.serialize_str(names.first().map_or("", String::as_str))
-        } else {
-            names.serialize(serializer)
-        }
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeSet<String>, D::Error> {
-        #[derive(Deserialize)]
-        #[serde(untagged)]
-        enum Names {
-            One(String),
-            Many(BTreeSet<String>),
-        }
-        Names::deserialize(deserializer).map(|names| match names {
-            Names::One(name) => [name].into(),
-            Names::Many(names) => names,
-        })
     }
 }

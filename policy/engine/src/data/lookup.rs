@@ -1,37 +1,29 @@
 //! Finds the tables that apply to a workload.
 //!
-//! Every function takes the workload as `tenant/name`. A bare name, as written by a person or in an old audit record,
-//! works if only one workload of the node has it.
+//! Every function takes the workload as `tenant/name`. A bare name, as written by a person, works if only one workload
+//! of the node has it.
 
 use std::collections::BTreeSet;
 
 use nova_model::host::Host;
 
-use super::{
-    CalleePort, DISABLED, Egress, EgressTarget, IngressPort, NodeData, Peers, RuleEntry, SCHEMA, WorkloadEntry,
-};
+use super::{CalleePort, DISABLED, Egress, EgressTarget, IngressPort, NodeData, Peers, RuleEntry, WorkloadEntry};
 
 impl NodeData {
     /// Returns a workload of this node, and its key in the data.
     pub fn find(&self, workload: &str) -> Option<(&str, &WorkloadEntry)> {
-        let found = match (self.workloads.get_key_value(workload), workload.split_once('/')) {
-            (Some(found), _) => found,
-            // Schema 1 is keyed by name. Another tenant's workload must not inherit the rules of its namesake.
-            (None, Some((tenant, name))) if self.schema < SCHEMA => {
-                self.workloads.get_key_value(name).filter(|(_, entry)| entry.tenant == tenant)?
-            }
-            (None, Some(_)) => return None,
-            (None, None) => {
-                let mut namesakes = self.namesakes(workload);
-                namesakes.next().filter(|_| namesakes.next().is_none())?
-            }
+        let found = if workload.contains('/') {
+            self.workloads.get_key_value(workload)?
+        } else {
+            let mut namesakes = self.namesakes(workload);
+            namesakes.next().filter(|_| namesakes.next().is_none())?
         };
         Some((found.0, found.1))
     }
 
     /// Returns `tenant/name` for a workload of this node.
     pub fn full_name(&self, workload: &str) -> Option<String> {
-        self.find(workload).map(|(key, entry)| format!("{}/{}", entry.tenant, bare_name(key)))
+        self.find(workload).map(|(key, _)| key.to_owned())
     }
 
     /// Returns the workloads of all tenants that are called `name`.

@@ -26,10 +26,8 @@ pub use target::{EgressTarget, UpstreamTls};
 pub use crate::condition::{IcmpEntry, RuleEntry, StringSet, TokenEntry};
 use nova_model::protocol::{Mode, Protocol};
 
-/// The data schema version that this build writes.
+/// The data schema version that this build reads and writes.
 pub const SCHEMA: u32 = 2;
-/// The oldest schema that this build reads. It has no groups, and keys workloads by name alone.
-pub const MIN_SCHEMA: u32 = 1;
 /// A feature that no supervisor has. A rule that needs it grants nothing, but keeps its pair out of audit mode.
 pub const DISABLED: &str = "disabled";
 
@@ -37,7 +35,7 @@ pub const DISABLED: &str = "disabled";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NodeData {
-    /// Schema version. From [`MIN_SCHEMA`] to [`SCHEMA`].
+    /// Schema version. Must be [`SCHEMA`].
     pub schema: u32,
     /// ID of the node that the data was compiled for.
     pub node: String,
@@ -64,7 +62,7 @@ pub struct NodeData {
     pub revoked_profiles: BTreeSet<String>,
     /// The workload that this data is restricted to, for a dedicated supervisor, or `None` for the whole node.
     ///
-    /// Stored in the bundle manifest, because older releases reject unknown fields in the data.
+    /// Stored in the bundle manifest.
     #[serde(skip)]
     pub only: Option<String>,
 }
@@ -101,9 +99,6 @@ pub struct WorkloadEntry {
     /// IDs of the groups whose rules apply to the workload.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<String>,
-    /// Labels at compile time. Present only in schema 1, and never used.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub labels: BTreeMap<String, String>,
     /// Ports by name at compile time. Used only to interpret queries, never for decisions.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, PortEntry>,

@@ -24,7 +24,7 @@ impl Evaluator {
 
     /// Evaluates `input`. An engine failure or invalid result is a denial with [`DecisionReason::EngineError`].
     pub fn decide(&mut self, policy: &Policy, input: &Input) -> Decision {
-        // The bundle's Rego expects the key that its data uses, which depends on the schema.
+        // The bundle's Rego expects `tenant/name`, which a hand-written input may shorten to the name.
         let key = policy.data().find(input.workload()).map(|(key, _)| key).filter(|key| *key != input.workload());
         let rekeyed = key.map(|key| input.clone().with_workload(key));
         let result = self.run(policy, |instance| instance.decide(rekeyed.as_ref().unwrap_or(input)));

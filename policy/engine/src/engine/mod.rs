@@ -29,7 +29,7 @@ pub use rego::RegoEngine;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::data::{EgressTarget, MIN_SCHEMA, NodeData, SCHEMA};
+use crate::data::{EgressTarget, NodeData, SCHEMA};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::Input;
 
@@ -101,7 +101,7 @@ pub enum LoadError {
     #[error("invalid data.nova: {0}")]
     Data(String),
     /// The data has an unsupported schema version.
-    #[error("data.nova has schema {0}, but this build supports {MIN_SCHEMA} to {SCHEMA}")]
+    #[error("data.nova has schema {0}, but this build supports {SCHEMA}")]
     Schema(u32),
     /// The bundle was compiled for a different trust domain.
     #[error(
@@ -319,12 +319,6 @@ impl Policy {
         targets.filter(move |(_, target)| !target.is_udp() && target.covers(host, port))
     }
 
-    /// Adds the tenant to an input that has only the name of its workload, if that name is unambiguous on this node.
-    pub fn qualify(&self, input: &Input) -> Input {
-        let key = self.loaded.data.full_name(input.workload());
-        key.map_or_else(|| input.clone(), |key| input.clone().with_workload(&key))
-    }
-
     /// Translates an input recorded by a node into this bundle's trust domain.
     ///
     /// A bundle compiled without a trust domain uses a placeholder, which is substituted only when a node loads it.
@@ -377,7 +371,7 @@ fn read_data(text: &str) -> Result<NodeData, LoadError> {
     let to_error = |error: serde_json::Error| LoadError::Data(error.to_string());
     // Check the version first, since a newer schema would otherwise fail with a confusing unknown field error.
     let schema = serde_json::from_str::<Root<SchemaOnly>>(text).map_err(to_error)?.nova.schema;
-    if !(MIN_SCHEMA..=SCHEMA).contains(&schema) {
+    if schema != SCHEMA {
         return Err(LoadError::Schema(schema));
     }
     // Cloning drops spare capacity: most rule lists have one entry, but are deserialized with room for four.

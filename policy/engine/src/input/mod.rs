@@ -353,7 +353,7 @@ impl Input {
 
     /// Returns the workload whose rules apply: the source for egress, the target for ingress.
     ///
-    /// A supervisor writes it as `tenant/name`. Old audit records and hand-written inputs may have only the name.
+    /// A supervisor writes it as `tenant/name`. Hand-written inputs may have only the name.
     pub fn workload(&self) -> &str {
         let workload = match self.0.direction {
             Direction::Egress => self.0.source.as_deref(),

@@ -17,7 +17,7 @@ use thiserror::Error;
 
 use super::{Direction, Input, LOCAL_CA, Phase, Token};
 
-/// Version of the field mapping, prefixed to each hash. Older records have no hash and hold the full input.
+/// Version of the field mapping, prefixed to each hash.
 const VERSION_PREFIX: &str = "2-";
 /// Number of SHA-256 bytes kept in a record.
 const HASH_LEN: usize = 8;
@@ -35,7 +35,7 @@ thread_local! {
 pub struct AuditFields<'a> {
     /// ID of the workload whose rules applied.
     pub workload: &'a str,
-    /// Tenant of that workload. Records of earlier releases have none, and neither do their inputs.
+    /// Tenant of that workload.
     pub tenant: &'a str,
     /// The caller: a SPIFFE ID, or a name prefixed with `token:`, `dns:` or `cn:`.
     pub peer: &'a str,
@@ -144,7 +144,7 @@ impl Input {
     pub fn from_audit_record(record: &Value) -> Result<Option<Self>, AuditInputError> {
         let patch = &record["input"];
         let Some(hash) = record["input_hash"].as_str() else {
-            return Ok(patch.is_object().then(|| Self::deserialize(patch)).transpose()?);
+            return if patch.is_null() { Ok(None) } else { Err(AuditInputError::HashMismatch) };
         };
         if !hash.starts_with(VERSION_PREFIX) {
             return Err(AuditInputError::UnsupportedVersion);

@@ -153,13 +153,12 @@ fn rejects_modified_or_unsupported_record() {
 }
 
 #[test]
-fn reads_legacy_records_with_full_input() {
-    for (input, fields, _) in cases() {
-        let record = json!({"workload": fields.workload, "peer": "wrong", "path": "unparsed", "input": input});
-        assert_eq!(Input::from_audit_record(&record).unwrap(), Some(input), "{record}");
+fn rejects_input_without_hash() {
+    for (input, _, _) in cases() {
+        let result = Input::from_audit_record(&json!({"input": input}));
+        assert!(matches!(result, Err(AuditInputError::HashMismatch)), "{input:?}");
     }
     assert!(matches!(Input::from_audit_record(&json!({"workload": "a", "verdict": "deny"})), Ok(None)));
-    assert!(Input::from_audit_record(&json!({"input": {"direction": "egress"}})).is_err());
 }
 
 #[test]
