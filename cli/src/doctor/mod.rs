@@ -108,11 +108,15 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
     if named.is_empty() {
         let (system, home) = (Node::system(), Home::locate()?);
         // An operator's node does not need the tools of `nova run`.
-        if system.is_empty() || home.join("node").exists() {
+        let is_local_user = system.is_empty() || home.join("node").exists();
+        if is_local_user {
             checks.extend(check_local_node(&home, timeout));
             checks.extend(prerequisites::check(&home));
         }
-        checks.extend(health::check(system, timeout));
+        checks.extend(health::check(system, timeout).into_iter().map(|check| {
+            // `nova run` does not depend on the operator's node, which this user may not examine.
+            if is_local_user && check.id == "access.denied" { Check { status: Status::Warn, ..check } } else { check }
+        }));
     } else {
         checks = health::check(named, timeout);
     }

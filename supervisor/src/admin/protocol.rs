@@ -152,7 +152,7 @@ pub struct IdentityView {
     /// The configured value of `[identity] source`.
     pub source: String,
     pub trust_domain: String,
-    /// Seconds since the source last confirmed the trust bundles.
+    /// Seconds since the source last confirmed the trust bundles, or since it started if it never has.
     pub roots_age_seconds: u64,
 }
 

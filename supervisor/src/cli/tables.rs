@@ -90,7 +90,7 @@ pub(super) fn ready(response: &Value) -> Rendered {
     text += &format!("memory: {} of {} in use\n", format_mebibytes(held), format_mebibytes(budget));
     let IdentityView { source, trust_domain, roots_age_seconds } = view.identity;
     let trust_domain = cell(trust_domain);
-    text += &format!("identity: {source}, trust domain {trust_domain}, roots confirmed {roots_age_seconds} s ago\n");
+    text += &format!("identity: {source}, trust domain {trust_domain}, roots unconfirmed for {roots_age_seconds} s\n");
     for warning in view.warnings {
         text += &format!("warning: {}\n", cell(warning));
     }

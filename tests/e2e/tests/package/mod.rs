@@ -96,6 +96,7 @@ fn package_lifecycle() {
     run_image_as_new_user(&machine);
     start_node(&machine);
     start_pod(&machine);
+    machine.run("runuser --login user --command 'nova doctor' > /tmp/doctor; grep '^warn  access.denied' /tmp/doctor");
     upgrade(&machine);
 
     machine.reboot();
