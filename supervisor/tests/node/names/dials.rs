@@ -42,7 +42,9 @@ fn count_syn_sent(from: &str, to: &str) -> usize {
     let (from, to) = (hex(from), hex(to));
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    rows.filter(|row| row.len() > 3 && row[1].starts_with(&from) && row[2] == to && row[3] == "02").count()
+    let pending = rows.filter(|row| row.len() > 3 && row[1].starts_with(&from) && row[2] == to && row[3] == "02");
+    // The file is not a snapshot, and can repeat a row if other sockets are created between reads.
+    pending.map(|row| row[1]).collect::<std::collections::HashSet<_>>().len()
 }
 
 #[test]
