@@ -109,3 +109,22 @@ fn interrupted_agent_stop_does_not_rerun_job() {
     wait_for_state(&host, "job", "exited");
     assert_eq!(host.nova("logs job").matches("boot").count(), 1);
 }
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn reports_wait_for_hung_supervisor() {
+    let Some(host) = Host::enter(&reports_wait_for_hung_supervisor) else { return };
+    host.nova(&format!("{} 'sleep 9999'", run_script(&host, "-d --name idle")));
+    let status = || host.json("node status --json");
+    let supervisor = Pid::from_raw(status()["supervisors"][0]["pid"].as_i64().unwrap().try_into().unwrap());
+    kill(supervisor, Signal::SIGSTOP).unwrap();
+    wait_until_within(TIMEOUT, "the agent notices", || host.nova("node status").contains("`nova doctor`"));
+
+    let errors = host.dir().join("errors");
+    let mut ps = host.command("ps").stdout(Stdio::null()).stderr(fs::File::create(&errors).unwrap()).spawn().unwrap();
+    wait_until_within(TIMEOUT, "ps says why it waits", || {
+        fs::read_to_string(&errors).unwrap().contains("waiting for the node: the supervisor is not responding")
+    });
+    kill(supervisor, Signal::SIGKILL).unwrap();
+    assert!(ps.wait().unwrap().success());
+}

@@ -29,7 +29,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use nix::sys::signal::Signal;
@@ -50,6 +50,8 @@ use crate::{disk, host, output};
 
 /// Covers building the initramfs and probing KVM.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a command waits silently for a node that it did not start. A crashed daemon is back sooner.
+const QUIET_PERIOD: Duration = Duration::from_secs(10);
 /// The only variables that the daemons inherit. The rest of the environment may hold secrets.
 const INHERITED_VARIABLES: [&str; 6] =
     ["NOVA_KERNEL", "NOVA_PATH", "RUST_LOG", "SSL_CERT_FILE", "SSL_CERT_DIR", "TMPDIR"];
@@ -59,7 +61,11 @@ pub(crate) fn ensure_running(home: &Home) -> anyhow::Result<NodeStatus> {
     let mut daemon: Option<Child> = None;
     let mut problem = "the node agent is not responding".to_owned();
     let log_start = fs::metadata(home.join("node/node.log")).map_or(0, |metadata| metadata.len());
+    let mut warn_at = Some(Instant::now() + QUIET_PERIOD);
     let started = poll(START_TIMEOUT, || {
+        if daemon.is_none() && warn_at.take_if(|at| *at <= Instant::now()).is_some() {
+            output::note(&format!("nova: waiting for the node: {problem}; run `nova doctor` to find the cause"));
+        }
         if daemon_pid(home).is_none() {
             match daemon.as_mut().map(Child::try_wait).transpose()? {
                 None => daemon = Some(spawn_daemon(home)?),
@@ -73,10 +79,12 @@ pub(crate) fn ensure_running(home: &Home) -> anyhow::Result<NodeStatus> {
             return Ok(None);
         }
         let Ok(status) = status(home) else { return Ok(None) };
-        if let Some(supervisor) = status.supervisors.first().filter(|supervisor| supervisor.pid == 0) {
-            problem.clone_from(&supervisor.reason);
-        }
         let is_synced = status.slots.iter().any(|slot| slot.live && slot.dedicated.is_empty());
+        problem = match status.supervisors.first() {
+            Some(supervisor) if supervisor.pid == 0 => supervisor.reason.clone(),
+            _ if is_synced => "the syscall supervisor is not responding".to_owned(),
+            _ => "the supervisor is not responding".to_owned(),
+        };
         Ok((is_synced && UnixStream::connect(syscall_socket(home)).is_ok()).then_some(status))
     })?;
     started.with_context(|| format!("failed to start the node: {problem}\n{}", log_tail(home, log_start)))

@@ -82,7 +82,7 @@ fn describe_missing_supervisor(started: &[SupervisorStatus]) -> String {
         }
         Some(SupervisorStatus { name, pid: 0, reason, .. }) => format!("supervisor {name} is not running: {reason}"),
         Some(SupervisorStatus { name, .. }) => {
-            format!("supervisor {name} has not synced its endpoints yet; if this persists, check its log in --run-dir")
+            format!("supervisor {name} has not synced its endpoints yet; if this persists, run `nova doctor`")
         }
     }
 }
