@@ -12,6 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::home::{Home, StateLock};
 
+/// The start of the SPIFFE ID of every forward.
+pub(crate) const IDENTITY_PREFIX: &str = "spiffe://port-forward/";
 const EXTENSION: &str = "forward";
 
 /// Access to some ports of one workload, for the holder of one certificate.

@@ -22,7 +22,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_rustls::TlsConnector;
 
-use crate::forward::{Forward, ForwardedPort};
+use crate::forward::{Forward, ForwardedPort, IDENTITY_PREFIX};
 use crate::home::{Home, StateLock};
 use crate::lifecycle::{self, State};
 use crate::observe::PeerFailures;
@@ -133,7 +133,7 @@ fn prepare(
 
     let name = format!("forward-{:08x}", getrandom::u32().map_err(anyhow::Error::msg)?);
     let user = User::from_uid(getuid()).ok().flatten().map_or_else(|| getuid().to_string(), |user| user.name);
-    let identity = format!("spiffe://port-forward/{}.{name}", rules::render::slug(&user));
+    let identity = format!("{IDENTITY_PREFIX}{}.{name}", rules::render::slug(&user));
     let (ca_pem, certificate, key) = node::issue_with_new_ca(&name, &identity)?;
 
     let mut roots = RootCertStore::empty();

@@ -80,6 +80,10 @@ fn grant_is_narrow_audited_and_temporary() {
     child.kill().and_then(|()| child.wait()).unwrap();
     assert!(get("127.0.0.1:9000").is_err());
     wait_until("the node withdraws the grant", || !is_granted() && !read("node/placements.yaml").contains("forward-"));
+    let refused =
+        records().into_iter().find(|it| it["reason"] == "guest_refused" && it["peer"] == announced["identity"]);
+    let why = host.nova(&format!("why {}", refused.unwrap()["decision_id"].as_str().unwrap()));
+    assert!(why.contains("Nothing in web listened on port 80.") && !why.contains("denied"), "{why}");
 
     let (mut child, _) = forward(&host, "web 9000");
     assert!(get("127.0.0.1:9000").unwrap().ends_with("hello\n"));

@@ -16,7 +16,7 @@ use crate::home::Home;
 use crate::lifecycle::State;
 use crate::output::{self, escape};
 use crate::workload::Workload;
-use crate::{node, rules};
+use crate::{forward, node, rules};
 
 /// Explanations by reason, or by reason and either detail or direction: `CODE SENTENCES`, where `{field}` is a field
 /// of the record, and `{port}` names the port of an inbound call.
@@ -152,6 +152,10 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
         let advice = if flag.is_some() { " Its next run needs this flag:" } else { "" };
         return Ok(Outlook { forecast: None, text: format!("{name} no longer exists.{advice}"), flag });
     };
+    // The grant of a port-forward ends with its command, so the current bundle says nothing about the next one.
+    if event.text("direction") == "ingress" && event.text("peer").starts_with(forward::IDENTITY_PREFIX) {
+        return Ok(Outlook::default());
+    }
     // A later call may have shown that the destination is unreachable, or that it has recovered.
     let contact = event.last_contact(logs)?;
     let supersedes = |contact: &&Event| contact.is_failure() || event.is_destination_failure();
