@@ -329,7 +329,7 @@ fn rejects_and_audits_clients_over_limit() {
 #[test]
 fn times_out_stalled_handshakes() {
     let node = Node::start();
-    let mut silent = Vec::new();
+    let (mut silent, start) = (Vec::new(), Instant::now());
     for n in 0..40 {
         let mut tcp = dial(&node.ip(96 + n % 4), &node.addr(21, HTTPS_PORT)).unwrap();
         tcp.write_all(&[0x16]).unwrap();
@@ -342,5 +342,6 @@ fn times_out_stalled_handshakes() {
         assert!(!matches!(tcp.read(&mut [0; 8]), Ok(1..)));
     }
     node.expect_records(40, &[("kind", "connection"), ("reason", "handshake_timeout")]);
+    assert!(start.elapsed() >= Duration::from_secs(60), "a slow client has a minute");
     node.wait_idle(&["service-a"]);
 }

@@ -34,12 +34,13 @@ use crate::tls::{
     PeerVerifier, SvidCell, TlsVersions, peer_identity, port_config, quickack,
 };
 
-/// Time allowed to receive a complete ClientHello.
-const CLIENT_HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed to receive a complete ClientHello, and again to finish the handshake once it has a permit. A busy
+/// single-threaded client such as `curl --parallel` opens all of its connections before it starts their handshakes.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum wait for a handshake permit.
 const HANDSHAKE_QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time allowed to finish the handshake once it has a permit.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for the first message of a caller's supervisor.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which a slow handshake releases its permit and continues without one.
 const MAX_PERMIT_HOLD: Duration = Duration::from_secs(1);
 
@@ -218,7 +219,7 @@ async fn read_client_hello(
         tcp.readable().await?;
         LazyConfigAcceptor::new(Acceptor::default(), tcp).await
     };
-    run_evictable(endpoint, source, CLIENT_HELLO_TIMEOUT, read).await
+    run_evictable(endpoint, source, HANDSHAKE_TIMEOUT, read).await
 }
 
 /// Reads the first message of a caller's supervisor. Supervisors call only within their own trust domain.
@@ -232,7 +233,7 @@ async fn read_hello(
         return Err(TlsAcceptError::Failed(HandshakeError::Protocol));
     }
     let mut bytes = [0; HELLO_LEN];
-    run_evictable(endpoint, source, HANDSHAKE_TIMEOUT, stream.read_exact(&mut bytes)).await?;
+    run_evictable(endpoint, source, HELLO_TIMEOUT, stream.read_exact(&mut bytes)).await?;
     Ok(Hello::decode(&bytes))
 }
 

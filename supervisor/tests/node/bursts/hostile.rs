@@ -31,7 +31,7 @@ fn assert_served(node: &Node, from: u8) {
         }
     };
     assert_eq!(tls.round_trip(GET).status, 200);
-    // Silent connections time out after ten seconds.
+    // Silent plaintext connections time out after ten seconds.
     nova_testkit::latency::report("request beside hostile clients", start.elapsed(), Duration::from_secs(8));
 }
 
