@@ -44,10 +44,6 @@ pub(crate) fn for_origin(dir: &Path, quick: bool) -> Vec<RequestSpec> {
         requests.push(get(&format!("/status/{status}")));
     }
     requests.extend(["/fields", "/moved", "/gzip", "/file"].map(get));
-    if !quick {
-        // Early hints from HTTP/2 upstreams are not forwarded yet.
-        requests.push(get("/early"));
-    }
     requests
         .extend(["/bytes/5000/length", "/fields", "/file", "/status/304"].map(|path| get(path).with_method("HEAD")));
     requests.push(get("/file").with_header(("Range", "bytes=10-99")));
@@ -67,6 +63,9 @@ pub(crate) fn for_origin(dir: &Path, quick: bool) -> Vec<RequestSpec> {
     requests.extend(targets.map(get));
     requests.extend(["PUT", "PATCH", "DELETE", "OPTIONS"].map(|method| get("/seen/method").with_method(method)));
     requests.extend(bursts("/bytes/4097/plain", quick));
+    // Must be last. Python's `http.client` treats a 103 as the final response, with or without a proxy, and may then
+    // read the real one as the response to its next request.
+    requests.push(get("/early"));
     requests
 }
 
