@@ -15,7 +15,7 @@ use kube::{Api, Resource, ResourceExt};
 use nova_daemon::backoff::Backoff;
 use nova_kube_api::guard::Guarded;
 use serde::de::DeserializeOwned;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 /// Duration of one watch request in seconds, which bounds the time that a dead connection goes unnoticed.
@@ -24,6 +24,8 @@ const WATCH_TIMEOUT: u32 = 60;
 /// A snapshot of objects by namespace and name. The namespace of a cluster-scoped object is empty.
 pub(crate) type Objects<T> = Arc<BTreeMap<Key, Arc<T>>>;
 type Key = (String, String);
+/// Acknowledged once the cache is unsynced, before the new list starts.
+type RelistRequest = oneshot::Sender<()>;
 
 /// The tasks that keep caches current. They stop when this is dropped.
 #[derive(Default)]
@@ -34,13 +36,13 @@ pub(crate) struct Watches {
 
 /// The objects of one kind.
 pub(crate) struct Cache<T> {
-    objects: watch::Sender<Option<Objects<T>>>,
-    relist: Arc<Notify>,
+    objects: watch::Receiver<Option<Objects<T>>>,
+    relist: mpsc::UnboundedSender<RelistRequest>,
 }
 
-/// The task of one [`Cache`].
+/// The task of one [`Cache`]. It is the only writer, since a list must not race with its own invalidation.
 struct Reflector<K, T> {
-    cache: Cache<T>,
+    objects: watch::Sender<Option<Objects<T>>>,
     changed: Arc<Notify>,
     trim: fn(K) -> Option<T>,
 }
@@ -57,9 +59,10 @@ impl Watches {
         K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + DeserializeOwned + Send + 'static,
         T: PartialEq + Send + Sync + 'static,
     {
-        let (objects, relist) = (watch::Sender::new(None), Arc::default());
-        let cache = Cache { objects: objects.clone(), relist: Arc::clone(&relist) };
-        self.tasks.spawn(Reflector { cache, changed: self.changed(), trim }.run(api, config.timeout(WATCH_TIMEOUT)));
+        let (objects_tx, objects) = watch::channel(None);
+        let (relist, relist_rx) = mpsc::unbounded_channel();
+        let reflector = Reflector { objects: objects_tx, changed: self.changed(), trim };
+        self.tasks.spawn(reflector.run(api, config.timeout(WATCH_TIMEOUT), relist_rx));
         Cache { objects, relist }
     }
 
@@ -75,10 +78,12 @@ impl<T> Cache<T> {
         self.objects.borrow().clone()
     }
 
-    /// Makes the cache unsynced until it has listed the objects again.
-    pub(crate) fn invalidate(&self) {
-        self.relist.notify_one();
-        self.objects.send_replace(None);
+    /// Discards the objects. Once this returns, the cache is unsynced or holds a list that started after the call.
+    pub(crate) async fn invalidate(&self) {
+        let (request, acknowledged) = oneshot::channel();
+        // Both fail only after the watches have stopped.
+        let _ = self.relist.send(request);
+        let _ = acknowledged.await;
     }
 }
 
@@ -87,20 +92,28 @@ where
     K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + DeserializeOwned + Send + 'static,
     T: PartialEq,
 {
-    async fn run(self, api: Api<Guarded<K>>, config: watcher::Config) -> Infallible {
+    async fn run(
+        self,
+        api: Api<Guarded<K>>,
+        config: watcher::Config,
+        mut relist: mpsc::UnboundedReceiver<RelistRequest>,
+    ) -> Infallible {
         let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(3));
         loop {
             let result = tokio::select! {
                 biased;
-                () = self.cache.relist.notified() => Ok(()),
-                result = self.follow(api.clone(), config.clone()) => result,
+                Some(request) = relist.recv() => Ok(Some(request)),
+                result = self.follow(api.clone(), config.clone()) => result.map(|()| None),
             };
-            self.cache.objects.send_replace(None);
+            self.objects.send_replace(None);
             match result {
-                Ok(()) => continue,
-                Err(error) => tracing::warn!("failed to watch {}, so nothing is published: {error}", K::plural(&())),
+                Ok(Some(request)) => _ = request.send(()),
+                Ok(None) => {}
+                Err(error) => {
+                    tracing::warn!("failed to watch {}, so nothing is published: {error}", K::plural(&()));
+                    backoff.wait().await;
+                }
             }
-            backoff.wait().await;
         }
     }
 
@@ -114,7 +127,7 @@ where
                     listed.extend(self.decode(&key, object).map(|value| (key, Arc::new(value))));
                 }
                 Event::InitDone => {
-                    self.cache.objects.send_replace(Some(Arc::new(std::mem::take(&mut listed))));
+                    self.objects.send_replace(Some(Arc::new(std::mem::take(&mut listed))));
                     self.changed.notify_one();
                 }
                 Event::Apply(object) => {
@@ -133,7 +146,7 @@ where
     }
 
     fn set(&self, value: Option<T>, key: Key) {
-        self.cache.objects.send_modify(|objects| {
+        self.objects.send_modify(|objects| {
             let is_stale = |objects: &&mut Objects<T>| objects.get(&key).map(Arc::as_ref) != value.as_ref();
             let Some(objects) = objects.as_mut().filter(is_stale).map(Arc::make_mut) else { return };
             match value {
@@ -158,4 +171,52 @@ pub(crate) fn by_name<'a, T>(objects: &'a Objects<T>, name: &str) -> Option<&'a 
 
 fn key(object: &impl ResourceExt) -> Key {
     (object.namespace().unwrap_or_default(), object.name_any())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use http::{Request, Response};
+    use k8s_openapi::api::core::v1::Namespace;
+    use kube::Client;
+    use kube::client::Body;
+    use serde_json::json;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    /// An in-memory API server, because a real one rarely lists between two statements of another thread.
+    fn client(version: Arc<AtomicU32>) -> Client {
+        let service = tower::service_fn(move |request: Request<Body>| {
+            let metadata = json!({"name": "shop", "resourceVersion": version.load(Ordering::SeqCst).to_string()});
+            async move {
+                if request.uri().query().is_some_and(|query| query.contains("watch=true")) {
+                    std::future::pending::<()>().await;
+                }
+                let list = json!({"metadata": {"resourceVersion": "1"}, "items": [{"metadata": metadata}]});
+                Ok::<_, Infallible>(Response::new(Body::from(list.to_string().into_bytes())))
+            }
+        });
+        Client::new(service, "default")
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn invalidated_cache_syncs_with_a_new_list() {
+        let (version, mut watches) = (Arc::<AtomicU32>::default(), Watches::default());
+        let api = Api::<Guarded<Namespace>>::all(client(Arc::clone(&version)));
+        let cache = watches.add(api, watcher::Config::default(), |namespace| namespace.resource_version());
+        for round in 1..=5000 {
+            version.store(round, Ordering::SeqCst);
+            cache.invalidate().await;
+            let objects = loop {
+                if let Some(objects) = cache.get() {
+                    break objects;
+                }
+                let changed = timeout(Duration::from_secs(30), watches.changed.notified()).await;
+                assert!(changed.is_ok(), "the cache stayed unsynced in round {round}");
+            };
+            assert_eq!(by_name(&objects, "shop"), Some(&round.to_string()));
+        }
+    }
 }

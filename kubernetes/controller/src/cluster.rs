@@ -88,12 +88,14 @@ impl Caches {
     }
 
     /// Lists the rules again. A watch may lag, and a new leader must know every revocation that its predecessor knew.
-    pub(crate) fn refresh_rules(&self) {
-        self.policies.invalidate();
-        self.policy_states.invalidate();
-        self.profiles.invalidate();
-        self.credentials.invalidate();
-        self.secrets.invalidate();
+    pub(crate) async fn refresh_rules(&self) {
+        tokio::join!(
+            self.policies.invalidate(),
+            self.policy_states.invalidate(),
+            self.profiles.invalidate(),
+            self.credentials.invalidate(),
+            self.secrets.invalidate(),
+        );
     }
 }
 

@@ -165,7 +165,7 @@ impl Replica {
         // In each term, so that a standby does not undo a rotation.
         let keys = &self.load_keys().await;
         self.metrics.leader.store(1, Ordering::Relaxed);
-        self.caches.refresh_rules();
+        self.caches.refresh_rules().await;
         let writer = Writer { client: &self.client, metrics: &self.metrics };
         let (statuses, pending) = watch::channel(Arc::default());
         let (namespace, trust_domain) = (self.namespace.clone(), options.trust_domain.clone());
