@@ -167,6 +167,11 @@ impl<'a> Site<'a> {
         let site = Self { cluster, namespace };
         cluster.kubectl(&format!("create namespace {namespace}"))?;
         let result = site.start_server(isolation).and_then(|()| check(&site));
+        if result.is_err() {
+            // The Events say why a pod does not start, and are deleted with the namespace.
+            let events = cluster.kubectl(&format!("events -n {namespace} --types=Warning"));
+            println!("{}", events.unwrap_or_else(|error| error.to_string()));
+        }
         cluster.kubectl(&format!("delete namespace {namespace}"))?;
         result
     }
