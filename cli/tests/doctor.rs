@@ -8,16 +8,17 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant, SystemTime};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_agent::admin::AdminRequest;
 use nova_policy::publish::build_bundle;
 use nova_testkit::bundles::{KEY_ID, Signer};
-use nova_testkit::namespaces::{enter_own_host, ip, run};
+use nova_testkit::namespaces::{enter_netns_with_loopback, enter_own_host, ip, run};
 use nova_testkit::oci::busybox;
 use nova_testkit::spire::Spire;
+use nova_testkit::vault::Vault;
 use nova_testkit::{Node, NodeOptions, POD_A, POD_B, POD_X, RULES, TIMEOUT, svids, wait_until, workspace_binary};
 use serde_json::{Value, json};
 
@@ -58,7 +59,7 @@ impl<F: Fn(&str) -> (Option<i32>, String)> Doctor<F> {
                 return problems;
             }
             assert!(Instant::now() < deadline, "expected {ids:?}: {report:#}");
-            std::thread::sleep(std::time::Duration::from_millis(100));
+            std::thread::sleep(Duration::from_millis(100));
         }
     }
 }
@@ -67,6 +68,19 @@ fn doctor(nova: &mut Command, args: &str) -> (Option<i32>, String) {
     let output = nova.arg("doctor").args(args.split(' ')).output().unwrap();
     assert!(output.stderr.is_empty(), "{output:?}");
     (output.status.code(), String::from_utf8(output.stdout).unwrap())
+}
+
+/// Returns the ID and remedy of each failed check of `node`. Warnings are left out, since the host may cause some.
+fn failures(node: &Node, option: &str, file: &str) -> Vec<String> {
+    let args = format!("--json --timeout 30 {option} {}", node.dir.path().join(file).display());
+    let report: Value = serde_json::from_str(&doctor(&mut Command::new(workspace_binary("nova")), &args).1).unwrap();
+    let failed = report["checks"].as_array().unwrap().iter().filter(|check| check["status"] == "fail");
+    failed.map(|check| ["id", "fix"].map(|field| check[field].as_str().unwrap()).join(": ")).collect()
+}
+
+#[track_caller]
+fn assert_only(failures: &[String], prefix: &str) {
+    assert!(matches!(failures, [one] if one.starts_with(prefix)), "{failures:?}");
 }
 
 fn sh(script: &str) {
@@ -204,6 +218,17 @@ fn diagnoses_operator_node() {
     sh("mv /etc/nova/api-key /etc/nova/secrets");
     root.is_satisfied();
 
+    let write_svid = |seconds_left| {
+        let start = SystemTime::now() + Duration::from_secs(seconds_left) - svids::HOUR;
+        svids::write_pair(node.dir.path(), "x", &svids::issue_for_one_hour(&node.ca, "x", start));
+    };
+    write_svid(600);
+    root.reports("svid.expiring", "warn", "renew the files in [identity] dir");
+    write_svid(10);
+    root.reports("svid.missing", "fail", "put a valid certificate and key in [identity] dir");
+    write_svid(3600);
+    root.is_satisfied();
+
     sh("cd /etc/nova; cp endpoints.yaml saved; echo 'endpoints: [' > endpoints.yaml");
     root.reports("endpoints.invalid", "fail", "correct the file");
     sh("cd /etc/nova; mv saved endpoints.yaml");
@@ -250,25 +275,47 @@ fn diagnoses_spire_outage() {
         spire.register_workload(workload, pod, 3600);
     }
     let node = Node::start_with(NodeOptions { identity: spire.identity_config(), ..NodeOptions::default() });
-    let ids = |option: &str, file: &str| {
-        let args = format!("--json --timeout 30 {option} {}", node.dir.path().join(file).display());
-        let report: Value =
-            serde_json::from_str(&doctor(&mut Command::new(workspace_binary("nova")), &args).1).unwrap();
-        // The host's own settings may cause warnings.
-        let failures = report["checks"].as_array().unwrap().iter().filter(|check| check["status"] == "fail");
-        failures.map(|check| format!("{}: {}", check["id"].as_str().unwrap(), check["fix"])).collect::<Vec<_>>()
-    };
-    assert_eq!(ids("--config", "supervisor.toml"), [""; 0]);
+    assert_eq!(failures(&node, "--config", "supervisor.toml"), [""; 0]);
     spire.kill_agent();
     node.wait_for_warning("SPIRE");
-    for failures in [ids("--config", "supervisor.toml"), ids("--socket", "admin.sock")] {
-        assert!(
-            matches!(&failures[..], [one] if one.starts_with("spire.unavailable: \"start the SPIRE")),
-            "{failures:?}"
-        );
+    for (option, file) in [("--config", "supervisor.toml"), ("--socket", "admin.sock")] {
+        assert_only(&failures(&node, option, file), "spire.unavailable: start the SPIRE");
     }
     spire.start_agent();
-    wait_until("the problem clears", || ids("--socket", "admin.sock").is_empty());
+    wait_until("the problem clears", || failures(&node, "--socket", "admin.sock").is_empty());
+}
+
+#[test]
+#[ignore = "interop: needs Vault"]
+fn diagnoses_vault_outage() {
+    let mut vault = Vault::start();
+    vault.put_secret("t/x/api-key", json!({"value": "secret"}));
+    let options = NodeOptions { sections: vault.config_section("max_stale = \"5s\""), ..NodeOptions::default() };
+    let node = Node::start_with(options.edit_endpoint("x", json!({"credentials": ["api-key"]})));
+    let failures = || failures(&node, "--socket", "admin.sock");
+    wait_until("the credential is fetched", || failures().is_empty());
+    vault.stop();
+    node.wait_for_endpoint("x", |row| row["lacks"].to_string().contains("credential:api-key"));
+    assert_only(&failures(), "vault.unavailable: start or unseal Vault");
+    vault.spawn();
+    node.wait_for_warning("unseal it");
+    assert_only(&failures(), "vault.unavailable: start or unseal Vault");
+    vault.unseal();
+    wait_until("the problem clears", || failures().is_empty());
+}
+
+#[test]
+#[ignore = "userns: needs user namespaces and iproute2"]
+fn diagnoses_missing_route() {
+    if !enter_netns_with_loopback(&diagnoses_missing_route) {
+        return;
+    }
+    let node = Node::start_with(NodeOptions { routes: "mode = \"external\"".to_owned(), ..NodeOptions::default() });
+    node.edit_endpoint("x", json!({"generation": 2, "boot_token": "12".repeat(16), "workload_ip": "192.0.2.11"}));
+    node.wait_for_endpoint("x", |row| row["reason"] == "route_missing");
+    assert_only(&failures(&node, "--socket", "admin.sock"), "route.missing: add the route");
+    ip("route add local 192.0.2.11 dev lo table local");
+    wait_until("the problem clears", || failures(&node, "--socket", "admin.sock").is_empty());
 }
 
 #[test]

@@ -5,7 +5,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use nova_testkit::{
     HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RULES, TIMEOUT, TlsClient, assert_fields, boot_token, encode_hello,
@@ -189,11 +188,6 @@ fn server_certificate(node: &Node, octet: u8, client_cert: &IssuedCertificate) -
     TlsClient::connect(&node.ip(99), &address, Some(client_cert)).ok().map(|tls| tls.server_certificate().to_vec())
 }
 
-fn issue_for_one_hour(ca: &DevCa, workload: &str, start: SystemTime) -> IssuedCertificate {
-    let id = SpiffeId::new(format!("spiffe://prod.test/t/t/w/{workload}")).unwrap();
-    ca.issue_between(&id, &format!("{workload}.t.nova"), start, start + svids::HOUR).unwrap()
-}
-
 type CorruptFn = fn(&Path, &DevCa);
 
 /// Ways to corrupt b's certificate and key, each with the expected diagnostic.
@@ -211,10 +205,10 @@ const INVALID_PAIRS: [(&str, CorruptFn); 11] = [
     }),
     ("is for spiffe://prod.test/t/t/w/x, not", |dir, ca| svids::write_pair(dir, "b", &svids::issue_for(ca, "x"))),
     ("a certificate in the chain has expired", |dir, ca| {
-        svids::write_pair(dir, "b", &issue_for_one_hour(ca, "b", SystemTime::now() - 2 * svids::HOUR));
+        svids::write_pair(dir, "b", &svids::issue_for_one_hour(ca, "b", SystemTime::now() - 2 * svids::HOUR));
     }),
     ("a certificate in the chain is not valid yet", |dir, ca| {
-        svids::write_pair(dir, "b", &issue_for_one_hour(ca, "b", SystemTime::now() + svids::HOUR));
+        svids::write_pair(dir, "b", &svids::issue_for_one_hour(ca, "b", SystemTime::now() + svids::HOUR));
     }),
     ("not signed by a CA", |dir, _| svids::write_pair(dir, "b", &svids::issue_for(&DevCa::generate().unwrap(), "b"))),
     ("key and certificate do not match", |dir, ca| {
@@ -279,7 +273,7 @@ fn loads_future_svid_once_valid() {
     let node = node_with_svid_files();
     let x = svids::issue_for(&node.ca, "x");
     let start = SystemTime::now() + Duration::from_secs(4);
-    let future_svid = issue_for_one_hour(&node.ca, "b", start);
+    let future_svid = svids::issue_for_one_hour(&node.ca, "b", start);
     svids::write_pair(node.dir.path(), "b", &future_svid);
     wait_until("the new SVID is in use", || {
         server_certificate(&node, 31, &x).as_deref() == Some(future_svid.chain[0].as_ref())
@@ -295,7 +289,7 @@ fn reports_svid_expiry_without_ports() {
         node.endpoint("x").is_some_and(|row| has_fields(&row, &[("phase", phase), ("reason", reason)]))
     };
     wait_until("the endpoint is serving", || has_status("SERVING", ""));
-    let expiring = issue_for_one_hour(&node.ca, "x", SystemTime::now() + Duration::from_secs(6) - svids::HOUR);
+    let expiring = svids::issue_for_one_hour(&node.ca, "x", SystemTime::now() + Duration::from_secs(6) - svids::HOUR);
     svids::write_pair(node.dir.path(), "x", &expiring);
     wait_until("the SVID expires", || has_status("UNHEALTHY", "svid_expired"));
     svids::write_pair(node.dir.path(), "x", &svids::issue_for(&node.ca, "x"));

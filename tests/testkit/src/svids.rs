@@ -3,8 +3,9 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{DevCa, IssuedCertificate};
 
 use crate::{NodeOptions, issue_cert};
@@ -28,6 +29,12 @@ pub fn write_all(dir: &Path, ca: &DevCa) {
 /// Issues a new SVID for `workload`.
 pub fn issue_for(ca: &DevCa, workload: &str) -> IssuedCertificate {
     issue_cert(ca, &format!("spiffe://prod.test/t/t/w/{workload}"), &format!("{workload}.t.nova"))
+}
+
+/// Issues an SVID for `workload` that is valid for one hour from `start`.
+pub fn issue_for_one_hour(ca: &DevCa, workload: &str, start: SystemTime) -> IssuedCertificate {
+    let id = SpiffeId::new(format!("spiffe://prod.test/t/t/w/{workload}")).unwrap();
+    ca.issue_between(&id, &format!("{workload}.t.nova"), start, start + HOUR).unwrap()
 }
 
 /// Writes a workload's key and certificate. The two files briefly mismatch, during which the previous pair stays in
