@@ -178,6 +178,17 @@ impl Event {
         self.0["input"]["method_override"].as_str().filter(|method| *method != self.text("method"))
     }
 
+    /// Returns the destination port as the app knows it. The record has a nominal number for a forwarded port, whose
+    /// name ends in the real one, and for a published port, which yields `None`.
+    pub(super) fn port(&self) -> Option<u64> {
+        let name = if self.text("direction") == "ingress" { self.text("dest_host") } else { "" };
+        match name.strip_prefix("forward-").and_then(|name| name.split_once('-')) {
+            Some((_, target)) => target.parse().ok(),
+            None if name.starts_with("published-") => None,
+            None => self.0["dest_port"].as_u64(),
+        }
+    }
+
     pub(super) fn is_destination_failure(&self) -> bool {
         self.is_failure() && DESTINATION_FAILURES.contains(&self.reason())
     }
@@ -240,7 +251,10 @@ impl Event {
             (kind, ..) if self.is_syscall() => ["syscall ".into(), format!("supervisor {kind}"), "".into()],
             _ if self.text("direction") == "ingress" => {
                 let peer = self.text("peer").rsplit('/').next().filter(|peer| !peer.is_empty());
-                let request = format!(" {}{overridden} {}", self.text("method"), self.text("path"));
+                let request = match (self.text("method"), self.port()) {
+                    ("", Some(port)) => format!(" to :{port}"),
+                    (method, _) => format!(" {method}{overridden} {}", self.text("path")),
+                };
                 ["from ".into(), peer.unwrap_or(self.text("src")).into(), request.trim_end().into()]
             }
             _ if self.is_lookup() => ["dns ".into(), self.text("query").into(), "".into()],

@@ -94,6 +94,20 @@ fn method_override_is_shown_and_never_proposed() {
 }
 
 #[test]
+fn shows_app_port_of_inbound_connection() {
+    let inbound = json!({"direction": "ingress", "peer": "spiffe://a.test/web", "dest_port": 65535});
+    for (port_name, expected) in
+        [("sql", "from web to :65535"), ("forward-3f9a1c22-80", "from web to :80"), ("published-0", "from web")]
+    {
+        assert_eq!(Event(with(denial(1, port_name, ""), &inbound)).call(), expected);
+    }
+    // A guest chooses the host of an outbound call.
+    for host in ["forward-a-80", "published-0"] {
+        assert_eq!(Event(denial(1, host, "")).port(), Some(443));
+    }
+}
+
+#[test]
 fn summary_lists_only_failed_calls() {
     let workload = Workload { pod_uid: "pod-1".into(), ..Workload::default() };
     let summarize =

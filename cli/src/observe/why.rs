@@ -227,15 +227,11 @@ pub(super) fn explanation(event: &Event, owner: Option<&Workload>) -> String {
 }
 
 fn explain_with(tables: &[&str], event: &Event, owner: Option<&Workload>) -> String {
-    // The record has a nominal number for a published or forwarded port.
     let published = owner.and_then(|owner| owner.named_published().find(|(name, _)| name == event.text("dest_host")));
-    let port = match published {
-        Some((_, port)) => format!("port {} (published on {})", port.target, port.listen),
-        None if event.text("dest_host").starts_with("published-") => "its published port".to_owned(),
-        None => match event.text("dest_host").strip_prefix("forward-").and_then(|name| name.split_once('-')) {
-            Some((_, target)) if event.text("direction") == "ingress" => format!("port {}", escape(target)),
-            _ => format!("port {}", event.0["dest_port"]),
-        },
+    let port = match (event.port(), published) {
+        (Some(port), _) => format!("port {port}"),
+        (None, Some((_, port))) => format!("port {} (published on {})", port.target, port.listen),
+        (None, None) => "its published port".to_owned(),
     };
     let lookup = |code: &str| {
         tables.iter().flat_map(|table| table.lines()).find_map(|line| line.strip_prefix(code)?.strip_prefix(' '))
