@@ -12,6 +12,8 @@ use serde_json::Value;
 
 use crate::common::{Host, TIMEOUT};
 
+const SERVER: &str = "sh -c 'echo hello >/tmp/index.html; exec httpd -f -p 127.0.0.1:9000 -h /tmp'";
+
 /// Starts a forward whose messages go to `errors` in the working directory, and returns its announcement.
 fn forward(host: &Host, args: &str) -> (Child, Value) {
     let errors = host.dir().join("errors");
@@ -34,8 +36,7 @@ fn get(addr: &str) -> std::io::Result<String> {
 fn grant_is_narrow_audited_and_temporary() {
     let Some(host) = Host::enter(&grant_is_narrow_audited_and_temporary) else { return };
     let run = format!("run -d --isolation container --stop-timeout 0 {}", busybox().write(&host.dir().join("image")));
-    let server = "sh -c 'echo hello >/tmp/index.html; exec httpd -f -p 127.0.0.1:9000 -h /tmp'";
-    host.nova(&format!("{} {server}", run.replacen("-d", "-d --name web --expose 80", 1)));
+    host.nova(&format!("{} {SERVER}", run.replacen("-d", "-d --name web --expose 80", 1)));
     host.nova(&format!("{} sleep 9999", run.replacen("-d", "-d --name other --allow web", 1)));
     let started_at = host.workload("web")["started_at"].clone();
     let read = |path: &str| fs::read_to_string(host.nova_home().join(path)).unwrap();
@@ -56,6 +57,7 @@ fn grant_is_narrow_audited_and_temporary() {
     });
     assert!(record["peer"].as_str().unwrap().starts_with("spiffe://port-forward/root.forward-"), "{record}");
     assert!(record["dest_port"] == 9000 && record["rule"].as_str().unwrap().contains("forward-"), "{record}");
+    assert!(host.nova("observe web").contains(" to :9000\n"));
 
     assert!(get(announced["ports"][1]["listen"].as_str().unwrap()).is_err());
     wait_until("the refusal is explained", || errors().contains("Nothing in web listened on port 80."));
@@ -95,4 +97,19 @@ fn grant_is_narrow_audited_and_temporary() {
     host.nova("stop web");
     assert!(!child.wait().unwrap().success() && errors().contains("web has stopped") && !is_granted());
     assert!(host.error("port-forward web 9000").contains("nova start web"));
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn reaches_dedicated_supervisor() {
+    let Some(host) = Host::enter(&reaches_dedicated_supervisor).map(Host::rootless) else { return };
+    let image = busybox().write(&host.dir().join("image"));
+    host.nova(&format!("run -d --name web --dedicated --isolation container --stop-timeout 0 {image} {SERVER}"));
+    let (mut child, announced) = forward(&host, "web 9000");
+    wait_until("the app responds", || get("127.0.0.1:9000").is_ok_and(|response| response.ends_with("hello\n")));
+    let log = host.nova_home().join("node/dedicated/web.local/own/audit.jsonl");
+    let identity = announced["identity"].as_str().unwrap();
+    wait_until("its own supervisor audits the connection", || fs::read_to_string(&log).unwrap().contains(identity));
+    host.nova("stop web");
+    assert!(!child.wait().unwrap().success());
 }
