@@ -60,6 +60,7 @@ fn queries_have_data_and_alerts_fire() {
     });
     check_dashboard(&stack);
     check_rules(&stack);
+    run_documented_commands(&stack);
 
     stack.node.kill();
     stack.kill_syscall_supervisor();
@@ -111,6 +112,28 @@ fn check_rules(stack: &Stack) {
         for selector in selectors(query) {
             require_data(stack, selector, grouping_labels(query));
         }
+    }
+}
+
+/// Runs the commands of the runbook and the monitoring guide on the failing node. Each must print something.
+fn run_documented_commands(stack: &Stack) {
+    /// Commands that need a cluster, systemd, the node agent or a local node, or that the stack has already run.
+    const LEFT_OUT: [&str; 9] =
+        ["kubectl ", "journalctl ", "nova-agent ", "/var/l", "nova.tmp", "curl ", "promtool ", "prometheus ", "sed "];
+    let traced = "GET http://other.test/ HTTP/1.1\r\nHost: other.test\r\n\
+                  traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\r\n\r\n";
+    assert_eq!(stack.node.connect_proxy(POD_X).round_trip(traced).status, 403);
+    let record = wait_for("the call is audited", || stack.node.audit_matching(|it| it["trace_id"].is_string()).pop());
+
+    let pages = ["docs/runbook.md", "docs/guides/monitoring.md"];
+    let pages = pages.map(|page| std::fs::read_to_string(workspace_root().join(page)).unwrap()).concat();
+    let script = between(&pages, "```sh\n", "```").collect::<String>().replace("|\n", "|");
+    let commands = script.lines().map(str::trim).filter(|line| !LEFT_OUT.iter().any(|part| line.contains(part)));
+    let commands: BTreeSet<_> = commands.filter(|line| !line.is_empty()).collect();
+    assert!(commands.len() >= 12, "{commands:#?}");
+    for command in commands {
+        let output = stack.shell(&format!("id={}\n{command}", record["decision_id"]));
+        assert!(output.status.success() && !output.stdout.is_empty(), "{command}: {output:?}");
     }
 }
 

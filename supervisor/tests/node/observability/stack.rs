@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::process::{Command, Output};
 
 use nova_proto::hello::{Hello, HelloKind};
 use nova_proto::syscalls::{PendingCall, SyscallRequest};
@@ -96,6 +97,21 @@ impl Stack {
     pub(super) fn send_denied_syscall(&self) {
         let call = PendingCall { id: 1, thread: 1, arch: 0xc000_003e, number: 39, registers: [0; 6], exec: None };
         (&self.guest).write_all(&SyscallRequest::Call(call).encode()).unwrap();
+    }
+
+    /// Runs a script in the supervisor's directory, with each daemon's command directed at this stack.
+    pub(super) fn shell(&self, script: &str) -> Output {
+        let functions = [
+            ("nova-supervisor", self.node.dir.path(), "admin.sock"),
+            ("nova-syscall-supervisor", self.dir.path(), "syscalls.sock"),
+        ]
+        .map(|(name, dir, socket)| {
+            let (dir, program) = (dir.display().to_string(), workspace_binary(name).display().to_string());
+            format!("{name}() (cd '{dir}'; [ $1 = check ] || set -- \"$@\" --socket {socket}; '{program}' \"$@\")\n")
+        });
+        let mut bash = Command::new("bash");
+        bash.args(["-eo", "pipefail", "-c", &(functions.concat() + script)]).current_dir(self.node.dir.path());
+        bash.output().unwrap()
     }
 
     pub(super) fn kill_syscall_supervisor(&mut self) {
