@@ -58,7 +58,7 @@ impl Component for SvidMonitor {
             )
         });
         let unlocked = svids.iter().filter(|(_, svid)| !svid.is_locked).count();
-        let remedy = "raise the locked memory limit (LimitMEMLOCK)";
+        let remedy = "raise the locked memory limit (LimitMEMLOCK), and allow the mlock syscall";
         let unlocked = (unlocked > 0).then(|| format!("{unlocked} private keys may be swapped to disk: {remedy}"));
         too_long.into_iter().chain(overdue).chain(unlocked).collect()
     }

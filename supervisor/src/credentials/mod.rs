@@ -159,7 +159,7 @@ impl Component for Credentials {
     fn warnings(&self, now: SystemTime) -> Vec<String> {
         let Some(source) = &self.0 else { return Vec::new() };
         let unlocked = source.cached().iter().filter(|credential| !credential.value.is_locked()).count();
-        let remedy = "raise the limit of locked memory (LimitMEMLOCK)";
+        let remedy = "raise the locked memory limit (LimitMEMLOCK), and allow the mlock syscall";
         let warning = (unlocked > 0).then(|| format!("{unlocked} credentials may be swapped to disk: {remedy}"));
         source.warnings(now).into_iter().chain(warning).collect()
     }
