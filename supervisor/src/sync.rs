@@ -54,7 +54,7 @@ impl Wake for WakeFlag {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
+    use std::sync::atomic::AtomicUsize;
     use std::time::Duration;
 
     use futures_util::{FutureExt, poll};
@@ -64,16 +64,20 @@ mod tests {
 
     #[tokio::test]
     async fn skips_unrelated_wakeups() {
-        let ((tx, mut rx), polls) = (oneshot::channel(), Cell::new(0));
-        let mut future = poll_on_wake(poll_fn(|cx| {
-            polls.update(|count| count + 1);
-            rx.poll_unpin(cx)
-        }));
-        for _ in 0..10 {
-            assert!(poll!(&mut future).is_pending());
-        }
-        tx.send(7).unwrap();
-        assert_eq!((future.await, polls.get()), (Ok(7), 2));
+        // Connections run in spawned tasks. `will_wake` may not recognize clones of the waker of `block_on`.
+        let task = tokio::spawn(async {
+            let ((tx, mut rx), polls) = (oneshot::channel(), AtomicUsize::new(0));
+            let mut future = poll_on_wake(poll_fn(|cx| {
+                polls.fetch_add(1, Ordering::Relaxed);
+                rx.poll_unpin(cx)
+            }));
+            for _ in 0..10 {
+                assert!(poll!(&mut future).is_pending());
+            }
+            tx.send(7).unwrap();
+            (future.await, polls.load(Ordering::Relaxed))
+        });
+        assert_eq!(task.await.unwrap(), (Ok(7), 2));
     }
 
     #[tokio::test(start_paused = true)]
