@@ -270,10 +270,10 @@ async fn accept_loop<S: Service>(service: Rc<S>, port: PortListener, listener: T
         let Some(accepted) = held.take().or_else(queued) else { break };
         serve(endpoint.acquire_accept_permit().await, accepted);
     }
+    // Close before yielding, while the backlog is empty. The kernel's migration of queued connections can fail.
+    drop(listener);
     // Let the spawned tasks start, so that their connections are counted.
     tokio::task::yield_now().await;
-    // Close the listener first: once the drain completes, `SO_REUSEPORT` must not be able to select it.
-    drop(listener);
     drop(accepting);
 }
 
