@@ -36,7 +36,8 @@ struct Args {
 }
 
 fn main() {
-    let (args, host) = (Args::parse(), &Host::enter_program());
+    let args = Args::parse();
+    let host = &Host::enter_program();
     let image = busybox().layer(Layer::new().program("curl")).write(&host.dir().join("image"));
     let run = |isolation| first_output(&mut host.command(&format!("run --rm --isolation {isolation} {image} echo up")));
     // Starts the node and fills the caches.
@@ -113,7 +114,8 @@ fn first_output(command: &mut Command) -> f64 {
 
 /// Returns a QEMU command that boots nova's kernel with the same machine and memory, and only runs `echo up`.
 fn bare_qemu(host: &Host, accel: &str) -> Command {
-    let (mut archive, initrd) = (nova_images::cpio::Archive::default(), host.dir().join("initrd"));
+    let mut archive = nova_images::cpio::Archive::default();
+    let initrd = host.dir().join("initrd");
     archive.character_device("dev/console", 0o600, 5, 1);
     nova_images::add_program(&mut archive, &installed("busybox"), "echo").unwrap();
     archive.write(&mut File::create(&initrd).unwrap()).unwrap();

@@ -139,7 +139,8 @@ fn serve(home: &Home) -> anyhow::Result<()> {
     let mut syscalls = Service::new("the syscall supervisor", node::syscall_supervisor_command);
     let mut pids = Vec::new();
     while pid_file.metadata()?.nlink() > 0 {
-        let (status, syscalls_pid) = (node::status(home).ok(), syscall_supervisor_pid(home));
+        let status = node::status(home).ok();
+        let syscalls_pid = syscall_supervisor_pid(home);
         agent.check(home, status.is_some())?;
         // The agent creates the guest root and the endpoints file.
         if let Some(status) = status {

@@ -33,7 +33,8 @@ impl Space {
     }
 
     fn new(stat: Statvfs) -> Self {
-        let (free, total) = (stat.blocks_available() * stat.fragment_size(), stat.blocks() * stat.fragment_size());
+        let free = stat.blocks_available() * stat.fragment_size();
+        let total = stat.blocks() * stat.fragment_size();
         Self { free, floor: MAX_FLOOR.min(total / 10) }
     }
 
@@ -61,7 +62,8 @@ pub(crate) fn warn_if_low(home: &Home) {
 
 /// Fills the reserve if there is ample space, or releases half of it if there is hardly any. Returns the bytes released.
 pub(crate) fn adjust_reserve(home: &Home) -> u64 {
-    let (space, path) = (Space::measure(home), home.join(RESERVE));
+    let space = Space::measure(home);
+    let path = home.join(RESERVE);
     let size = fs::metadata(&path).map_or(0, |metadata| metadata.len());
     if size < space.reserve() && space.free > space.floor + space.reserve() {
         let _ = open(&path).map(|file| nix::fcntl::posix_fallocate(file, 0, space.reserve().cast_signed()));

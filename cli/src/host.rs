@@ -74,7 +74,8 @@ pub(crate) fn restrict_path() -> anyhow::Result<()> {
 
 /// Returns the programs and the guest kernel that no guest may change, including the link `PREFIX/bin/nova`.
 pub(crate) fn protected_paths() -> anyhow::Result<Vec<PathBuf>> {
-    let (exe, mut paths) = (env::current_exe()?, own_dirs());
+    let exe = env::current_exe()?;
+    let mut paths = own_dirs();
     let link = exe.ancestors().nth(3).map(|prefix| prefix.join("bin/nova"));
     paths.extend(link.filter(|link| link.canonicalize().is_ok_and(|target| target == exe)));
     paths.extend(kernel().into_iter().flat_map(|kernel| [kernel.image.with_file_name(""), kernel.modules]));

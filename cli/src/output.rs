@@ -54,7 +54,8 @@ pub(crate) fn truncate(text: &str, width: usize) -> String {
 pub(crate) fn wrap(text: &str) -> String {
     let wrap_line = |line: &str| {
         let indent = line.len() - line.trim_start_matches(' ').len();
-        let (mut wrapped, mut column) = (" ".repeat(indent), indent);
+        let mut wrapped = " ".repeat(indent);
+        let mut column = indent;
         for (index, word) in line[indent..].split(' ').enumerate() {
             let word = if word.contains(is_unprintable) { escape(word) } else { word.to_owned() };
             let length = word.chars().count();

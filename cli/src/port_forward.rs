@@ -57,7 +57,8 @@ struct Upstream {
 }
 
 pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
-    let (workload, name) = (Workload::find(home, &args.name)?, &args.name);
+    let workload = Workload::find(home, &args.name)?;
+    let name = &args.name;
     if let Some(damage) = &workload.damage {
         bail!("{damage}");
     }
@@ -78,7 +79,8 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let result = runtime.block_on(async {
-        let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
         let mut bound = Vec::new();
         for (listener, &PublishedPort { target, .. }) in listeners.into_iter().zip(&args.ports) {
             let port = forward.ports.iter().find(|port| port.target == target).context("the port has no number")?;

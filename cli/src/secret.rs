@@ -84,7 +84,8 @@ impl Secret {
         }
         ensure!(!hosts.is_empty(), "the host is missing; {EXAMPLE}");
         if headers.is_empty() && parameters.is_empty() {
-            (headers, parameters) = (HEADERS.map(str::to_owned).into(), PARAMETERS.map(str::to_owned).into());
+            headers = HEADERS.map(str::to_owned).into();
+            parameters = PARAMETERS.map(str::to_owned).into();
         }
         // The pod UID keeps a workload from receiving the value of a predecessor with the same name.
         let hash = hex::encode(&Sha256::digest(format!("{pod_uid} {variable}"))[..6]);

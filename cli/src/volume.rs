@@ -85,10 +85,12 @@ pub(crate) fn remove_anonymous(home: &Home, workload: &Workload) -> anyhow::Resu
 }
 
 fn list(home: &Home) -> anyhow::Result<Vec<Volume>> {
-    let (workloads, mut volumes) = (Workload::with_storage(home)?, Vec::new());
+    let workloads = Workload::with_storage(home)?;
+    let mut volumes = Vec::new();
     for entry in fs::read_dir(home.join("volumes")).into_iter().flatten() {
         let entry = entry?;
-        let (file_name, metadata) = (entry.file_name().to_string_lossy().into_owned(), entry.metadata()?);
+        let file_name = entry.file_name().to_string_lossy().into_owned();
+        let metadata = entry.metadata()?;
         let name = if metadata.is_dir() { Some(file_name.as_str()) } else { file_name.strip_suffix(DISK_SUFFIX) };
         let Some(name) = name.filter(|name| !name.starts_with('.')) else { continue };
         let mounts_it = |workload: &&Workload| workload.guest.mounts.iter().any(|m| m.volume.as_deref() == Some(name));

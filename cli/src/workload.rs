@@ -140,7 +140,8 @@ impl Workload {
         let endpoints = nova_model::parse("placements", &placements).into_iter().flat_map(|table| table.endpoints);
         let last_placement = endpoints.map(|endpoint| endpoint.spec).find(|pod| pod.pod_uid == pod_uid);
         let pod = last_placement.clone().unwrap_or(PodSpec { workload_id: pod_uid.to_owned(), ..PodSpec::default() });
-        let (path, name) = (path.display(), pod.workload_id);
+        let path = path.display();
+        let name = pod.workload_id;
         Self {
             damage: Some(format!("{path} is damaged ({error}): repair it, or run `nova rm -f {name}`")),
             name,
@@ -167,7 +168,8 @@ impl Workload {
 
     /// Like [`Self::list`], and adds the running forwards to the undamaged workloads.
     pub(crate) fn list_with_forwards(home: &Home, lock: &StateLock) -> anyhow::Result<Vec<Self>> {
-        let (mut workloads, forwards) = (Self::list(home)?, forward::running(home, lock)?);
+        let mut workloads = Self::list(home)?;
+        let forwards = forward::running(home, lock)?;
         for workload in workloads.iter_mut().filter(|workload| workload.damage.is_none()) {
             workload.forwards = forwards.iter().filter(|it| it.pod_uid == workload.pod_uid).cloned().collect();
         }
@@ -191,7 +193,8 @@ impl Workload {
 
     /// Durably marks the saved record as removed, or clears the mark.
     pub(crate) fn set_removed(&self, home: &Home, _lock: &StateLock, is_removed: bool) -> anyhow::Result<()> {
-        let (live, removed) = (self.path(home), self.removed_path(home));
+        let live = self.path(home);
+        let removed = self.removed_path(home);
         let (from, to) = if is_removed { (live, removed) } else { (removed, live) };
         match fs::rename(&from, to).and_then(|()| fs::File::open(home.join("workloads"))?.sync_all()) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

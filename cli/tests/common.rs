@@ -121,8 +121,9 @@ impl Host {
             ip(command);
         }
         replace_file("/etc/resolv.conf", &format!("nameserver {UPSTREAM}\n"));
-        let (mut ca, mut leaf, key) =
-            (CertificateParams::default(), CertificateParams::default(), KeyPair::generate().unwrap());
+        let mut ca = CertificateParams::default();
+        let mut leaf = CertificateParams::default();
+        let key = KeyPair::generate().unwrap();
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         ca.distinguished_name.push(DnType::CommonName, "internet CA");
         leaf.subject_alt_names = dns(&HOSTS);

@@ -90,7 +90,8 @@ fn sh(script: &str) {
 
 /// Starts a DNS server that knows no name, and responds while the returned flag is set.
 fn start_dns_server(address: &str) -> Arc<AtomicBool> {
-    let (socket, is_up) = (UdpSocket::bind(address).unwrap(), Arc::new(AtomicBool::new(true)));
+    let socket = UdpSocket::bind(address).unwrap();
+    let is_up = Arc::new(AtomicBool::new(true));
     let responds = Arc::clone(&is_up);
     std::thread::spawn(move || {
         let mut message = [0; 1500];

@@ -68,7 +68,8 @@ fn damaged_files_affect_one_workload() {
     assert_eq!(host.output(web.env("KEY", "secret")).code, Some(0));
     host.nova(&format!("{} 'echo once'", run_script(&host, "--name job")));
     host.nova(&format!("{} true", run_script(&host, "--name empty")));
-    let (record, started_at) = (path("workloads/*.json", "web"), host.workload("web")["started_at"].clone());
+    let record = path("workloads/*.json", "web");
+    let started_at = host.workload("web")["started_at"].clone();
     fs::write(path("containers/*/status.json", "empty"), "").unwrap();
     fs::write(&record, "{}").unwrap();
     fs::write(host.nova_home().join("workloads/0123456789ab.json"), "half").unwrap();

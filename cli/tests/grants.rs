@@ -173,7 +173,8 @@ fn secret_is_injected_and_never_exported() {
     let mut lint = Command::new(workspace_binary("nova-policy"));
     lint.arg("lint");
     for (flag, export) in [("--rules", "export"), ("--workloads", "export --workloads")] {
-        let (text, path) = (host.nova(export), host.dir().join(&flag[2..]));
+        let text = host.nova(export);
+        let path = host.dir().join(&flag[2..]);
         assert!(!text.contains(VALUE) && !text.contains("private-text"), "{text}");
         fs::write(&path, text).unwrap();
         lint.arg(flag).arg(path);

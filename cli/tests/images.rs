@@ -205,7 +205,8 @@ fn works_without_root() {
 
 #[test]
 fn rejects_layer_that_differs_from_diff_id() {
-    let (cache, mut forged) = (Cache::new(), image_with("trusted"));
+    let cache = Cache::new();
+    let mut forged = image_with("trusted");
     forged.layers = image_with("malicious").layers;
     cache.assert_error(&format!("pull {}", forged.write(&cache.path("layout"))), "do not match the diff ID");
     forged.layers.clear();
@@ -215,11 +216,13 @@ fn rejects_layer_that_differs_from_diff_id() {
 
 #[test]
 fn rejects_corrupt_blobs() {
-    let (cache, image) = (Cache::new(), image_with("contents"));
+    let cache = Cache::new();
+    let image = image_with("contents");
     let layout = cache.path("layout");
     let manifest = image.write_blobs(&layout)["digest"].as_str().unwrap().to_owned();
     for digest in [manifest, image.id(), oci::digest(&image.layers[0])] {
-        let (reference, path) = (image.write(&layout), oci::blob_path(&layout, &digest));
+        let reference = image.write(&layout);
+        let path = oci::blob_path(&layout, &digest);
         // The result is still valid JSON, or a valid archive.
         let corrupt = fs::read(&path).unwrap().into_iter().map(|byte| if byte == b'v' { b'w' } else { byte });
         let corrupt =
@@ -232,7 +235,8 @@ fn rejects_corrupt_blobs() {
 
 #[test]
 fn reads_nothing_outside_source() {
-    let (cache, image) = (Cache::new(), image_with("contents"));
+    let cache = Cache::new();
+    let image = image_with("contents");
     let outside = cache.path("outside.tar");
     fs::write(&outside, &image.layers[0]).unwrap();
     for name in [outside.to_str().unwrap(), "../outside.tar", "outside.tar", "link"] {
@@ -251,7 +255,8 @@ fn reads_nothing_outside_source() {
 
 #[test]
 fn names_the_wrong_architecture() {
-    let (cache, mut image) = (Cache::new(), image_with(""));
+    let cache = Cache::new();
+    let mut image = image_with("");
     image.document["architecture"] = "s390x\n\u{202e}".into();
     let expected = format!(r"the image is for linux/s390x\n\u{{202e}}, but this host is linux/{}", oci::ARCH);
     cache.assert_error(&format!("pull {}", image.write(&cache.path("layout"))), &expected);
@@ -259,7 +264,8 @@ fn names_the_wrong_architecture() {
 
 #[test]
 fn reports_truncated_archive() {
-    let (cache, archive) = (Cache::new(), Vec::from(docker_archive(&image_with("contents"), &["0/layer.tar"])));
+    let cache = Cache::new();
+    let archive = Vec::from(docker_archive(&image_with("contents"), &["0/layer.tar"]));
     for part in [&archive[..0], &archive[..600], &archive[..2560], &gzip(&archive)[..100]] {
         fs::write(cache.path("app.tar"), part).unwrap();
         cache.assert_error("pull app.tar", "it is truncated");
@@ -272,7 +278,8 @@ fn bounds_registry_response() {
     let pull = format!("pull {}/app", listener.local_addr().unwrap());
     std::thread::spawn(move || {
         for mut client in listener.incoming().flatten() {
-            let (mut request, block) = ([0; 4096], vec![0; 1 << 20]);
+            let mut request = [0; 4096];
+            let block = vec![0; 1 << 20];
             let _ = client.read(&mut request).and_then(|_| client.write_all(b"HTTP/1.0 200 OK\r\n\r\n"));
             let is_manifest = String::from_utf8_lossy(&request).contains("/manifests/");
             let _ = (0..if is_manifest { 1024 } else { 0 }).try_for_each(|_| client.write_all(&block));
@@ -301,7 +308,8 @@ fn explains_docker_usage_in_terms_of_flags() {
 #[test]
 #[ignore = "nova: needs squashfs-tools"]
 fn only_pull_applies_tags_of_archive() {
-    let (cache, image) = (Cache::new(), image_with("contents"));
+    let cache = Cache::new();
+    let image = image_with("contents");
     fs::write(cache.path("app"), Vec::from(docker_archive(&image, &["0/layer.tar"]))).unwrap();
     let names = || cache.store().names().unwrap().into_keys().collect::<Vec<_>>();
     let archive = format!("docker-archive:{}", cache.path("app").display());
@@ -316,7 +324,8 @@ fn only_pull_applies_tags_of_archive() {
 #[test]
 #[ignore = "nova: needs squashfs-tools and skopeo"]
 fn imports_archives() {
-    let (cache, image) = (Cache::new(), image_with("contents"));
+    let cache = Cache::new();
+    let image = image_with("contents");
     let twice = image.clone().layer(image.layers[0].clone());
     let legacy = docker_archive(&twice, &["0/layer.tar", "1/layer.tar"]).symlink("1/layer.tar", "../0/layer.tar");
     fs::write(cache.path("legacy.tgz"), gzip(&Vec::from(legacy))).unwrap();
@@ -337,7 +346,8 @@ fn imports_archives() {
 #[test]
 #[ignore = "nova: needs squashfs-tools"]
 fn reads_all_members_of_gzip_layer() {
-    let (cache, mut image) = (Cache::new(), image_with("contents"));
+    let cache = Cache::new();
+    let mut image = image_with("contents");
     image.layers[0] = image.layers[0].chunks(512).flat_map(gzip).collect();
     assert_eq!(cache.nova(&format!("pull {}", image.write(&cache.path("layout")))), image.id());
 }
@@ -367,7 +377,8 @@ fn follows_changes_of_local_sources() {
 fn keeps_image_that_a_workload_uses() {
     let cache = Cache::new();
     let reference = image_with("").write(&cache.path(&"long".repeat(30)));
-    let (id, record) = (cache.nova(&format!("pull {reference}")), cache.path("home/workloads/1.json"));
+    let id = cache.nova(&format!("pull {reference}"));
+    let record = cache.path("home/workloads/1.json");
     assert!(cache.nova("images").lines().all(|line| line.len() <= 80));
     fs::write(&record, json!({"name": "web", "pod_uid": "1", "guest": {"image": id}}).to_string()).unwrap();
     for name in [&reference, &id, &id[7..19]] {
@@ -416,7 +427,8 @@ fn survives_full_disk() {
     if !enter_mountns(&survives_full_disk) {
         return;
     }
-    let (cache, mut random) = (Cache::new(), vec![0; 1 << 20]);
+    let cache = Cache::new();
+    let mut random = vec![0; 1 << 20];
     getrandom::fill(&mut random).unwrap();
     let pull = format!("pull {}", image_with(random).write(&cache.path("layout")));
     let resize = |size| sh(cache.0.path(), &format!("mount --options-mode ignore -o remount,size={size} home"));

@@ -10,9 +10,11 @@ use tar::EntryType;
 fn flatten(layers: impl IntoIterator<Item = Layer>) -> io::Result<Vec<String>> {
     let mut lines = Vec::new();
     for entry in tar::Archive::new(archive(layers)?.as_slice()).entries()? {
-        let (mut entry, mut contents) = (entry?, String::new());
+        let mut entry = entry?;
+        let mut contents = String::new();
         entry.read_to_string(&mut contents)?;
-        let (path, target) = (entry.path()?.display().to_string(), entry.link_name()?.unwrap_or_default());
+        let path = entry.path()?.display().to_string();
+        let target = entry.link_name()?.unwrap_or_default();
         lines.push(match entry.header().entry_type() {
             EntryType::Directory => format!("{path}/"),
             EntryType::Symlink => format!("{path} -> {}", target.display()),
@@ -24,7 +26,8 @@ fn flatten(layers: impl IntoIterator<Item = Layer>) -> io::Result<Vec<String>> {
 }
 
 fn archive(layers: impl IntoIterator<Item = Layer>) -> io::Result<Vec<u8>> {
-    let (mut tree, mut output) = (Tree::new(), Vec::new());
+    let mut tree = Tree::new();
+    let mut output = Vec::new();
     layers.into_iter().try_for_each(|layer| tree.apply(Cursor::new(Vec::from(layer))))?;
     tree.write(&mut output).map(|()| output)
 }

@@ -25,7 +25,8 @@ fn forward(host: &Host, args: &str) -> (Child, Value) {
 }
 
 fn get(addr: &str) -> std::io::Result<String> {
-    let (mut stream, mut response) = (TcpStream::connect(addr)?, String::new());
+    let mut stream = TcpStream::connect(addr)?;
+    let mut response = String::new();
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     stream.read_to_string(&mut response).map(|_| response)

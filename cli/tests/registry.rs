@@ -34,7 +34,8 @@ impl Registry {
     }
 
     fn start_with(host: &Host, mut command: Command, ip: &str, mut config: Value) -> Self {
-        let (dir, address) = (host.dir().join("registry"), format!("{ip}:{PORT}"));
+        let dir = host.dir().join("registry");
+        let address = format!("{ip}:{PORT}");
         fs::create_dir(&dir).unwrap();
         fs::write(dir.join("htpasswd"), HTPASSWD).unwrap();
         config["version"] = "0.1".into();
@@ -99,7 +100,8 @@ fn uses_docker_credentials() {
 #[ignore = "nova: needs root, docker-registry and skopeo"]
 fn resolves_tags_digests_and_platforms() {
     let Some(host) = Host::enter(&resolves_tags_digests_and_platforms) else { return };
-    let (registry, layout) = (Registry::start(&host), host.dir().join("index"));
+    let registry = Registry::start(&host);
+    let layout = host.dir().join("index");
     let push_index = |name, platforms: &[(&str, &str)]| {
         let entry = |&(architecture, variant): &(&str, &str)| {
             let mut entry = image_with(format!("{architecture}{variant}")).write_blobs(&layout);
@@ -128,7 +130,9 @@ fn resolves_tags_digests_and_platforms() {
 #[ignore = "nova: needs root, docker-registry and skopeo"]
 fn rejects_tampered_registry() {
     let Some(host) = Host::enter(&rejects_tampered_registry) else { return };
-    let (registry, image, other) = (Registry::start(&host), image_with("trusted"), image_with("altered"));
+    let registry = Registry::start(&host);
+    let image = image_with("trusted");
+    let other = image_with("altered");
     let name = registry.push(&image, "app");
     registry.push(&other, "app:other");
     let digests = |image: &Image| {
@@ -173,7 +177,8 @@ fn verifies_tls_and_uses_proxy() {
 
 /// Starts a CONNECT proxy that leads to the registry. Returns its URL and the request lines.
 fn start_proxy() -> (String, mpsc::Receiver<String>) {
-    let (listener, (sender, requests)) = (TcpListener::bind("127.0.0.1:0").unwrap(), mpsc::channel());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (sender, requests) = mpsc::channel();
     let url = format!("http://{}", listener.local_addr().unwrap());
     thread::spawn(move || {
         for mut client in listener.incoming().map(Result::unwrap) {
@@ -183,7 +188,8 @@ fn start_proxy() -> (String, mpsc::Receiver<String>) {
             client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").unwrap();
             let upstream = TcpStream::connect((UPSTREAM, PORT)).unwrap();
             for (from, to) in [(&client, &upstream), (&upstream, &client)] {
-                let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+                let mut from = from.try_clone().unwrap();
+                let mut to = to.try_clone().unwrap();
                 thread::spawn(move || copy(&mut from, &mut to));
             }
         }

@@ -81,7 +81,8 @@ fn applies_image_configuration_and_flags() {
 #[ignore = "nova: needs root and crun"]
 fn rejects_bad_input_and_keeps_nothing() {
     let Some(host) = Host::enter(&rejects_bad_input_and_keeps_nothing) else { return };
-    let (image, _taken) = (image(&host), TcpListener::bind("127.0.0.1:8080").unwrap());
+    let image = image(&host);
+    let _taken = TcpListener::bind("127.0.0.1:8080").unwrap();
     host.nova(&format!("{RUN} --name taken {image} true"));
     for (flags, message) in [
         ("--name taken", "nova rm taken"),
@@ -105,7 +106,8 @@ fn rejects_bad_input_and_keeps_nothing() {
 fn calls_between_workloads_use_mtls() {
     let Some(host) = Host::enter(&calls_between_workloads_use_mtls) else { return };
     // A host service on the same port must not interfere.
-    let (host, _host_service) = (host.rootless(), TcpListener::bind("0.0.0.0:80").unwrap());
+    let host = host.rootless();
+    let _host_service = TcpListener::bind("0.0.0.0:80").unwrap();
     let image = image(&host);
     host.nova(&format!("{RUN} -d --name shared --expose 80 -p 8080:80 {image} {SERVER}"));
     host.nova(&format!("{RUN} -d --name own --expose 80 --dedicated --allow shared {image} {SERVER}"));

@@ -31,7 +31,8 @@ impl Background {
     fn with_output(mut command: Command, writer: OwnedFd, mut reader: impl Read + Send + 'static) -> Self {
         let child = command.stdout(writer.try_clone().unwrap()).stderr(writer).spawn().unwrap();
         let output = Arc::new(Mutex::new(Vec::new()));
-        let (shared, mut buffer) = (Arc::clone(&output), [0; 4096]);
+        let shared = Arc::clone(&output);
+        let mut buffer = [0; 4096];
         std::thread::spawn(move || {
             while let Ok(length @ 1..) = reader.read(&mut buffer) {
                 shared.lock().unwrap().extend(&buffer[..length]);

@@ -136,7 +136,8 @@ impl<R: Read + Seek> Tree<R> {
     /// Follows the symbolic links in all but the last component of a clean path, as if the tree were the root.
     fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         let mut pending: Vec<Component> = path.components().rev().collect();
-        let (mut resolved, mut followed) = (PathBuf::new(), 0);
+        let mut resolved = PathBuf::new();
+        let mut followed = 0;
         while let Some(component) = pending.pop() {
             step(&mut resolved, component);
             if resolved.as_os_str().len() > MAX_PATH_LEN || followed > MAX_SYMLINKS {
@@ -196,7 +197,9 @@ impl Inode {
     }
 
     fn implied_directory() -> Self {
-        let (kind, target, xattrs) = (EntryType::Directory, PathBuf::new(), Vec::new());
+        let kind = EntryType::Directory;
+        let target = PathBuf::new();
+        let xattrs = Vec::new();
         Self { kind, mode: 0o755, uid: 0, gid: 0, mtime: 0, target, xattrs, layer: 0, offset: 0, size: 0 }
     }
 

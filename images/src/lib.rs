@@ -117,7 +117,8 @@ impl ImageSpec {
             programs.iter().map(|name| self.bin_dir.join(name)).chain(others.into_iter().chain(roots).map(Into::into));
         let version = |path: PathBuf| path.metadata().ok().map(|meta| (meta.ino(), meta.ctime(), meta.ctime_nsec()));
         let key = format!("{:?} {:?}", self.machine, inputs.map(version).collect::<Vec<_>>());
-        let (file, index) = (cache_dir.join("lean.cpio"), cache_dir.join("lean.json"));
+        let file = cache_dir.join("lean.cpio");
+        let index = cache_dir.join("lean.json");
         let cached = fs::read(&index).ok().and_then(|json| serde_json::from_slice::<(String, _)>(&json).ok());
         if let Some((_, modules)) = cached.filter(|(cached, _)| *cached == key && file.exists()) {
             return Ok(BaseImage { file, modules });

@@ -244,7 +244,8 @@ impl Message {
 
 impl WindowSize {
     fn encode(self) -> [u8; 4] {
-        let ([a, b], [c, d]) = (self.rows.to_be_bytes(), self.columns.to_be_bytes());
+        let [a, b] = self.rows.to_be_bytes();
+        let [c, d] = self.columns.to_be_bytes();
         [a, b, c, d]
     }
 
@@ -331,7 +332,9 @@ mod tests {
     fn rejects_malformed_messages() {
         let unknown_type: &[u8] = &[0, 0, 0, 0, 0];
         let short_size = &[1, 0, 0, 0, 3, 0, 24, 0];
-        let (health_of_two, invalid_utf8, no_code) = (&[19, 0, 0, 0, 1, 2], &[20, 0, 0, 0, 1, 255], &[21, 0, 0, 0, 0]);
+        let health_of_two = &[19, 0, 0, 0, 1, 2];
+        let invalid_utf8 = &[20, 0, 0, 0, 1, 255];
+        let no_code = &[21, 0, 0, 0, 0];
         for bytes in [unknown_type, short_size, health_of_two, invalid_utf8, no_code] {
             assert_eq!(Message::parse(bytes), Err(InvalidMessageError), "{bytes:?}");
         }

@@ -145,7 +145,8 @@ impl Reader {
     /// Stops at FIN, RST or an invalid header. Payload before that point is still delivered; anything after it is
     /// ignored.
     fn strip_headers(&mut self, bytes: &mut [u8]) -> usize {
-        let (mut pos, mut payload_len) = (0, 0);
+        let mut pos = 0;
+        let mut payload_len = 0;
         while pos < bytes.len() {
             match self.state {
                 ReadState::Header => {
@@ -441,7 +442,8 @@ mod tests {
     fn reads_response_after_shutdown() {
         run(async {
             let (a, b) = duplex(16);
-            let (mut client, mut server) = (FramedStream::new(a), FramedStream::new(b));
+            let mut client = FramedStream::new(a);
+            let mut server = FramedStream::new(b);
             let serve = async {
                 let mut request = Vec::new();
                 server.read_to_end(&mut request).await.unwrap();
@@ -463,7 +465,8 @@ mod tests {
     fn flushes_data_before_reset() {
         run(async {
             let (a, b) = duplex(4);
-            let (mut client, mut server) = (FramedStream::new(a), FramedStream::new(b));
+            let mut client = FramedStream::new(a);
+            let mut server = FramedStream::new(b);
             let call = async {
                 client.write_all(b"hello").await.unwrap();
                 client.abort().await.unwrap();
@@ -527,7 +530,8 @@ mod tests {
     fn round_trip(writes: &[Vec<u8>], pipe_capacity: usize, read_size: usize) -> Vec<u8> {
         run(async move {
             let (a, b) = duplex(pipe_capacity);
-            let (mut sender, mut receiver) = (FramedStream::new(a), FramedStream::new(b));
+            let mut sender = FramedStream::new(a);
+            let mut receiver = FramedStream::new(b);
             let send = async {
                 for chunk in writes {
                     sender.write_all(chunk).await.unwrap();
@@ -535,7 +539,8 @@ mod tests {
                 sender.shutdown().await.unwrap();
             };
             let receive = async {
-                let (mut out, mut chunk) = (Vec::new(), vec![0; read_size]);
+                let mut out = Vec::new();
+                let mut chunk = vec![0; read_size];
                 loop {
                     match receiver.read(&mut chunk).await.unwrap() {
                         0 => return out,
@@ -575,7 +580,8 @@ mod tests {
             let mut whole = (Reader::default(), bytes.clone());
             let payload_len = whole.0.strip_headers(&mut whole.1);
             let mut split = Reader::default();
-            let (mut first, mut second) = (bytes.clone(), bytes.clone());
+            let mut first = bytes.clone();
+            let mut second = bytes.clone();
             let split_at = split_at.min(bytes.len());
             let first_len = split.strip_headers(&mut first[..split_at]);
             let second_len = split.strip_headers(&mut second[split_at..]);

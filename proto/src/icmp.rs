@@ -48,7 +48,8 @@ impl Message {
             Self::Reply(echo) => (2, echo),
         };
         let [a, b, c, d] = echo.destination.octets();
-        let ([id_high, id_low], [high, low]) = (echo.id.to_be_bytes(), echo.sequence.to_be_bytes());
+        let [id_high, id_low] = echo.id.to_be_bytes();
+        let [high, low] = echo.sequence.to_be_bytes();
         [kind, a, b, c, d, id_high, id_low, high, low]
     }
 

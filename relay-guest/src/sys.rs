@@ -34,7 +34,8 @@ nix::ioctl_write_int_bad!(
 ///
 /// Fails if the thread has neither this priority nor `CAP_SYS_NICE`, or if its cgroup has no real-time budget.
 pub(crate) fn set_realtime_priority() -> io::Result<()> {
-    let (policy, priority): (c_int, c_int) = (libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK, 1);
+    let policy: c_int = libc::SCHED_FIFO | libc::SCHED_RESET_ON_FORK;
+    let priority: c_int = 1;
     // SAFETY: the kernel's `sched_param` is a single `int`, and `priority` outlives the call.
     let ret = unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, policy, &raw const priority) };
     if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
@@ -83,7 +84,8 @@ pub(crate) fn enable_fd_passing(socket: BorrowedFd<'_>) {
 }
 
 fn set_pass_rights(socket: BorrowedFd<'_>, value: c_int) {
-    let (value, length): (*const c_int, socklen_t) = (&raw const value, 4);
+    let value: *const c_int = &raw const value;
+    let length: socklen_t = 4;
     // SAFETY: `value` points to a `c_int` of the given length that outlives the call.
     let _ = unsafe { libc::setsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, PASS_RIGHTS, value.cast(), length) };
 }
@@ -103,8 +105,8 @@ pub(crate) fn set_mount_attributes(
     is_recursive: bool,
 ) -> io::Result<()> {
     let request = libc::mount_attr { attr_set: attributes.bits().into(), attr_clr: 0, propagation: 0, userns_fd: 0 };
-    let (flags, size) =
-        (libc::AT_EMPTY_PATH | if is_recursive { libc::AT_RECURSIVE } else { 0 }, size_of_val(&request));
+    let flags = libc::AT_EMPTY_PATH | if is_recursive { libc::AT_RECURSIVE } else { 0 };
+    let size = size_of_val(&request);
     // SAFETY: the path is NUL-terminated, and `request` has the given size and outlives the call.
     let ret = unsafe {
         libc::syscall(libc::SYS_mount_setattr, mount.as_raw_fd(), c"".as_ptr(), flags, &raw const request, size)

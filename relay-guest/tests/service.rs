@@ -52,7 +52,8 @@ impl Service {
     }
 
     fn push(&self, config: &Value) -> PushResponse {
-        let (mut stream, text) = (self.dial(), config.to_string());
+        let mut stream = self.dial();
+        let text = config.to_string();
         stream.write_all(&encode_header(text.len()).unwrap()).unwrap();
         stream.write_all(text.as_bytes()).unwrap();
         read_response(stream)

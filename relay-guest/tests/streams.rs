@@ -105,7 +105,8 @@ fn has_sent_all(stream: &TcpStream) -> bool {
 }
 
 fn read_slowly_while_writing(app: &mut TcpStream) -> Vec<u8> {
-    let (mut body, mut buffer) = (Vec::new(), vec![0; 64 * 1024]);
+    let mut body = Vec::new();
+    let mut buffer = vec![0; 64 * 1024];
     loop {
         match app.read(&mut buffer).unwrap() {
             0 => return body,
@@ -136,7 +137,8 @@ fn flushes_response_before_reset() {
     let (mut app, mut supervisor) = guest.egress(&mut host);
     let wire = encode_records(&response, RST);
     let sender = std::thread::spawn(move || supervisor.write_all(&wire).unwrap());
-    let (mut received, mut buffer) = (Vec::new(), vec![0; 16 * 1024]);
+    let mut received = Vec::new();
+    let mut buffer = vec![0; 16 * 1024];
     let result = loop {
         std::thread::sleep(Duration::from_millis(5));
         match app.read(&mut buffer) {

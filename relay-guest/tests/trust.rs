@@ -53,7 +53,8 @@ impl Guest {
         let listener = UnixListener::bind(self.path(&format!("host_{port}"))).unwrap();
         let handler = Arc::new(handler);
         std::thread::spawn(move || {
-            let (mut held, mut attempt) = (Vec::new(), 0);
+            let mut held = Vec::new();
+            let mut attempt = 0;
             for mut stream in listener.incoming().flatten() {
                 let mut head = [0; HEADER_LEN];
                 if stream.read_exact(&mut head).is_err() {
@@ -188,7 +189,8 @@ fn starts_despite_absent_instance() {
 fn installs_and_acks_ca_update() {
     let guest = Guest::new(WAIT_FOR_OTHER_CA, &[15001]);
     let (tx, rx) = channel();
-    let (started, acknowledged) = (guest.path("started"), AtomicBool::new(false));
+    let started = guest.path("started");
+    let acknowledged = AtomicBool::new(false);
     guest.serve_trust(15001, move |_, connection| {
         connection.send_pem(CA);
         // The guest may have timed out and reconnected.
@@ -233,7 +235,8 @@ fn replaces_ca_after_supervisor_restart() {
 #[ignore = "userns: needs user namespaces"]
 fn declines_ca_if_app_started_without_one() {
     let guest = Guest::new("until [ -e $DIR/over ]; do sleep 0.01; done; ls $DIR/trust; exit 42", &[15001]);
-    let (done, (tx, rx)) = (guest.path("over"), channel());
+    let done = guest.path("over");
+    let (tx, rx) = channel();
     guest.serve_trust(15001, move |_, connection| {
         connection.send_pem("");
         // The guest may have timed out and reconnected.

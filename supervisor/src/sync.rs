@@ -17,7 +17,8 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// This is for rare events that are awaited next to I/O. Polling a `watch` channel locks a list that all threads share,
 /// whereas the wrapper reads one flag, however many channels and timers `future` waits for.
 pub(crate) fn poll_on_wake<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    let (mut future, mut filter) = (Box::pin(future), WakeFilter::default());
+    let mut future = Box::pin(future);
+    let mut filter = WakeFilter::default();
     poll_fn(move |cx| filter.poll(cx, |cx| future.as_mut().poll(cx)))
 }
 
@@ -66,7 +67,8 @@ mod tests {
     async fn skips_unrelated_wakeups() {
         // Connections run in spawned tasks. `will_wake` may not recognize clones of the waker of `block_on`.
         let task = tokio::spawn(async {
-            let ((tx, mut rx), polls) = (oneshot::channel(), AtomicUsize::new(0));
+            let (tx, mut rx) = oneshot::channel();
+            let polls = AtomicUsize::new(0);
             let mut future = poll_on_wake(poll_fn(|cx| {
                 polls.fetch_add(1, Ordering::Relaxed);
                 rx.poll_unpin(cx)

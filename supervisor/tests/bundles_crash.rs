@@ -89,7 +89,8 @@ fn run_store_loop_if_child() {
     let store = BundleStore::open(store.as_ref()).unwrap();
     let bundles = PathBuf::from(bundles);
     let read = |serial: u64| fs::read(bundles.join(format!("{serial}.bundle"))).unwrap();
-    let (one, two) = (read(1), read(2));
+    let one = read(1);
+    let two = read(2);
     loop {
         store.save(1, &one).unwrap();
         store.save(2, &two).unwrap();

@@ -214,7 +214,8 @@ impl AdminState {
         // After an image update, the log also contains the previous image's syscalls.
         let image = app.image.as_ref().map(|image| format!(" --image {image}")).unwrap_or_default();
         let from = from.map(|path| format!(" --from {}", path.display())).unwrap_or_default();
-        let (log, AppIdentity { tenant, workload, .. }) = (self.log_path.display(), app);
+        let log = self.log_path.display();
+        let AppIdentity { tenant, workload, .. } = app;
         Some(format!(
             "nova-policy profile propose --log {log} --tenant {tenant} --workload {workload}{image}{from} --serial {serial}"
         ))

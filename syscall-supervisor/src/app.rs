@@ -140,7 +140,8 @@ async fn serve(config: &Config, confinement: Confinement) -> Result<(), AppError
     let registry =
         ComponentRegistry::new(components.into_iter().chain(metrics.clone().map(|server| server as _)).collect());
     if let Some(server) = metrics {
-        let (guests, registry) = (Arc::clone(&guests), Arc::clone(&registry));
+        let guests = Arc::clone(&guests);
+        let registry = Arc::clone(&registry);
         tokio::spawn(async move {
             // Until then, the server could not tell workloads from other clients.
             guests.until_loaded().await;

@@ -80,7 +80,8 @@ impl ApprovalQueue {
         state.last_id += 1;
         let id = state.last_id;
         let since = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-        let (tenant, workload) = (workload.tenant.into(), workload.name.into());
+        let tenant = workload.tenant.into();
+        let workload = workload.name.into();
         state.calls.insert(id, (HeldCall { id, since, workload, tenant, event }, tx));
         id
     }

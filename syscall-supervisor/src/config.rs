@@ -104,7 +104,11 @@ impl Config {
         document.finish()?;
         let assemble = || {
             let (node, record, hold, run_as) = node?;
-            let (endpoints, profiles, guests, audit, socket) = (endpoints?, profiles?, guests?, audit?, socket?);
+            let endpoints = endpoints?;
+            let profiles = profiles?;
+            let guests = guests?;
+            let audit = audit?;
+            let socket = socket?;
             Some(Self {
                 node,
                 record,

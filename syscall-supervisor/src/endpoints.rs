@@ -90,7 +90,8 @@ pub(crate) fn read(path: &Path, node: &str) -> Result<EndpointsFile, EndpointsEr
     let table = report::decode_utf8(&name, &bytes).and_then(|text| nova_model::parse(&name, text));
     let placements = table?.endpoints.into_iter();
     let addresses = placements.as_slice().iter().flat_map(|placement| placement.endpoint.ips()).collect();
-    let (mut endpoints, mut errors) = (Vec::new(), Vec::new());
+    let mut endpoints = Vec::new();
+    let mut errors = Vec::new();
     // An app without a guest has no shim to forward its syscalls.
     let has_guest = |placement: &Placement| !matches!(placement.backend, Some(Backend::Uds { .. }));
     let is_local = |placement: &Placement| placement.node.as_deref().is_none_or(|other| other == node);
@@ -106,7 +107,8 @@ pub(crate) fn read(path: &Path, node: &str) -> Result<EndpointsFile, EndpointsEr
 fn to_endpoint(file: &str, placement: Placement) -> Result<Endpoint, EndpointsError> {
     let Placement { endpoint, backend, boot_token, spec, .. } = placement;
     let is_recorded = spec.guest.is_some_and(|guest| guest.record_syscalls);
-    let (workload, pod_uid) = (endpoint.workload, endpoint.pod_uid);
+    let workload = endpoint.workload;
+    let pod_uid = endpoint.pod_uid;
     let guest = backend.zip(boot_token).map(|(backend, boot_token)| Guest { backend, boot_token });
     let Some(guest) = guest else {
         return Err(EndpointsError::IncompleteGuest { file: file.to_owned(), workload: workload.id });

@@ -104,7 +104,9 @@ impl AuditEvent {
         let mut files = files.iter().map(to_program);
         let (program, sha256) = files.next().map(|first| (first.path, first.sha256)).unzip();
         let sha256 = sha256.unwrap_or_default();
-        let (interpreters, loader, arguments) = (files.collect(), escape(loader), format_arguments(arguments));
+        let interpreters = files.collect();
+        let loader = escape(loader);
+        let arguments = format_arguments(arguments);
         Self { program, sha256, interpreters, loader, arguments, advisory: true, ..event }
     }
 
@@ -123,7 +125,8 @@ impl AuditEvent {
             arguments: self.arguments.iter().map(|argument| unescape(argument)).collect(),
             loader: unescape(&self.loader),
         };
-        let (number, registers) = (self.number?, self.registers.unwrap_or_default());
+        let number = self.number?;
+        let registers = self.registers.unwrap_or_default();
         Some(PendingCall { id: 0, thread: 0, arch, number, registers, exec: self.advisory.then(exec) })
     }
 }

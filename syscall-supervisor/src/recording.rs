@@ -59,7 +59,8 @@ impl Recording {
     pub(crate) fn add(&self, call: &PendingCall, outcome: &SyscallOutcome) -> io::Result<()> {
         let without_arguments = |exec: &ExecTarget| ExecTarget { arguments: Vec::new(), ..exec.clone() };
         let call = PendingCall { exec: call.exec.as_ref().map(without_arguments), ..*call };
-        let (key, mut state) = (EventKey::for_call(&call, outcome.clone()), self.lock());
+        let key = EventKey::for_call(&call, outcome.clone());
+        let mut state = self.lock();
         if state.written.contains(&key) {
             return Ok(());
         }

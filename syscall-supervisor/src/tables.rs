@@ -28,7 +28,8 @@ pub(crate) fn profiles(response: &Value) -> FormatResult {
             Some(active) => [active.serial.to_string(), active.since, active.approvals.join(", "), active.sha256],
             None => ["none".to_owned(), String::new(), String::new(), String::new()],
         };
-        let (workload, connected) = (format!("{}.{}", app.workload, app.tenant), yes_no(connected));
+        let workload = format!("{}.{}", app.workload, app.tenant);
+        let connected = yes_no(connected);
         [workload, pod_uid, connected, serial, since, approvals, short_hash(&image), short_hash(&sha256)]
     };
     let header = ["workload", "pod", "connected", "serial", "since", "approved by", "image", "profile"];

@@ -101,7 +101,8 @@ fn java(task: &Task<'_>, dir: &Path) -> Vec<Value> {
         let fields: String = fields.iter().map(|(name, value)| format!("\t{name}\t{value}")).collect();
         let _ = writeln!(text, "call\t{name}\t{method}\t{target}\t{body}\t{sized}\t{times}{fields}");
     }
-    let (file, hosts) = (dir.join("task.lines"), dir.join("hosts"));
+    let file = dir.join("task.lines");
+    let hosts = dir.join("hosts");
     fs::write(&file, text).unwrap();
     fs::write(&hosts, format!("{connect} {}\n", task.target.host_and_port().0)).unwrap();
     let mut options = vec![];

@@ -33,7 +33,8 @@ pub(crate) fn differences(direct: &[Value], proxied: &[Value]) -> Vec<String> {
         let views_for = |results: &[Value]| -> Vec<ResponseView> {
             results.iter().filter(|result| result["call"] == *name).map(to_view).collect()
         };
-        let (direct, proxied) = (views_for(direct), views_for(proxied));
+        let direct = views_for(direct);
+        let proxied = views_for(proxied);
         compare_views(&direct, &proxied)
             .map(|difference| format!("{}: {difference}", name.as_str().unwrap_or_default()))
     };
@@ -65,8 +66,8 @@ fn first_difference(direct: &ResponseView, proxied: &ResponseView) -> Option<Str
     names.sort_by_key(|name| (*name != "error", *name != "status"));
     let missing = "(absent)".to_owned();
     names.into_iter().find_map(|name| {
-        let (direct_value, proxied_value) =
-            (direct.get(name).unwrap_or(&missing), proxied.get(name).unwrap_or(&missing));
+        let direct_value = direct.get(name).unwrap_or(&missing);
+        let proxied_value = proxied.get(name).unwrap_or(&missing);
         // HTTP/2 has no reason phrases, and a message without `Content-Length` may gain one.
         let is_equivalent = direct_value == proxied_value
             || (name == "reason" && (is_http2(direct) || is_http2(proxied)))

@@ -31,7 +31,8 @@ pub(crate) fn redis(env: &ServerEnv) -> Command {
 
 /// Initializes a cluster and returns the server command. PostgreSQL will not run as root, so root drops to UID 65534.
 pub(crate) fn postgres(env: &ServerEnv) -> Command {
-    let (data, user) = (env.path().join("data"), nix::unistd::Uid::from_raw(65_534));
+    let data = env.path().join("data");
+    let user = nix::unistd::Uid::from_raw(65_534);
     let is_root = nix::unistd::geteuid().is_root();
     if is_root {
         nix::unistd::chown(env.path(), Some(user), None).unwrap();
@@ -67,7 +68,8 @@ fn postgres_program(name: &str) -> PathBuf {
 /// Runs redis-cli with simple commands, large values and a long pipeline.
 pub(crate) fn redis_cli(task: &Task<'_>, dir: &Path) -> Vec<Value> {
     let cli = |args: &[&str]| {
-        let (target, (name, port)) = (task.target, task.target.host_and_port());
+        let target = task.target;
+        let (name, port) = task.target.host_and_port();
         let mut command = Command::new("redis-cli");
         command.args(["-h", &target.connect, "-p", port]);
         if target.base.starts_with("https:") {

@@ -29,7 +29,8 @@ pub(crate) struct Fixture {
 
 impl Fixture {
     pub(crate) fn start(server: &Server) -> Self {
-        let (plain, secure) = (free_port(), free_port());
+        let plain = free_port();
+        let secure = free_port();
         // Start this server first, because the node waits for its apps to be healthy.
         let plain_server = server.start(ServerEnv::new(plain));
         let dependencies: Vec<Value> = TLS_MODES.iter().map(|tls| dependency(*tls, plain, secure)).collect();
@@ -128,8 +129,8 @@ fn endpoints(target: u16, dependencies: &Value) -> String {
     let mut ports = String::new();
     for mode in MODES {
         for protocol in PROTOCOLS {
-            let (mode_text, protocol_text) =
-                (format!("{mode:?}").to_lowercase(), format!("{protocol:?}").to_lowercase());
+            let mode_text = format!("{mode:?}").to_lowercase();
+            let protocol_text = format!("{protocol:?}").to_lowercase();
             let _ = writeln!(
                 ports,
                 "      - {{name: {mode_text}-{protocol_text}, port: {}, target_port: {target}, mode: {mode_text}, protocol: {protocol_text}}}",

@@ -25,7 +25,8 @@ const GIT_ENV: [(&str, &str); 8] = [
 
 pub(crate) fn server(env: &ServerEnv) -> Command {
     let repositories = env.path().join("repositories");
-    let (work, bare) = (env.path().join("work"), repositories.join("a.git"));
+    let work = env.path().join("work");
+    let bare = repositories.join("a.git");
     fs::create_dir_all(work.join("many")).unwrap();
     fs::write(work.join("large"), pseudo_random_bytes(3_000_000)).unwrap();
     for number in 0..300 {
@@ -87,7 +88,8 @@ pub(crate) fn client(task: &Task<'_>, dir: &Path) -> Vec<Value> {
 }
 
 fn git_config(task: &Task<'_>) -> Vec<(&'static str, String)> {
-    let (target, (name, port)) = (task.target, task.target.host_and_port());
+    let target = task.target;
+    let (name, port) = task.target.host_and_port();
     let version = if task.http2 { "HTTP/2" } else { "HTTP/1.1" };
     let mut entries = vec![("http.version", version.to_owned())];
     if !target.connect.is_empty() {

@@ -114,7 +114,8 @@ pub(crate) fn content(size: usize) -> Vec<u8> {
 }
 
 fn get(target: &str) -> RequestSpec {
-    let (target, method) = (target.to_owned(), "GET");
+    let target = target.to_owned();
+    let method = "GET";
     RequestSpec { name: target.clone(), method, target, fields: Vec::new(), body: String::new(), sized: true, times: 1 }
 }
 

@@ -182,7 +182,8 @@ fn record(name: &str, bench: &mut Command, args: &Args) -> anyhow::Result<ExitCo
     let section = String::from_utf8(output.stdout)?;
     print!("{section}");
     if !args.json && args.case.is_none() {
-        let (path, heading) = (paths::root().join("docs/benchmarks.md"), format!("\n## `cargo xtask bench {name}`\n"));
+        let path = paths::root().join("docs/benchmarks.md");
+        let heading = format!("\n## `cargo xtask bench {name}`\n");
         let report = std::fs::read_to_string(&path)?;
         let (before, old) = report.split_once(&heading).unwrap_or((&report, ""));
         let after = old.find("\n## ").map_or("", |next| &old[next..]);

@@ -136,7 +136,8 @@ impl Image {
     fn write(&self, files: &[Entry], tag: &str, output: impl Write) -> anyhow::Result<()> {
         let mut layout = Vec::new();
         let mut add_blob = |media_type: &str, data: Vec<u8>| {
-            let (digest, size) = (format!("{:x}", Sha256::digest(&data)), data.len());
+            let digest = format!("{:x}", Sha256::digest(&data));
+            let size = data.len();
             layout.push(Entry { path: format!("blobs/sha256/{digest}"), mode: 0o644, data });
             let media_type = format!("application/vnd.oci.image.{media_type}");
             json!({"mediaType": media_type, "digest": format!("sha256:{digest}"), "size": size})
@@ -196,7 +197,8 @@ mod tests {
     #[test]
     fn index_leads_to_layer_by_digest() -> anyhow::Result<()> {
         let files = [Entry { path: "usr/local/bin/a".to_owned(), mode: 0o755, data: b"a".into() }];
-        let (mut archive, dir) = (Vec::new(), tempfile::tempdir()?);
+        let mut archive = Vec::new();
+        let dir = tempfile::tempdir()?;
         IMAGES[0].write(&files, "1", &mut archive)?;
         tar::Archive::new(&archive[..]).unpack(dir.path())?;
         let blob = |descriptor: &Value| {

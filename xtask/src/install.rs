@@ -31,7 +31,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         std::env::home_dir().map(|home| home.join(".local"))
     };
     let prefix = std::path::absolute(args.prefix.clone().or(default).context("no home directory: pass --prefix")?)?;
-    let (bin, lib) = (prefix.join("bin"), prefix.join("lib/nova"));
+    let bin = prefix.join("bin");
+    let lib = prefix.join("lib/nova");
     // Other users run these files, as the VMMs of a root node do.
     umask(Mode::from_bits_truncate(0o022));
     for dir in [&bin, &lib] {
@@ -42,7 +43,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     setup::install(&TOOL_SETS)?;
     let profile = if args.debug { "dev" } else { "release" };
     layout::build(profile, &[])?;
-    let (programs, is_upgrade) = (layout::programs(profile)?, lib.join("nova").exists());
+    let programs = layout::programs(profile)?;
+    let is_upgrade = lib.join("nova").exists();
     report::step(&format!("installing into {}", prefix.display()), || layout::install(&programs, &prefix, &prefix))?;
     if is_upgrade {
         eprintln!("a running node keeps the old version until `nova node stop`");

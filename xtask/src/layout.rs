@@ -75,7 +75,8 @@ pub(crate) fn programs(profile: &str) -> anyhow::Result<Vec<PathBuf>> {
 
 /// Writes an installation of `programs` into `root`. Its systemd units expect to find it at `prefix`.
 pub(crate) fn install(programs: &[PathBuf], root: &Path, prefix: &Path) -> anyhow::Result<()> {
-    let (source, lib) = (paths::root(), root.join("lib/nova"));
+    let source = paths::root();
+    let lib = root.join("lib/nova");
     let (image, modules) = apt::kernel().context("no guest kernel was installed")?;
     install_kernel(&image, &modules, &lib.join("kernel"))?;
     for program in programs.iter().chain([&source.join("deploy/upgrade/upgrade.sh")]) {
@@ -103,7 +104,8 @@ fn commands() -> impl Iterator<Item = &'static str> {
 
 /// Generates the manual pages and shell completions with the installed programs.
 fn install_help(root: &Path) -> anyhow::Result<()> {
-    let (lib, pages) = (root.join("lib/nova"), root.join("share/man/man1"));
+    let lib = root.join("lib/nova");
+    let pages = root.join("share/man/man1");
     for (name, summary) in NODE_PROGRAMS {
         let page = report::quiet(Command::new("help2man").args(["--no-info", "--name", summary]).arg(lib.join(name)))?;
         write(&pages.join(format!("{name}.1")), &page)?;
@@ -129,7 +131,8 @@ fn install_kernel(image: &Path, modules: &Path, root: &Path) -> anyhow::Result<(
 
 /// Lists the files and symbolic links below `root`, sorted and relative to it.
 pub(crate) fn files(root: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let (mut files, mut pending) = (Vec::new(), vec![PathBuf::new()]);
+    let mut files = Vec::new();
+    let mut pending = vec![PathBuf::new()];
     while let Some(dir) = pending.pop() {
         for entry in fs::read_dir(root.join(&dir)).with_context(|| format!("failed to list {}", root.display()))? {
             let entry = entry?;
@@ -175,7 +178,9 @@ mod tests {
     #[test]
     fn replaces_kernel_without_changing_open_files() -> anyhow::Result<()> {
         let dir = tempfile::tempdir()?;
-        let (image, modules, root) = (dir.path().join("vmlinuz-1"), dir.path().join("1"), dir.path().join("kernel"));
+        let image = dir.path().join("vmlinuz-1");
+        let modules = dir.path().join("1");
+        let root = dir.path().join("kernel");
         fs::create_dir_all(modules.join("kernel/drivers/net"))?;
         for file in ["modules.builtin", "kernel/drivers/net/tun.ko.xz", "kernel/drivers/net/veth.ko.xz"] {
             fs::write(modules.join(file), "")?;

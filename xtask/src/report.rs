@@ -41,7 +41,8 @@ pub(crate) fn quiet(command: &mut Command) -> anyhow::Result<String> {
     let join_output = |thread: std::thread::JoinHandle<Vec<u8>>| {
         String::from_utf8_lossy(&thread.join().unwrap_or_default()).into_owned()
     };
-    let (stdout, stderr) = (join_output(stdout), join_output(stderr));
+    let stdout = join_output(stdout);
+    let stderr = join_output(stderr);
     if !status.success() {
         bail!("{command_line} exited with {status}\n{}{}", tail(&stdout), tail(&stderr));
     }

@@ -29,7 +29,8 @@ struct GoModule {
 
 /// Builds the server and the agent into `dir/bin`.
 pub(crate) fn build(version: &str, dir: &Path) -> anyhow::Result<()> {
-    let (source, bin) = (dir.join("source"), dir.join("bin"));
+    let source = dir.join("source");
+    let bin = dir.join("bin");
     fs::create_dir_all(&bin)?;
     unpack(&source)?;
     for component in ["server", "agent"] {

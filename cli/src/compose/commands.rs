@@ -188,7 +188,8 @@ pub(super) fn warnings(
     warnings.extend(orphans.map(|name| format!("{name} is no longer in the file: run `nova rm -f {name}`")));
     all.extend(plan.iter().map(|planned| planned.draft.workload.clone()));
     for PlannedService { service, draft, .. } in plan {
-        let (key, grants) = (&service.key, &draft.workload.grants);
+        let key = &service.key;
+        let grants = &draft.workload.grants;
         if service.name != *key && plan.len() > 1 {
             warnings.push(format!("other services must call {key} by its `container_name`, {}", service.name));
         }

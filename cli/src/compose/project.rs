@@ -51,7 +51,8 @@ pub(super) fn find_file() -> anyhow::Result<PathBuf> {
 impl Project {
     /// Reads `file`, and enters its directory, which all paths in it are relative to.
     pub(super) fn open(home: &Home, file: &Path, name: Option<&str>) -> anyhow::Result<Self> {
-        let (sources, file) = (Sources::new(home)?, std::path::absolute(file)?);
+        let sources = Sources::new(home)?;
+        let file = std::path::absolute(file)?;
         let dir = sources.shared.resolve(file.parent().unwrap_or(&file))?;
         let text = sources.read(&dir.join(file.file_name().unwrap_or_default()))?;
         std::env::set_current_dir(&dir)?;
@@ -103,7 +104,8 @@ impl Project {
 
     fn services(&self) -> Vec<Service> {
         let [section, ..] = self.document.root().only(["services", "volumes", "name", "version"]);
-        let (volumes, mut services) = (self.volumes(), Vec::<Service>::new());
+        let volumes = self.volumes();
+        let mut services = Vec::<Service>::new();
         for (key, node) in section.entries() {
             let service = Service::parse(key, &node, &volumes);
             for other in service.depends_on.keys().filter(|other| section.value.get(other).is_none()) {
@@ -125,7 +127,8 @@ impl Project {
     /// # Errors
     /// Fails with all problems of the file.
     pub(super) fn plan(&self, home: &Home, selected: &[String]) -> anyhow::Result<Vec<PlannedService>> {
-        let (services, mut pending) = (self.services(), Vec::new());
+        let services = self.services();
+        let mut pending = Vec::new();
         for service in select(services, selected)? {
             let node = self.document.root().get("services").get(&service.key);
             pending.extend(node.check(self.draft(home, &service)).map(|draft| (service, draft)));
@@ -168,7 +171,8 @@ fn select(mut services: Vec<Service>, keys: &[String]) -> anyhow::Result<Vec<Ser
     if let Some(key) = keys.iter().find(|key| services.iter().all(|service| service.key != **key)) {
         bail!("there is no service {key:?}");
     }
-    let (mut wanted, mut selected) = (keys.to_vec(), Vec::new());
+    let mut wanted = keys.to_vec();
+    let mut selected = Vec::new();
     while let Some(index) = services.iter().position(|service| wanted.contains(&service.key)) {
         wanted.extend(services[index].depends_on.keys().cloned());
         selected.push(services.remove(index));

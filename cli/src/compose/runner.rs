@@ -118,7 +118,8 @@ impl<'a> Runner<'a> {
 
     /// Creates the service's workload, or reuses one with the same hash.
     fn launch(&mut self, PlannedService { service, draft, depth }: PlannedService) -> anyhow::Result<()> {
-        let (home, name) = (self.home, &service.name);
+        let home = self.home;
+        let name = &service.name;
         let is_ours = |other: &Workload| other.name == *name && other.project == draft.workload.project;
         let mut earlier_restarts = 0;
         let (workload, log) = match Workload::list(home)?.into_iter().find(is_ours) {

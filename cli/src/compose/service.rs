@@ -163,7 +163,8 @@ impl Service {
         let is_path = |source: &str| source.starts_with(['/', '.', '~']);
         let (flag, value) = if node.value.is_object() {
             let [kind, source, target, read_only] = node.only(["type", "source", "target", "read_only"]);
-            let (target, is_read_only) = (target.required_text()?, read_only.boolean() == Some(true));
+            let target = target.required_text()?;
+            let is_read_only = read_only.boolean() == Some(true);
             let rest = format!("{target}:{}", if is_read_only { "ro" } else { "rw" });
             match (kind.required_text()?.as_str(), source.text()) {
                 ("bind", Some(path)) if is_path(&path) => ("volume", format!("{path}:{rest}")),

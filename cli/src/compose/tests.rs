@@ -90,7 +90,8 @@ services:
     x-nova: { allow: [db], presets: pypi, isolation: microvm, dedicated: true }
 "#;
     let plan = plan(&project(&yaml.replace("ENV_FILE", env_file.path().to_str().unwrap())), &[]).unwrap();
-    let (workload, guest) = (&plan[0].draft.workload, &plan[0].draft.workload.guest);
+    let workload = &plan[0].draft.workload;
+    let guest = &plan[0].draft.workload.guest;
     assert_eq!(
         [&workload.name, &workload.image_name, workload.project.as_ref().unwrap()],
         ["front", "nginx:1", "myshop"]

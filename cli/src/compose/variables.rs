@@ -37,7 +37,8 @@ impl Variables {
 
     /// Parses an environment file. Its values may refer to the project's variables and to earlier lines.
     pub(super) fn parse_env_file(&self, text: &str) -> anyhow::Result<BTreeMap<String, String>> {
-        let (mut parsed, text) = (BTreeMap::new(), text.trim_start_matches('\u{feff}').replace("\r\n", "\n"));
+        let mut parsed = BTreeMap::new();
+        let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
         let mut rest = text.trim_start();
         while !rest.is_empty() {
             let line = || format!("line {}", text[..text.len() - rest.len()].matches('\n').count() + 1);
@@ -132,7 +133,8 @@ fn split_at_closing_brace(text: &str) -> Option<(&str, &str)> {
 
 /// Returns the text up to the closing `quote` without its escapes, and the text after it.
 fn unquote(text: &str, quote: char) -> anyhow::Result<(String, &str)> {
-    let (mut value, mut chars) = (String::new(), text.chars());
+    let mut value = String::new();
+    let mut chars = text.chars();
     loop {
         match chars.next().context("the quote is not closed")? {
             c if c == quote => return Ok((value, chars.as_str())),

@@ -76,7 +76,8 @@ impl Node {
                     (format!("supervisor {name}"), format!("nova-supervisor@{name}"), format!("supervisor-{name}.toml"))
                 }
             };
-            let (config, dir) = (Path::new(CONFIG_DIR).join(config), Path::new(RUN_DIR).join(&name));
+            let config = Path::new(CONFIG_DIR).join(config);
+            let dir = Path::new(RUN_DIR).join(&name);
             let socket = if name == "admin.sock" { dir.clone() } else { dir.join("admin.sock") };
             if is_enabled(&unit) || (config.exists() && dir.exists()) {
                 node.add(Supervisor::new(Daemon::unit(label, &unit), Some(config), Some(socket)));

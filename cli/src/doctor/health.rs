@@ -263,7 +263,8 @@ fn query<T: Send + 'static>(
     timeout: Duration,
     exchange: impl FnOnce(&Path) -> anyhow::Result<T> + Send + 'static,
 ) -> Result<T, Finding> {
-    let (path, pid) = (socket.display().to_string(), Arc::new(OnceLock::new()));
+    let path = socket.display().to_string();
+    let pid = Arc::new(OnceLock::new());
     let (result_tx, result_rx) = mpsc::channel();
     let peer_pid = Arc::clone(&pid);
     let run = move || {

@@ -106,7 +106,8 @@ pub(crate) fn run(args: &DoctorArgs) -> anyhow::Result<ExitCode> {
     let named = Node::named(&args.config, &args.socket, args.agent_dir.as_deref());
     let mut checks = Vec::new();
     if named.is_empty() {
-        let (system, home) = (Node::system(), Home::locate()?);
+        let system = Node::system();
+        let home = Home::locate()?;
         // An operator's node does not need the tools of `nova run`.
         let is_local_user = system.is_empty() || home.join("node").exists();
         if is_local_user {
@@ -159,7 +160,8 @@ impl Check {
 
     fn to_text(&self) -> String {
         // Failure reasons can contain the output of a guest.
-        let (name, detail) = (output::escape(&self.name), output::escape(&self.detail));
+        let name = output::escape(&self.name);
+        let detail = output::escape(&self.detail);
         let line = |text: String| output::truncate(text.trim_end(), output::WIDTH) + "\n";
         let label = match self.status {
             Status::Ok => return line(format!("ok    {name:24} {detail}")),
@@ -188,7 +190,8 @@ impl Check {
 
 /// Splits an ASCII line that one long word has made too wide.
 fn break_line(line: &str) -> String {
-    let (mut text, mut rest) = (String::new(), line.to_owned());
+    let mut text = String::new();
+    let mut rest = line.to_owned();
     while let Some((head, tail)) = rest.split_at_checked(output::WIDTH).filter(|(_, tail)| !tail.is_empty()) {
         text += &format!("{head}\n");
         rest = format!("        {tail}");
@@ -204,7 +207,8 @@ impl Report {
             let is_met = |check: &Check| check.status == Status::Ok || ![Scope::All, scope].contains(&check.needed_for);
             has_prerequisites.then(|| checks.iter().all(is_met))
         };
-        let (microvm, container) = (works(Scope::Microvm), works(Scope::Container));
+        let microvm = works(Scope::Microvm);
+        let container = works(Scope::Container);
         let is_broken = checks.iter().any(|check| check.needed_for == Scope::Node && check.status == Status::Fail);
         Self { ok: !is_broken && (microvm, container) != (Some(false), Some(false)), microvm, container, checks }
     }

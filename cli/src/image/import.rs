@@ -225,7 +225,8 @@ pub(super) fn sha256(bytes: &[u8]) -> ImageDigest {
 
 /// Runs `job` for each index on a few threads. No job starts after one has failed.
 fn in_parallel<T: Send>(count: usize, job: impl Fn(usize) -> anyhow::Result<T> + Sync) -> anyhow::Result<Vec<T>> {
-    let (next, (sender, receiver)) = (AtomicUsize::new(0), std::sync::mpsc::channel());
+    let next = AtomicUsize::new(0);
+    let (sender, receiver) = std::sync::mpsc::channel();
     let work = || {
         while let Some(index) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|index| *index < count) {
             let _ = sender.send((index, job(index).inspect_err(|_| next.store(count, Ordering::Relaxed))));

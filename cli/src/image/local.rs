@@ -171,7 +171,9 @@ impl Archive {
 
     fn index(mut file: &File) -> io::Result<HashMap<PathBuf, (u64, u64)>> {
         file.rewind()?;
-        let (mut members, mut links, length) = (HashMap::new(), Vec::new(), file.metadata()?.len());
+        let mut members = HashMap::new();
+        let mut links = Vec::new();
+        let length = file.metadata()?.len();
         // The names in these archives fit the basic header. Raw mode skips extended headers, whatever their size.
         for entry in tar::Archive::new(file).entries_with_seek()?.raw(true).take(MAX_ARCHIVE_HEADERS) {
             let entry = entry?;
@@ -179,7 +181,8 @@ impl Archive {
             if entry.raw_file_position().saturating_add(entry.size()).div_ceil(512) >= length / 512 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
-            let (path, kind) = (clean(&entry.path()?), entry.header().entry_type());
+            let path = clean(&entry.path()?);
+            let kind = entry.header().entry_type();
             match entry.link_name()? {
                 // Docker stores a repeated layer as a link.
                 Some(target) if kind.is_symlink() => links.push((clean(&path.with_file_name("").join(target)), path)),

@@ -80,11 +80,13 @@ struct Listing {
 /// Prints the ID of the image. No other command applies an archive's tags, with which it can replace any image.
 pub(crate) fn pull(home: &Home, args: &PullArgs) -> anyhow::Result<()> {
     let input = args.input.as_ref().map(|file| format!("docker-archive:{file}"));
-    let (store, reference) = (home.images(), input.or(args.image.clone()).unwrap_or_default());
+    let store = home.images();
+    let reference = input.or(args.image.clone()).unwrap_or_default();
     let fetched = fetch(&store, &SharedPaths::load(home)?, &reference, PullPolicy::Always);
     let (image, tags) = fetched.map_err(|it| explain(home, &reference, &it))?;
     for tag in tags {
-        let (named, mut previous) = (NamedImage { id: image.id.clone(), stamp: None }, None);
+        let named = NamedImage { id: image.id.clone(), stamp: None };
+        let mut previous = None;
         store.edit_names(|names| previous = names.insert(tag.clone(), named).filter(|it| it.id != image.id))?;
         let replaced = previous.map(|previous| format!(", which was {}", short_id(&previous.id)));
         output::note(&format!("Tagged {}{}", output::escape(&tag), replaced.unwrap_or_default()));
@@ -109,7 +111,8 @@ pub(crate) fn list(home: &Home, args: &ImagesArgs) -> anyhow::Result<()> {
 
 /// Removes names, and each image that loses its last name or is selected by ID.
 pub(crate) fn remove(home: &Home, args: &RmiArgs) -> anyhow::Result<()> {
-    let (store, _lock) = (home.images(), home.lock()?);
+    let store = home.images();
+    let _lock = home.lock()?;
     let workloads = Workload::with_storage(home)?;
     let user = |id: &ImageDigest| workloads.iter().find(|it| it.guest.image.as_deref() == Some(id.as_str()));
     let delete = |id: &ImageDigest| {
@@ -205,7 +208,8 @@ fn find_by_id(store: &ImageStore, reference: &str) -> anyhow::Result<Option<Imag
 
 /// Returns all images, most recently pulled first.
 fn listings(store: &ImageStore) -> anyhow::Result<Vec<Listing>> {
-    let (all_names, mut images) = (store.names()?, Vec::new());
+    let all_names = store.names()?;
+    let mut images = Vec::new();
     for id in store.ids()? {
         // Another command may be removing it.
         let Some(root) = store.find(id.as_str())?.and_then(|image| image.root.metadata().ok()) else { continue };

@@ -92,7 +92,8 @@ pub(super) fn write(home: &Home) -> anyhow::Result<bool> {
 
 /// Builds the shared supervisor's configuration, or the template in which the agent fills in a dedicated one's paths.
 fn supervisor(home: &Home, dedicated: Option<&str>) -> anyhow::Result<Value> {
-    let (node, secrets) = (|name: &str| home.join("node").join(name), secrets_dir(home, dedicated));
+    let node = |name: &str| home.join("node").join(name);
+    let secrets = secrets_dir(home, dedicated);
     let mut config = json!({
         "node": {"id": NODE_ID, "mode": "production"},
         "endpoints": {"control": node("control.sock")},

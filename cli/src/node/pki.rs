@@ -26,13 +26,15 @@ const SVID_RENEWAL_INTERVAL: Duration = DAY;
 /// complete.
 pub(super) fn create(home: &Home) -> anyhow::Result<()> {
     if !home.join("node/policy/keys.json").exists() {
-        let (pair, mut keys) = (nova_bundle::KeyPair::es256()?, VerifyKeys::default());
+        let pair = nova_bundle::KeyPair::es256()?;
+        let mut keys = VerifyKeys::default();
         keys.insert(KEY_ID, pair.algorithm, &pair.public_pem);
         write_private(&home.join("node/key.pem"), pair.private_pem.as_bytes())?;
         write_private(&home.join("node/policy/keys.json"), keys.to_json().as_bytes())?;
     }
     if !home.join("node/ca.pem").exists() {
-        let (key, params) = (KeyPair::generate()?, ca_params("nova local CA"));
+        let key = KeyPair::generate()?;
+        let params = ca_params("nova local CA");
         write_private(&home.join("node/ca.key"), Zeroizing::new(key.serialize_pem()).as_bytes())?;
         write_private(&home.join("node/ca.pem"), params.self_signed(&key)?.pem().as_bytes())?;
     }
@@ -54,7 +56,8 @@ pub(super) fn renew_svid(home: &Home, dir: &Path, workload: &str) -> anyhow::Res
     let ca_key = KeyPair::from_pem(&Zeroizing::new(read("node/ca.key")?))?;
     let issuer = Issuer::from_ca_cert_pem(&read("node/ca.pem")?, ca_key)?;
 
-    let (key, mut params) = (KeyPair::generate()?, params(workload, SVID_LIFETIME));
+    let key = KeyPair::generate()?;
+    let mut params = params(workload, SVID_LIFETIME);
     let id = format!("spiffe://{TRUST_DOMAIN}/t/{TENANT}/w/{workload}");
     params.subject_alt_names = vec![SanType::URI(id.try_into()?), SanType::DnsName(host_name(workload).try_into()?)];
     params.is_ca = IsCa::ExplicitNoCa;
@@ -67,9 +70,11 @@ pub(super) fn renew_svid(home: &Home, dir: &Path, workload: &str) -> anyhow::Res
 /// Issues one client certificate from a new CA, whose key is then discarded. Returns the CA's PEM, the certificate and
 /// its key.
 pub(crate) fn issue_with_new_ca(name: &str, spiffe_id: &str) -> anyhow::Result<(String, Certificate, KeyPair)> {
-    let (ca_key, ca) = (KeyPair::generate()?, ca_params(&format!("nova {name} CA")));
+    let ca_key = KeyPair::generate()?;
+    let ca = ca_params(&format!("nova {name} CA"));
     // The key does not outlive this process, so the certificate need not expire sooner than its CA.
-    let (key, mut params) = (KeyPair::generate()?, params(name, CA_LIFETIME));
+    let key = KeyPair::generate()?;
+    let mut params = params(name, CA_LIFETIME);
     params.subject_alt_names = vec![SanType::URI(spiffe_id.try_into()?)];
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
@@ -96,7 +101,8 @@ fn ca_params(common_name: &str) -> CertificateParams {
 }
 
 fn params(common_name: &str, lifetime: Duration) -> CertificateParams {
-    let (mut params, now) = (CertificateParams::default(), SystemTime::now());
+    let mut params = CertificateParams::default();
+    let now = SystemTime::now();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     // Backdated, so that a clock correction does not invalidate it.

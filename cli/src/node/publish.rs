@@ -33,7 +33,8 @@ pub(crate) struct Compiled {
 
 /// Compiles the rules and placements of `workloads` without publishing them.
 pub(crate) fn compile(workloads: &[Workload]) -> anyhow::Result<Compiled> {
-    let (rules, placements) = (rules::render(workloads), config::placements(workloads)?);
+    let rules = rules::render(workloads);
+    let placements = config::placements(workloads)?;
     let data = compile_texts(
         SourceText { file: "rules.yaml", text: &rules },
         SourceText { file: "placements.yaml", text: &placements },
@@ -114,7 +115,8 @@ fn write_identities(home: &Home, workloads: &[Workload]) -> anyhow::Result<bool>
 /// Signs a bundle if the data changed or the current one is due for renewal. Returns the current revision, and
 /// whether it is new.
 fn write_bundle(home: &Home, lock: &StateLock, data: &NodeData) -> anyhow::Result<(String, bool)> {
-    let (path, id) = (home.join("node/policy/bundle.tar.gz"), BundleId::from(NODE_ID.parse::<NodeId>()?));
+    let path = home.join("node/policy/bundle.tar.gz");
+    let id = BundleId::from(NODE_ID.parse::<NodeId>()?);
     let stored = StoredBundles::from([(id.clone(), StoredBundle::new(&fs::read(&path).unwrap_or_default()))]);
     let key = &SigningKey::from_file(&home.join("node/key.pem"))?;
     let signer = Signer { key, key_id: KEY_ID, lifetime: BUNDLE_LIFETIME.as_secs(), engine: EngineKind::Rego };

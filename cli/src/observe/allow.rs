@@ -77,7 +77,8 @@ pub(super) fn plan(
     event: &Event,
     only: Option<&Restriction<'_>>,
 ) -> anyhow::Result<(String, Option<PendingGrant>)> {
-    let (id, name) = (event.id(), escape(event.text("workload")));
+    let id = event.id();
+    let name = escape(event.text("workload"));
     ensure!(event.is_failure(), "{id} was not denied");
     ensure!(!event.is_syscall(), "{id} is a system call, which no network rule allows. {}", why::profile_advice(event));
     let refusal = || format!("cannot allow {} (see `nova why {id}`)", event.call());

@@ -217,10 +217,8 @@ impl Event {
         let count = (self.count() > 1).then(|| format!(" x{}", self.count()));
         let reason = (!PLAIN_REASONS.contains(&self.reason())).then(|| format!(" ({})", escape(self.reason())));
         let [before, name, after] = self.call_parts();
-        let (before, mut suffix) = (
-            output::truncate(&before, "OPTIONS as DELETE ".len()),
-            count.into_iter().chain(reason).collect::<String>(),
-        );
+        let before = output::truncate(&before, "OPTIONS as DELETE ".len());
+        let mut suffix = count.into_iter().chain(reason).collect::<String>();
         let after_len = after.len().min(":65535/...".len());
         let spare = width.saturating_sub(before.len() + name.len() + after_len);
         suffix = if suffix.len() > spare && spare < " (abc...".len() {

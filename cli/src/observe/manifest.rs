@@ -57,7 +57,8 @@ pub(super) fn propose(event: &Event, logs: &[Log], only: Option<&Restriction<'_>
     let side = |namespace, to: &Peer<'_>| {
         policy(event, namespace, &name, [caller.format(namespace), to.format(namespace)], conditions.clone())
     };
-    let (mut yaml, mut warnings) = (side(caller.namespace, target), Vec::new());
+    let mut yaml = side(caller.namespace, target);
+    let mut warnings = Vec::new();
     if let Some(callee) = callee.as_ref().filter(|callee| callee.namespace != caller.namespace) {
         yaml += &format!("---\n{}", side(callee.namespace, callee));
         warnings.push(format!("the owners of {} must apply the second Policy", callee.namespace));

@@ -49,7 +49,8 @@ pub(super) fn summarize(logs: &[Log], workload: &Workload) -> anyhow::Result<Str
     events.sort_by(|a, b| b.text("time").cmp(a.text("time")));
     let total: u64 = events.iter().map(Event::count).sum();
     // Each group is represented by its newest event.
-    let (mut groups, mut is_cut): (Vec<(String, Event)>, _) = (Vec::new(), false);
+    let mut groups: Vec<(String, Event)> = Vec::new();
+    let mut is_cut = false;
     for event in events {
         let key = format!("{} {}", event.reason(), event.call());
         match groups.iter().position(|(other, _)| *other == key) {
@@ -86,9 +87,11 @@ fn failures(logs: &[Log], workload: &Workload) -> anyhow::Result<(Vec<Event>, bo
     // Records from different threads are not strictly in order.
     let start = UNIX_EPOCH + Duration::from_millis(workload.created_at).saturating_sub(Duration::from_secs(2));
     let start = humantime::format_rfc3339_micros(start).to_string();
-    let (mut events, mut is_complete) = (Vec::new(), true);
+    let mut events = Vec::new();
+    let mut is_complete = true;
     for log in logs {
-        let (mut lines, limit) = (0, events.len() + MAX_RECORDS);
+        let mut lines = 0;
+        let limit = events.len() + MAX_RECORDS;
         log.history(|line| {
             lines += 1;
             if line.contains(&workload.pod_uid) && matches!(raw_field(line, "verdict"), Some("deny" | "error")) {

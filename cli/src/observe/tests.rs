@@ -16,7 +16,9 @@ fn denial(number: usize, host: &str, request: &str) -> Value {
     let mut input =
         json!({"direction": "egress", "phase": "opaque", "source": "app", "dest_host": host, "dest_port": 443});
     if let Some((method, path)) = request.split_once(' ') {
-        (input["phase"], input["method"], input["path"]) = ("request".into(), method.into(), path.into());
+        input["phase"] = "request".into();
+        input["method"] = method.into();
+        input["path"] = path.into();
     }
     let fields = json!({
         "time": format!("2026-01-31T12:00:00.{number:06}Z"), "decision_id": format!("abc-{number:x}"),
@@ -220,9 +222,11 @@ fn finds_ids_in_rotated_and_compressed_logs() {
 #[test]
 fn follows_rotation_without_losing_lines() {
     let dir = tempfile::tempdir().unwrap();
-    let (path, rotated) = (dir.path().join("log"), dir.path().join("log.1"));
+    let path = dir.path().join("log");
+    let rotated = dir.path().join("log.1");
     append(&path, "history\n");
-    let (mut log, mut seen) = (Log::open(path.clone()).unwrap(), Vec::new());
+    let mut log = Log::open(path.clone()).unwrap();
+    let mut seen = Vec::new();
     append(&path, "a\nb");
     log.poll(|line| seen.push(line.to_owned())).unwrap();
     fs::rename(&path, &rotated).unwrap();
@@ -265,7 +269,8 @@ fn policies(host: &str, request: &str, fields: &Value) -> anyhow::Result<Vec<(St
 
 #[test]
 fn proposes_policies() {
-    let (from, http) = (json!({"workload": "app"}), json!({"methods": ["GET"], "paths": ["/a"]}));
+    let from = json!({"workload": "app"});
+    let http = json!({"methods": ["GET"], "paths": ["/a"]});
     let external = json!({"from": from, "to": {"external": "a.test", "port": 443}, "http": http, "tls": "intercept"});
     assert_eq!(policies("a.test", "GET /a", &json!({})).unwrap(), [("shop".into(), external)]);
 

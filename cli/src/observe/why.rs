@@ -52,7 +52,8 @@ pub(crate) fn why(home: &Home, args: &WhyArgs) -> anyhow::Result<()> {
 
 /// Returns the output of `nova why`.
 pub(super) fn explain(home: &Home, logs: &[Log], event: &Event, is_json: bool) -> anyhow::Result<String> {
-    let (cause, outlook) = (explanation(event, owner(home, event)?.as_ref()), outlook(home, logs, event)?);
+    let cause = explanation(event, owner(home, event)?.as_ref());
+    let outlook = outlook(home, logs, event)?;
     report(is_json, logs, event, &cause, outlook)
 }
 
@@ -164,13 +165,15 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
     if let Some(contact) = contact.as_ref().filter(supersedes)
         && (now.verdict != ForecastVerdict::Deny || event.is_destination_failure())
     {
-        (now, attempt) = (current_forecast(home, contact, &input)?, contact);
+        now = current_forecast(home, contact, &input)?;
+        attempt = contact;
     }
     let rule = if now.rule.is_empty() { "A rule".to_owned() } else { format!("Rule {}", now.rule) };
     if (now.verdict == ForecastVerdict::Allow || matches!(now.reason.as_str(), "connect" | "callee_unavailable"))
         && let Some((reason, cause)) = callee_failure(home, logs, event, &input)?
     {
-        (now.verdict, now.reason) = (ForecastVerdict::Unknown, reason);
+        now.verdict = ForecastVerdict::Unknown;
+        now.reason = reason;
         return Ok(Outlook { forecast: Some(now), text: format!("{rule} matches now, but {cause}."), flag: None });
     }
     let (text, flag) = match now.verdict {

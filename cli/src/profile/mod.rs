@@ -100,7 +100,8 @@ pub(crate) fn enforce(home: &Home, name: &str) -> anyhow::Result<bool> {
     let lock = home.lock()?;
     let mut workload = Workload::find(home, name)?;
     if std::mem::take(&mut workload.is_recording_approved) {
-        (workload.guest.record_syscalls, workload.is_supervised) = (false, false);
+        workload.guest.record_syscalls = false;
+        workload.is_supervised = false;
     } else if workload.is_supervised {
         return Ok(false);
     }
@@ -190,9 +191,12 @@ fn unenforced_warning(workload: &Workload) -> String {
 }
 
 fn list(home: &Home, json: bool) -> anyhow::Result<()> {
-    let (recordings, mut listings, mut warnings) = (Recording::all(home)?, Vec::new(), String::new());
+    let recordings = Recording::all(home)?;
+    let mut listings = Vec::new();
+    let mut warnings = String::new();
     for image in store::images(home, &recordings)? {
-        let (active, recorded) = (store::active(home, &image)?, of_image(&recordings, &image));
+        let active = store::active(home, &image)?;
+        let recorded = of_image(&recordings, &image);
         let proposal = (!recorded.is_empty()).then(|| store::propose(&image, active.as_ref(), &recorded));
         let unenforced: Vec<_> = users(home, &image)?.into_iter().filter(|user| !is_enforced(user)).collect();
         warnings.extend(
@@ -342,7 +346,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let home = Home::at(dir.path()).unwrap();
         ["node/policy", "node/recordings"].iter().for_each(|dir| fs::create_dir(home.join(dir)).unwrap());
-        let (pair, mut keys) = (KeyPair::es256().unwrap(), VerifyKeys::default());
+        let pair = KeyPair::es256().unwrap();
+        let mut keys = VerifyKeys::default();
         keys.insert(node::KEY_ID, pair.algorithm, &pair.public_pem);
         crate::home::write_private(&home.join("node/key.pem"), pair.private_pem.as_bytes()).unwrap();
         fs::write(home.join("node/policy/keys.json"), keys.to_json()).unwrap();
@@ -364,7 +369,8 @@ mod tests {
 
     #[test]
     fn merges_only_selected_recordings() {
-        let ((_dir, home), image) = (new_home(), digest("a"));
+        let (_dir, home) = new_home();
+        let image = digest("a");
         record(&home, "first", &image, "/bin/one", "");
         record(&home, "second", &image, "/bin/two", "");
         record(&home, "other", &digest("b"), "/bin/three", "");
@@ -377,7 +383,8 @@ mod tests {
 
     #[test]
     fn damaged_profile_stops_image_from_running() {
-        let ((_dir, home), image) = (new_home(), digest("a"));
+        let (_dir, home) = new_home();
+        let image = digest("a");
         record(&home, "first", &image, "/bin/one", "");
         approve(&home, "first", true).unwrap();
         let path = store::profile_path(&home, &image);

@@ -56,14 +56,16 @@ impl Recording {
     }
 
     fn read(pod_uid: String, path: &Path) -> anyhow::Result<Option<Self>> {
-        let (text, modified) = (fs::read(path)?, fs::metadata(path)?.modified()?);
+        let text = fs::read(path)?;
+        let modified = fs::metadata(path)?.modified()?;
         // The last line may still be being written. Any other damage means that a syscall is missing.
         let lines = text.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n"));
         let records: Vec<Value> = lines.map(|line| serde_json::from_slice(line).unwrap_or_default()).collect();
         let (mut calls, gaps): (Vec<_>, Vec<_>) = records.into_iter().partition(|record| record["kind"] == "syscall");
         let Some(first) = calls.first() else { return Ok(None) };
         let field = |name: &str| first[name].as_str().unwrap_or_default().to_owned();
-        let (workload, image) = (field("workload"), ImageDigest::new(field("image"))?);
+        let workload = field("workload");
+        let image = ImageDigest::new(field("image"))?;
         calls.iter_mut().for_each(|record| record["workload"] = ANY_WORKLOAD.into());
         let log = calls.iter().map(|record| record.to_string() + "\n").collect();
         let is_incomplete = !gaps.is_empty();
@@ -78,7 +80,8 @@ pub(super) fn propose(
     recordings: &[&Recording],
 ) -> anyhow::Result<Proposal> {
     let log: String = recordings.iter().map(|recording| recording.log.as_str()).collect();
-    let (workload, image) = (WorkloadId::new(ANY_WORKLOAD)?, Some(image.clone()));
+    let workload = WorkloadId::new(ANY_WORKLOAD)?;
+    let image = Some(image.clone());
     Ok(nova_profile::propose(&log, ProposalOptions { tenant: None, workload, image, from: active.cloned() })?)
 }
 

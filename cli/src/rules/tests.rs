@@ -42,7 +42,8 @@ fn compile(app: Workload) -> NodeData {
     let api = Workload { name: "api".into(), exposed: exposed.into(), ..Workload::default() };
     let text = render(&[app, api]);
     assert!(text.lines().all(|line| line.len() <= output::WIDTH), "{text}");
-    let (rules, workloads) = (SourceText { file: "r", text: &text }, SourceText { file: "w", text: WORKLOADS });
+    let rules = SourceText { file: "r", text: &text };
+    let workloads = SourceText { file: "w", text: WORKLOADS };
     let compiled = compile_texts(rules, workloads, &CompileOptions::default(), &|_| Ok(Vec::new()));
     compiled.unwrap_or_else(|report| panic!("{report}\n{text}"))
 }
@@ -54,7 +55,8 @@ fn data(flags: &[&str]) -> NodeData {
 /// Decides `HOST PORT`, `HOST PORT udp` or `HOST PORT METHOD PATH`.
 fn decide(data: &NodeData, call: &str) -> Decision {
     let words: Vec<&str> = call.split(' ').collect();
-    let (host, port) = (words[0].parse().unwrap(), words[1].parse().unwrap());
+    let host = words[0].parse().unwrap();
+    let port = words[1].parse().unwrap();
     let input = match words[2..] {
         [method, path] => {
             Input::egress_request("app", &host, port, method, &CanonicalPath::parse(path.as_bytes()).unwrap())

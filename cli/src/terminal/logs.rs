@@ -78,7 +78,8 @@ fn print_log(dir: &Path, args: &LogsArgs, is_active: impl Fn() -> anyhow::Result
         return Ok(());
     }
 
-    let (mut is_running, mut checked_at) = (true, Instant::now());
+    let mut is_running = true;
+    let mut checked_at = Instant::now();
     loop {
         match reader.read()? {
             Some(lines) if is_plain => print_lines(lines.into_iter().chain(reader.take_partial()), args)?,
@@ -95,7 +96,8 @@ fn print_lines(lines: impl IntoIterator<Item = LogChunk>, args: &LogsArgs) -> io
     for LogChunk { time, is_stderr, data } in lines {
         let time = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(time));
         if args.json {
-            let (stream, text) = (if is_stderr { "stderr" } else { "stdout" }, String::from_utf8_lossy(&data));
+            let stream = if is_stderr { "stderr" } else { "stdout" };
+            let text = String::from_utf8_lossy(&data);
             let line = serde_json::json!({ "time": time.to_string(), "stream": stream, "text": text });
             write_output(false, format!("{line}\n").as_bytes())?;
         } else if args.timestamps {

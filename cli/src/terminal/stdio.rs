@@ -54,7 +54,8 @@ pub(super) fn read_input() -> io::Result<Vec<u8>> {
 
 /// Writes all of `data` to stdout or stderr.
 pub(crate) fn write_output(is_stderr: bool, mut data: &[u8]) -> io::Result<()> {
-    let (stdout, stderr) = (stdout(), stderr());
+    let stdout = stdout();
+    let stderr = stderr();
     let fd = if is_stderr { stderr.as_fd() } else { stdout.as_fd() };
     while !data.is_empty() {
         data = &data[block_on(fd, PollFlags::OUT, |fd| rustix::io::write(fd, data))?..];

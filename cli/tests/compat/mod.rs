@@ -195,7 +195,9 @@ fn success(output: Output) -> String {
 #[track_caller]
 fn exchange(address: SocketAddr, request: &[u8], expected: &str) -> String {
     let attempt = || {
-        let (mut stream, mut response, mut buffer) = (TcpStream::connect(address).ok()?, String::new(), [0; 4096]);
+        let mut stream = TcpStream::connect(address).ok()?;
+        let mut response = String::new();
+        let mut buffer = [0; 4096];
         stream.set_read_timeout(Some(TIMEOUT)).and_then(|()| stream.write_all(request)).ok()?;
         while !response.contains(expected) {
             let length = stream.read(&mut buffer).ok().filter(|length| *length > 0)?;

@@ -148,7 +148,9 @@ impl<'a> Crun<'a> {
         let process = &mut spec["process"];
         let all: Vec<_> = CAPABILITIES.split_whitespace().map(|name| format!("CAP_{name}")).collect();
         process["capabilities"] = json!({"bounding": all, "effective": all, "permitted": all});
-        (process["terminal"], process["noNewPrivileges"], process["rlimits"]) = (false.into(), false.into(), json!([]));
+        process["terminal"] = false.into();
+        process["noNewPrivileges"] = false.into();
+        process["rlimits"] = json!([]);
         process["env"].as_array_mut().unwrap().extend(self.options.env.iter().map(|variable| json!(variable)));
         if !command.is_empty() {
             let entrypoint = self.image_config["Entrypoint"].as_array().into_iter().flatten().cloned();

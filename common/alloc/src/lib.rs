@@ -323,7 +323,8 @@ mod tests {
 
     #[test]
     fn charges_block_to_owner_until_freed() {
-        let (one, other) = (MemoryOwner::new(), MemoryOwner::new());
+        let one = MemoryOwner::new();
+        let other = MemoryOwner::new();
         let mut block = one.run(|| {
             let freed = vec![0_u8; 5000];
             assert!(holds_about(&one, 5000), "{}", one.bytes());
@@ -339,7 +340,8 @@ mod tests {
 
     #[test]
     fn restores_outer_owner_after_panic() {
-        let (outer, inner) = (MemoryOwner::new(), MemoryOwner::new());
+        let outer = MemoryOwner::new();
+        let inner = MemoryOwner::new();
         let held = outer.run(|| {
             let first = vec![0_u8; 1000];
             let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
@@ -385,7 +387,8 @@ mod tests {
                 grown.extend_from_slice(&[0xb6; 100]);
             }
             assert!(grown.iter().all(|byte| *byte == 0xb6), "reallocation must preserve the contents");
-            let (memory, old_address) = (File::open("/proc/self/mem").unwrap(), grown.as_ptr().addr());
+            let memory = File::open("/proc/self/mem").unwrap();
+            let old_address = grown.as_ptr().addr();
             grown.reserve_exact(grown.capacity());
             assert_eq!(count_at(&memory, old_address, 0xb6), 0, "reallocation must wipe the old block");
             drop(black_box(grown));
@@ -415,7 +418,8 @@ mod tests {
         let owner = MemoryOwner::new();
         owner.run(|| {
             for n in 0..50_u8 {
-                let (wide, double) = (Box::new(Wide([n; 300])), Box::new(Double(1, 2)));
+                let wide = Box::new(Wide([n; 300]));
+                let double = Box::new(Double(1, 2));
                 assert!(ptr::from_ref(&*wide).addr() % 256 == 0 && ptr::from_ref(&*double).addr() % 16 == 0);
                 assert!(wide.0.iter().all(|byte| *byte == n) && double.0 + double.1 == 3);
                 assert!(vec![0_u64; 1000].iter().all(|word| *word == 0));

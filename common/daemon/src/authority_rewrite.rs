@@ -287,7 +287,8 @@ mod tests {
     fn rewrite_frames(frames: &[Vec<u8>]) -> String {
         let sent = [&[b'/'; PREFACE_LEN][..], &frames.concat()].concat();
         let results = (1..=sent.len()).map(|length| {
-            let (mut rewriter, mut sent) = (AuthorityRewriter::default(), sent.clone());
+            let mut rewriter = AuthorityRewriter::default();
+            let mut sent = sent.clone();
             sent.chunks_mut(length).for_each(|chunk| rewriter.rewrite(chunk));
             String::from_utf8_lossy(&sent[PREFACE_LEN..]).into_owned()
         });

@@ -127,7 +127,8 @@ impl ComponentRegistry {
 
 impl Entry {
     async fn watch(&self) -> std::convert::Infallible {
-        let (mut watcher, component) = (FileWatcher::default(), &self.component);
+        let mut watcher = FileWatcher::default();
+        let component = &self.component;
         loop {
             watcher.next(|| component.watched_files()).await;
             let reload_error = component.reload().err().map(|error| Arc::new(format_error_chain(&*error)));

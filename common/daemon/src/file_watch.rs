@@ -252,7 +252,8 @@ mod tests {
     async fn request_skips_poll_interval_and_settling() {
         let requests = watch::Sender::new(());
         let mut watcher = FileWatcher { timer: PollTimer(requests.subscribe()), ..FileWatcher::default() };
-        let (start, size) = (Instant::now(), std::cell::Cell::new(1));
+        let start = Instant::now();
+        let size = std::cell::Cell::new(1);
         let growing = || version(size.replace(size.get() + 1));
         watcher.next(growing).await;
         assert!(tokio::time::timeout(POLL_INTERVAL * 5, watcher.next(growing)).await.is_err(), "never stable");
@@ -264,9 +265,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn scans_many_files_rarely_unless_directory_changes() {
         for (changes_directory, polls) in [(true, 2), (false, 26)] {
-            let (dir, size) = (tempfile::tempdir().unwrap(), std::cell::Cell::new(1));
+            let dir = tempfile::tempdir().unwrap();
+            let size = std::cell::Cell::new(1);
             let files = || vec![(dir.path().join("file"), version(size.get())[0].1); 2000];
-            let (mut watcher, start) = (FileWatcher::default(), Instant::now());
+            let mut watcher = FileWatcher::default();
+            let start = Instant::now();
             watcher.next(files).await;
             let change = async {
                 tokio::time::sleep(POLL_INTERVAL / 2).await;
@@ -282,7 +285,8 @@ mod tests {
 
     #[tokio::test]
     async fn retries_unchanged_files_on_request() {
-        let (mut watcher, start) = (FileWatcher::default(), Instant::now());
+        let mut watcher = FileWatcher::default();
+        let start = Instant::now();
         assert_eq!(watcher.next(|| version(1)).await, ReloadReason::Changed);
         watcher.schedule_retry();
         assert_eq!(watcher.next(|| version(1)).await, ReloadReason::Retry);

@@ -112,7 +112,9 @@ mod tests {
     #[test]
     fn reads_only_regular_files_within_limit() {
         let dir = tempfile::tempdir().unwrap();
-        let (pipe, file, link) = (dir.path().join("pipe"), dir.path().join("file"), dir.path().join("link"));
+        let pipe = dir.path().join("pipe");
+        let file = dir.path().join("file");
+        let link = dir.path().join("link");
         nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
         std::fs::write(&file, "12345").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();

@@ -155,7 +155,8 @@ impl MetricsServer {
         components: &Arc<ComponentRegistry>,
         handler: fn(&ComponentRegistry) -> Response<String>,
     ) -> Response<String> {
-        let (components, permit) = (Arc::clone(components), Arc::clone(&self.blocking_tasks).acquire_owned().await);
+        let components = Arc::clone(components);
+        let permit = Arc::clone(&self.blocking_tasks).acquire_owned().await;
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             handler(&components)

@@ -48,7 +48,8 @@ impl MountTable {
 
     /// Returns the other mounts of the same file system.
     pub fn other_mounts(&self, mount: &Mount) -> impl Iterator<Item = &Mount> {
-        let (device, mount_point) = (mount.device.clone(), mount.mount_point.clone());
+        let device = mount.device.clone();
+        let mount_point = mount.mount_point.clone();
         self.0.iter().filter(move |other| other.device == device && other.mount_point != mount_point)
     }
 

@@ -145,7 +145,8 @@ mod tests {
     #[test]
     fn reports_pressure_from_any_loop() {
         let pressure = AcceptPressure::default();
-        let (mut first, mut second) = (pressure.accept_loop(), pressure.accept_loop());
+        let mut first = pressure.accept_loop();
+        let mut second = pressure.accept_loop();
         first.on_failure(&emfile(), "a port");
         first.on_failure(&emfile(), "a port");
         second.on_failure(&emfile(), "a guest");

@@ -114,7 +114,8 @@ fn shrink_bounding_set(keep: CapabilitySet) -> Result<(), PrivilegeError> {
 }
 
 fn become_user(uid: u32, gid: u32) -> Result<(), PrivilegeError> {
-    let (user, group) = (Uid::from_raw(uid), Gid::from_raw(gid));
+    let user = Uid::from_raw(uid);
+    let group = Gid::from_raw(gid);
     if geteuid() == user && getegid() == group && !user.is_root() {
         return Ok(());
     }

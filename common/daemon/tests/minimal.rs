@@ -23,7 +23,8 @@ fn minimal(args: &[&str]) -> Command {
 fn runs_minimal_example_end_to_end() {
     let dir = tempfile::tempdir().unwrap();
     let path_of = |name: &str| dir.path().join(name).display().to_string();
-    let (config, socket) = (path_of("config.toml"), path_of("sock"));
+    let config = path_of("config.toml");
+    let socket = path_of("sock");
     fs::write(&config, CONFIG.replace("words]", "wrods]").replace("\"log\"", "7")).unwrap();
     let checked = minimal(&["check", "--config", &config]).output().unwrap();
     assert_eq!(checked.status.code(), Some(2));

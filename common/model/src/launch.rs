@@ -132,7 +132,8 @@ impl FromStr for RestartPolicy {
 
 /// Parses a signal as Docker does: `15`, `TERM`, `SIGTERM` or `SIGRTMIN+3`.
 pub fn parse_signal(text: &str) -> Result<u8, ValueError> {
-    let (upper, (min, max)) = (text.to_ascii_uppercase(), REALTIME_SIGNALS);
+    let upper = text.to_ascii_uppercase();
+    let (min, max) = REALTIME_SIGNALS;
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
     let number = match (name, name.split_once(['+', '-'])) {
         ("RTMIN", _) => Some(min),

@@ -59,7 +59,8 @@ impl Limits {
     /// Returns a diagnostic if the limits are inconsistent.
     pub fn validate(&self) -> Option<InvalidFieldError> {
         let lacks_lifetime = self.close_at_max_lifetime && self.max_lifetime.is_none();
-        let (message, remedy) = ("close_at_max_lifetime requires max_lifetime_ms", "add max_lifetime_ms, or remove it");
+        let message = "close_at_max_lifetime requires max_lifetime_ms";
+        let remedy = "add max_lifetime_ms, or remove it";
         lacks_lifetime.then(|| InvalidFieldError::new("close_at_max_lifetime", message, remedy))
     }
 

@@ -59,7 +59,8 @@ pub enum PortTarget {
 impl Port {
     /// Returns a diagnostic for each setting that conflicts with the port's mode or protocol.
     pub fn validate(&self) -> Vec<InvalidFieldError> {
-        let (terms, is_http) = (self.mode.properties(), self.protocol != Protocol::Tcp);
+        let terms = self.mode.properties();
+        let is_http = self.protocol != Protocol::Tcp;
         let misplaced = [
             ("tls12", self.tls.tls12 && !terms.tls, "remove it, or set mode to tls or mtls"),
             ("certificate", self.tls.certificate.is_some() && !terms.tokens, "remove it, or set mode to tls"),

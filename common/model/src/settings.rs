@@ -42,7 +42,8 @@ macro_rules! settings {
 
             /// Returns the settings that differ from their defaults, in configuration file form.
             pub fn overrides(&self) -> serde_json::Map<String, serde_json::Value> {
-                let (mut overrides, default) = (serde_json::Map::new(), Self::default());
+                let mut overrides = serde_json::Map::new();
+                let default = Self::default();
                 $(if self.$field != default.$field {
                     overrides.insert($key.to_owned(), $crate::settings::Setting::write(&self.$field));
                 })*

@@ -67,14 +67,17 @@ struct Budget(HashMap<String, u32>);
 /// Publishes the records that are written from now on.
 pub(crate) async fn run(context: Context) -> Infallible {
     let mut tails: BTreeMap<_, _> = audit_logs().map(|path| (path.clone(), Tail::from_end(&path))).collect();
-    let (mut budget, mut window_end) = (Budget::default(), Instant::now() + WINDOW);
+    let mut budget = Budget::default();
+    let mut window_end = Instant::now() + WINDOW;
     // The previous window's pods are kept too, because a Job's last call is read after its pod has finished.
-    let (mut pods, mut earlier_pods) = (HashMap::new(), HashMap::new());
+    let mut pods = HashMap::new();
+    let mut earlier_pods = HashMap::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if Instant::now() >= window_end {
-            (budget, window_end, earlier_pods) =
-                (Budget::default(), Instant::now() + WINDOW, std::mem::take(&mut pods));
+            budget = Budget::default();
+            window_end = Instant::now() + WINDOW;
+            earlier_pods = std::mem::take(&mut pods);
         }
         for (uid, pod) in &context.config.borrow().pods {
             pods.entry(uid.clone()).or_insert_with(|| (pod.endpoint.tenant.clone(), pod.name.clone()));

@@ -33,7 +33,8 @@ pub(crate) struct StartGate {
 impl StartGate {
     /// Serves `listener`, to which only root can connect. The kubelet's limit on pods bounds the clients.
     pub(crate) async fn serve(self, listener: UnixListener) -> Infallible {
-        let (gate, mut clients) = (Arc::new(self), JoinSet::new());
+        let gate = Arc::new(self);
+        let mut clients = JoinSet::new();
         loop {
             match listener.accept().await {
                 Ok(stream) => drop(clients.spawn(Arc::clone(&gate).respond(stream))),
@@ -51,7 +52,8 @@ impl StartGate {
     }
 
     async fn wait(&self, uid: &str) -> Result<(), String> {
-        let (deadline, mut bundle) = (Instant::now() + WAIT_TIMEOUT, None);
+        let deadline = Instant::now() + WAIT_TIMEOUT;
+        let mut bundle = None;
         loop {
             if let Some(reason) = self.context.config.borrow().rejected_pods.get(uid) {
                 return Err(reason.clone());

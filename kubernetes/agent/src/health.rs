@@ -63,7 +63,8 @@ impl HealthReporter {
                 let message = message.unwrap_or_default();
                 self.context.status.send_if_modified(|status| {
                     let is_changed = (status.ready, &status.message) != (ready, &message);
-                    (status.ready, status.message) = (ready, message);
+                    status.ready = ready;
+                    status.message = message;
                     is_changed
                 });
             }

@@ -133,7 +133,8 @@ mod tests {
     #[test]
     fn tail_reads_each_line_once_across_rotation() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, mut tail) = (dir.path().join("audit.jsonl"), Tail::default());
+        let path = dir.path().join("audit.jsonl");
+        let mut tail = Tail::default();
         append(&path, "one\ntw");
         assert_eq!(tail.read(&path).unwrap(), "one\n");
         append(&path, "o\n");

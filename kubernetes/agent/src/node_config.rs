@@ -80,14 +80,16 @@ async fn report(
     context: &Context,
     mut observed: watch::Receiver<Option<NodeConfigStatus>>,
 ) -> Infallible {
-    let (node, mut desired) = (&context.options.node, context.status.subscribe());
+    let node = &context.options.node;
+    let mut desired = context.status.subscribe();
     let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     loop {
         let status = desired.borrow_and_update().clone();
         // A node that is not ready has a message, unless the agent has only just started and cannot tell yet.
         let is_known = status.ready || !status.message.is_empty();
         if observed.borrow_and_update().as_ref().is_some_and(|current| *current != status) && is_known {
-            let (params, patch) = (PatchParams::default(), Patch::Merge(json!({"status": status})));
+            let params = PatchParams::default();
+            let patch = Patch::Merge(json!({"status": status}));
             let patched = async { anyhow::Ok(timeout(PATCH_TIMEOUT, api.patch_status(node, &params, &patch)).await??) };
             if let Err(error) = patched.await {
                 tracing::warn!(%error, "failed to update the status of NodeConfig {node}");

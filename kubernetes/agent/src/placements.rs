@@ -41,7 +41,8 @@ fn join(
     current: &[Placement],
     trust_domain: &str,
 ) -> (Vec<Placement>, Vec<String>) {
-    let (mut placements, mut errors) = (Vec::new(), Vec::new());
+    let mut placements = Vec::new();
+    let mut errors = Vec::new();
     for (uid, sandbox) in sandboxes {
         let is_same = |old: &&Placement| old.pod_uid() == uid && old.sandbox.as_ref() == Some(&sandbox.sandbox);
         let running = current.iter().find(is_same);
@@ -102,7 +103,8 @@ mod tests {
 
     #[test]
     fn only_the_end_of_its_sandbox_removes_a_pod() {
-        let (running, empty) = (running(), NodeConfigSpec::default());
+        let running = running();
+        let empty = NodeConfigSpec::default();
         assert_eq!(join(&empty, &sandboxes("first"), &running, "prod.example").0, running);
         let (kept, errors) =
             join(&config("shared", json!([{"port": 0}])), &sandboxes("first"), &running, "prod.example");

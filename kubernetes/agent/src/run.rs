@@ -69,7 +69,8 @@ fn spawn_sources(context: &Context, agent: &Arc<Agent>, notice: Option<String>, 
 }
 
 fn agent_options(options: &Options) -> anyhow::Result<RunOptions> {
-    let (user, (first, last)) = (SUPERVISOR_UID.to_string(), DEDICATED_UIDS);
+    let user = SUPERVISOR_UID.to_string();
+    let (first, last) = DEDICATED_UIDS;
     let mut agent = RunOptions::parse_embedded(&[
         "--keep",
         "--guests=kata",

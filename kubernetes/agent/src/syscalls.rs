@@ -24,7 +24,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Writes the configuration, and makes the embedded agent run the daemon.
 pub(crate) fn prepare(options: &Options, agent: &mut RunOptions) -> anyhow::Result<()> {
-    let (run, state) = (Path::new(paths::RUN).join(paths::SYSCALLS), paths::instance_state(paths::SYSCALLS));
+    let run = Path::new(paths::RUN).join(paths::SYSCALLS);
+    let state = paths::instance_state(paths::SYSCALLS);
     files::create_dir(&run, 0o700, Some(UID))?;
     files::create_dir(&state, 0o700, Some(UID))?;
     files::create_dir(&Path::new(INPUTS).join("profiles"), 0o755, None)?;
@@ -43,7 +44,8 @@ pub(crate) fn prepare(options: &Options, agent: &mut RunOptions) -> anyhow::Resu
     };
     let path = Path::new(paths::CONFIG).join("syscalls.toml");
     files::write(&path, config.to_string().as_bytes(), 0o644, None)?;
-    (agent.syscalls, agent.syscalls_optional) = (Some(path.clone()), true);
+    agent.syscalls = Some(path.clone());
+    agent.syscalls_optional = true;
     agent.supervisors.syscall_supervisor = Some(path);
     Ok(())
 }

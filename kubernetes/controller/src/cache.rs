@@ -118,7 +118,8 @@ where
     }
 
     async fn follow(&self, api: Api<Guarded<K>>, config: watcher::Config) -> watcher::Result<()> {
-        let (mut events, mut listed) = (pin!(watcher::watcher(api, config)), BTreeMap::new());
+        let mut events = pin!(watcher::watcher(api, config));
+        let mut listed = BTreeMap::new();
         while let Some(event) = events.next().await {
             match event? {
                 Event::Init => listed.clear(),
@@ -203,7 +204,8 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn invalidated_cache_syncs_with_a_new_list() {
-        let (version, mut watches) = (Arc::<AtomicU32>::default(), Watches::default());
+        let version = Arc::<AtomicU32>::default();
+        let mut watches = Watches::default();
         let api = Api::<Guarded<Namespace>>::all(client(Arc::clone(&version)));
         let cache = watches.add(api, watcher::Config::default(), |namespace| namespace.resource_version());
         for round in 1..=5000 {

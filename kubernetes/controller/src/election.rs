@@ -105,7 +105,8 @@ impl Election {
         if let Some(spec) = lease.spec.take().filter(|spec| *spec != self.observed.0) {
             self.observed = (spec, Instant::now());
         }
-        let (mut spec, now) = (self.observed.0.clone(), Some(MicroTime(Timestamp::now())));
+        let mut spec = self.observed.0.clone();
+        let now = Some(MicroTime(Timestamp::now()));
         let holder = spec.holder_identity.replace(self.identity.clone()).unwrap_or_default();
         if holder != self.identity {
             if !holder.is_empty() && self.observed.1.elapsed().as_secs() < LEASE_SECONDS.into() {

@@ -155,7 +155,8 @@ impl Entries {
 
     fn authority(&self) -> Result<Authority, KeysError> {
         let invalid = |cause| KeysError::Invalid("ca.crt".to_owned(), cause);
-        let (chain, key) = (self.certificates("ca.crt")?, self.key_pair("ca.key")?);
+        let chain = self.certificates("ca.crt")?;
+        let key = self.key_pair("ca.key")?;
         let (pem, _) = Pem::read(std::io::Cursor::new(&chain[0])).map_err(|_| invalid("is malformed"))?;
         let certificate = pem.parse_x509().map_err(|_| invalid("is malformed"))?;
         if !certificate.is_ca() || *certificate.public_key().subject_public_key.data != *key.public_key_raw() {
@@ -178,7 +179,8 @@ impl Entries {
 }
 
 fn generate() -> Result<Secret, rcgen::Error> {
-    let (ca_key, mut params) = (KeyPair::generate()?, params("nova cluster CA", CA_LIFETIME));
+    let ca_key = KeyPair::generate()?;
+    let mut params = params("nova cluster CA", CA_LIFETIME);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let entries = [
@@ -196,7 +198,8 @@ fn metadata(name: &str) -> ObjectMeta {
 }
 
 fn params(common_name: &str, lifetime: Duration) -> CertificateParams {
-    let (mut params, now) = (CertificateParams::default(), SystemTime::now());
+    let mut params = CertificateParams::default();
+    let now = SystemTime::now();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     params.not_before = (now - MAX_BACKDATING.min(lifetime / 10)).into();

@@ -20,7 +20,8 @@ impl<T> Memo<T> {
             last.len() == inputs.len() && last.iter().zip(&inputs).all(|(last, input)| Arc::ptr_eq(last, input))
         };
         if !self.inputs.as_ref().is_some_and(is_same) {
-            (self.value, self.inputs) = (compute(&self.value), Some(inputs));
+            self.value = compute(&self.value);
+            self.inputs = Some(inputs);
         }
         &self.value
     }

@@ -105,7 +105,8 @@ impl RunOptions {
 /// # Errors
 /// Fails if the configuration or the keys are invalid. An unreachable API server is retried.
 pub async fn run(options: RunOptions, shutdown: impl Future<Output = ()>) -> anyhow::Result<()> {
-    let (settings, metrics) = (Arc::new(options.settings()?), Arc::new(Metrics::default()));
+    let settings = Arc::new(options.settings()?);
+    let metrics = Arc::new(Metrics::default());
     let client = Client::try_default().await.context("failed to load the cluster configuration")?;
     if let Some(listen) = options.metrics {
         let config = MetricsConfig { listen, allow_from: vec!["0.0.0.0/0".parse()?, "::/0".parse()?] };
@@ -168,7 +169,8 @@ impl Replica {
         self.caches.refresh_rules().await;
         let writer = Writer { client: &self.client, metrics: &self.metrics };
         let (statuses, pending) = watch::channel(Arc::default());
-        let (namespace, trust_domain) = (self.namespace.clone(), options.trust_domain.clone());
+        let namespace = self.namespace.clone();
+        let trust_domain = options.trust_domain.clone();
         let svids =
             SignerConfig { namespace, trust_domain, lifetime: (!options.spire).then_some(options.svid_lifetime) };
         self.vault.iter().for_each(Vault::clear);
@@ -193,7 +195,8 @@ impl Replica {
             sleep(COALESCE_INTERVAL).await;
             // The snapshot includes the changes of the last interval.
             self.changed.notified().now_or_never();
-            let (cluster, start) = (self.caches.snapshot(), Instant::now());
+            let cluster = self.caches.snapshot();
+            let start = Instant::now();
             self.metrics.synced.store(cluster.is_some().into(), Ordering::Relaxed);
             delay = RESYNC_INTERVAL;
             let Some(mut cluster) = cluster else { continue };

@@ -201,7 +201,9 @@ async fn respond(
     request: &CertificateSigningRequest,
     outcome: Result<String, Denial>,
 ) -> Result<(), kube::Error> {
-    let (name, params, is_approved) = (request.name_any(), PatchParams::default(), has_condition(request, "Approved"));
+    let name = request.name_any();
+    let params = PatchParams::default();
+    let is_approved = has_condition(request, "Approved");
     let (kind, reason, message) = match &outcome {
         Ok(_) => ("Approved", "PodOnNode", "the requester's node runs a pod of the workload".to_owned()),
         // `Denied` cannot be added to an approved request.
@@ -212,7 +214,10 @@ async fn respond(
     }
     if !has_condition(request, kind) {
         let mut conditions = request.status.clone().and_then(|status| status.conditions).unwrap_or_default();
-        let (type_, status, reason, message) = (kind.into(), "True".into(), Some(reason.into()), Some(message));
+        let type_ = kind.into();
+        let status = "True".into();
+        let reason = Some(reason.into());
+        let message = Some(message);
         conditions.push(CertificateSigningRequestCondition { type_, status, reason, message, ..Default::default() });
         let patch = json!({"metadata": {"uid": request.uid()}, "status": {"conditions": conditions}});
         api.patch_approval(&name, &params, &Patch::Merge(patch)).await?;

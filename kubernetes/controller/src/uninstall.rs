@@ -49,7 +49,8 @@ pub async fn run(options: UninstallOptions) -> anyhow::Result<()> {
     let deadline = Instant::now() + Duration::from_secs(options.timeout_seconds);
     clean_nodes(&client, deadline).await?;
     // A controller that is still shutting down could write its objects again.
-    let (pods, controllers) = (Api::<Pod>::default_namespaced(client.clone()), pods_of(CONTROLLER));
+    let pods = Api::<Pod>::default_namespaced(client.clone());
+    let controllers = pods_of(CONTROLLER);
     while !pods.list_metadata(&controllers).await?.items.is_empty() && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
     }
@@ -66,7 +67,8 @@ pub async fn run(options: UninstallOptions) -> anyhow::Result<()> {
 }
 
 async fn refuse_if_in_use(client: &Client) -> anyhow::Result<()> {
-    let (mut params, mut in_use) = (ListParams::default().limit(PAGE_SIZE), Vec::new());
+    let mut params = ListParams::default().limit(PAGE_SIZE);
+    let mut in_use = Vec::new();
     loop {
         let page = Api::<Guarded<Pod>>::all(client.clone()).list(&params).await.context("failed to list pods")?;
         let is_nova =
@@ -123,7 +125,8 @@ fn is_rolled_out(daemon_set: &DaemonSet) -> bool {
 
 async fn warn_about_unfinished_nodes(client: &Client) -> anyhow::Result<()> {
     for pod in Api::<Pod>::default_namespaced(client.clone()).list(&pods_of(DAEMON_SET)).await? {
-        let (spec, status) = (pod.spec.unwrap_or_default(), pod.status.unwrap_or_default());
+        let spec = pod.spec.unwrap_or_default();
+        let status = pod.status.unwrap_or_default();
         if spec.containers.iter().any(|agent| agent.args.is_some()) || status.phase.as_deref() != Some("Running") {
             let node = spec.node_name.unwrap_or_default();
             tracing::warn!(node, "the node did not clean up; see \"Uninstall\" in docs/guides/kubernetes.md");

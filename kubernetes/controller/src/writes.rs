@@ -120,7 +120,8 @@ impl Writer<'_> {
     where
         K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + Serialize + DeserializeOwned,
     {
-        let (api, params) = (Api::<K>::all(self.client.clone()), PostParams::default());
+        let api = Api::<K>::all(self.client.clone());
+        let params = PostParams::default();
         match object.meta().resource_version {
             Some(_) => api.replace(&object.name_any(), &params, object).await.map(drop),
             None => api.create(&params, object).await.map(drop),
@@ -174,7 +175,8 @@ pub(crate) fn shorten(message: &str) -> String {
 
 /// Returns the metadata of an object that has the name of `owner` and is deleted with it.
 pub(crate) fn owned_by(kind: &str, owner: &ObjectMeta, live: Option<&ObjectMeta>) -> ObjectMeta {
-    let (name, uid) = (owner.name.clone().unwrap_or_default(), owner.uid.clone().unwrap_or_default());
+    let name = owner.name.clone().unwrap_or_default();
+    let uid = owner.uid.clone().unwrap_or_default();
     let reference = OwnerReference { api_version: "v1".into(), kind: kind.into(), name, uid, ..Default::default() };
     ObjectMeta {
         name: owner.name.clone(),

@@ -58,7 +58,8 @@ pub(crate) async fn probe(options: Options) -> anyhow::Result<()> {
         } else {
             send(stream, request).await?
         };
-        let (status, redirect) = (response.status(), local_redirect(&response, &authority, options.tls));
+        let status = response.status();
+        let redirect = local_redirect(&response, &authority, options.tls);
         // Servers log an error if the client leaves early. Only the status decides the outcome.
         let _ = Limited::new(response.into_body(), MAX_BODY_SIZE).collect().await;
         let Some(next) = redirect else {

@@ -308,8 +308,8 @@ fn build_guests(options: &RunOptions, process: ProcessGuests) -> anyhow::Result<
         }
         GuestKind::Microvm => {
             let image = options.microvm.image(process.bin_dir)?;
-            let (backend, runs_images) =
-                (options.microvm.backend(process.self_exe)?, options.images.state_dir.is_some());
+            let backend = options.microvm.backend(process.self_exe)?;
+            let runs_images = options.images.state_dir.is_some();
             GuestRuntime::Microvm(Box::new(Microvm::prepare(backend, image, &options.run_dir, runs_images)?))
         }
     })

@@ -29,9 +29,11 @@ pub fn load(path: &Path, node: Option<&str>, trust_domain: Option<&str>) -> Resu
 pub fn parse(file: &str, text: &str, node: Option<&str>, trust_domain: Option<&str>) -> Result<Vec<Placement>, Report> {
     let table = nova_model::parse_with_trust_domain(file, text, trust_domain.unwrap_or(DEV_TRUST_DOMAIN))?;
     let is_local = |row: &nova_model::Placement| row.node.is_none() || node.is_none() || row.node.as_deref() == node;
-    let (mut placements, mut report) = (Vec::new(), Report::default());
+    let mut placements = Vec::new();
+    let mut report = Report::default();
     for row in table.endpoints.into_iter().filter(is_local) {
-        let (position, subject) = (row.position, format!("endpoint {}", row.endpoint.workload.id));
+        let position = row.position;
+        let subject = format!("endpoint {}", row.endpoint.workload.id);
         match Placement::try_from(row) {
             Ok(placement) => placements.push(placement),
             Err(error) => report.push(diagnostic(file, position, subject, error)),
@@ -47,7 +49,8 @@ pub(crate) fn print_diagnostics(report: &Report, consequence: &str) {
 }
 
 fn diagnostic(file: &str, position: Position, subject: String, error: InvalidFieldError) -> Diagnostic {
-    let (Position { line, column }, InvalidFieldError { message, remedy, .. }) = (position, error);
+    let Position { line, column } = position;
+    let InvalidFieldError { message, remedy, .. } = error;
     Diagnostic { file: file.to_owned(), line, column, subject, message, remedy }
 }
 

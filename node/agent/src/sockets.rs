@@ -153,7 +153,8 @@ mod tests {
 
     #[tokio::test]
     async fn user_socket_rejects_group_writable_dir() {
-        let (uid, gid) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
+        let uid = nix::unistd::geteuid().as_raw();
+        let gid = nix::unistd::getegid().as_raw();
         let dir = temp_dir(0o770);
         let path = dir.path().join("s");
         assert!(matches!(listen_for_user(&path, uid, gid), Err(SocketError::InsecureDir(_))));
@@ -201,7 +202,8 @@ mod tests {
         for _ in 0..MAX_CONNECTIONS + 8 {
             peers.push(UnixStream::connect(&path).await.unwrap());
         }
-        let (open, peak) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+        let open = Arc::new(AtomicUsize::new(0));
+        let peak = Arc::new(AtomicUsize::new(0));
         let (accepted_tx, mut accepted) = mpsc::unbounded_channel();
         let peak_ref = Arc::clone(&peak);
         let handler = move |mut stream: UnixStream| {

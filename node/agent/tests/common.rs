@@ -270,7 +270,8 @@ impl MockSupervisor {
     }
 
     pub async fn ack(&self, endpoint: &Endpoint, phase: Phase) {
-        let (pod_uid, generation) = (endpoint.pod_uid.clone(), endpoint.generation);
+        let pod_uid = endpoint.pod_uid.clone();
+        let generation = endpoint.generation;
         let status = EndpointStatus { pod_uid, generation, phase: phase as i32, ..EndpointStatus::default() };
         self.send(Kind::Status(status)).await;
     }

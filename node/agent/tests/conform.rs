@@ -118,7 +118,8 @@ async fn violated_rules(ops: Vec<Op>) -> Vec<Rule> {
 #[tokio::test]
 async fn detects_nonconforming_agent() {
     let snapshot = |endpoints| Op::Snapshot(Snapshot { endpoints, ..Snapshot::default() });
-    let (pending, ready) = (pod(1, State::Pending), pod(1, State::Ready));
+    let pending = pod(1, State::Pending);
+    let ready = pod(1, State::Ready);
     let remove = Op::Remove(EndpointKey { pod_uid: "a".into(), generation: 1 });
     for (ops, rule) in [
         (vec![snapshot(vec![pending.clone()]), Op::Upsert(ready)], Rule::ReadyAfterHealthy),

@@ -38,7 +38,8 @@ impl NodeControl for ControlService {
     async fn sync(&self, request: Request<Streaming<NodeReport>>) -> Result<Response<Self::SyncStream>, Status> {
         let updates = self.updates.lock().unwrap().take();
         let updates = updates.ok_or_else(|| Status::unavailable("test is not accepting a stream"))?;
-        let (mut incoming, reports) = (request.into_inner(), self.reports.clone());
+        let mut incoming = request.into_inner();
+        let reports = self.reports.clone();
         tokio::spawn(async move {
             while let Ok(Some(report)) = incoming.message().await {
                 let _ = reports.send(report).await;
@@ -86,7 +87,8 @@ impl FakeController {
     fn accept_stream(&mut self) {
         let (updates, outgoing) = mpsc::channel(16);
         *self.next_stream.lock().unwrap() = Some(outgoing);
-        (self.updates, self.revision) = (updates, 0);
+        self.updates = updates;
+        self.revision = 0;
     }
 
     async fn send(&mut self, op: Op) {

@@ -174,7 +174,8 @@ async fn forwards_only_own_svid_requests() {
 #[tokio::test]
 async fn denies_same_name_in_other_tenant() {
     let fixture = Fixture::start();
-    let (spiffe_id, pod_uid) = ("spiffe://nova.test/t/u/w/service-a".into(), "namesake".into());
+    let spiffe_id = "spiffe://nova.test/t/u/w/service-a".into();
+    let pod_uid = "namesake".into();
     fixture.table.upsert(Endpoint { spiffe_id, pod_uid, ..endpoint("service-a", "dedicated") });
     fixture.write_credential("u/service-a/db", "secret");
     assert_eq!(fixture.vault_request("GET", "/v1/secret/data/nova/u/service-a/db").await.0, "403");
@@ -302,7 +303,8 @@ fn memory_contains(pid: u32, needle: &[u8]) -> bool {
 #[tokio::test]
 async fn wipes_served_credential_from_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let (socket, credentials) = (dir.path().join("own.sock"), dir.path().join("credentials"));
+    let socket = dir.path().join("own.sock");
+    let credentials = dir.path().join("credentials");
     std::fs::create_dir_all(credentials.join("t/own")).unwrap();
     // The file is padded below because its first bytes are read through a stack buffer.
     let secret = "kept-out-of-memory-7d1c".repeat(10);

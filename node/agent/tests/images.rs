@@ -13,8 +13,10 @@ use crate::common::{Agent, ROOTLESS, install_guest_script, placement};
 
 /// Returns why a pod fails on a node that has one image and the `flags`. `ID` stands for that image's ID.
 fn failure(guest: &str, extra: &str, flags: &[&str]) -> (Agent, String) {
-    let (dir, hex) = (tempfile::tempdir().unwrap(), "a".repeat(64));
-    let (state, bin) = (dir.path().join("state"), install_guest_script(dir.path(), ""));
+    let dir = tempfile::tempdir().unwrap();
+    let hex = "a".repeat(64);
+    let state = dir.path().join("state");
+    let bin = install_guest_script(dir.path(), "");
     fs::create_dir_all(state.join("images").join(&hex)).unwrap();
     fs::write(state.join("images").join(&hex).join("config.json"), r#"{"config": {"Cmd": ["app"]}}"#).unwrap();
     let pod = placement("a", "10.64.3.21", extra).replace("command: [/nova/nova-lab, app]", guest);
@@ -29,7 +31,8 @@ fn failure(guest: &str, extra: &str, flags: &[&str]) -> (Agent, String) {
 fn rejects_what_the_node_does_not_permit() {
     let other_digest = format!("    image: 'sha256:{}'\n", "b".repeat(64));
     let mount = "image: ID, sandbox: container, mounts: [{host_path: STATE/volumes, target: /x}]";
-    let (sandbox, mounts) = ("--allow-container-sandbox", "--allow-host-mounts");
+    let sandbox = "--allow-container-sandbox";
+    let mounts = "--allow-host-mounts";
     for (guest, extra, flags, expected) in [
         ("image: ID", "", &[][..], "this node has no microVMs"),
         ("image: ID, sandbox: container", "", &[mounts], sandbox),
@@ -46,7 +49,8 @@ fn rejects_what_the_node_does_not_permit() {
 #[test]
 fn container_outlives_agent_but_not_placement() {
     let (mut agent, _) = failure("image: ID", "", &[]);
-    let (state, container) = (agent.path("state"), agent.path("state/containers/a"));
+    let state = agent.path("state");
+    let container = agent.path("state/containers/a");
     fs::create_dir_all(container.join("layer")).unwrap();
     agent.admin_request(&AdminRequest::Stop).unwrap();
     assert!(agent.wait_for_exit().success() && container.exists());

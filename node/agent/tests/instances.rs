@@ -23,9 +23,10 @@ fn runs_separate_supervisor_for_dedicated_pod() {
     let args = ["--keep", "--dedicated-users", &users];
     let mut node = TestNode::start(&[SHARED, DEDICATED], &[&DEDICATED_ARGS[..], &args].concat());
     let status = node.wait_until_running();
-    let (shared, dedicated) =
-        (TestNode::supervisor_pid(&status, "shared-0"), TestNode::supervisor_pid(&status, "own.t"));
-    let (mut conn, _other) = (node.connect(22), node.connect(21));
+    let shared = TestNode::supervisor_pid(&status, "shared-0");
+    let dedicated = TestNode::supervisor_pid(&status, "own.t");
+    let mut conn = node.connect(22);
+    let _other = node.connect(21);
     // Each supervisor holds its pod's listener and one connection.
     assert!(node.count_sockets(shared, 21) >= 2 && node.count_sockets(dedicated, 22) >= 2);
     assert_eq!((node.count_sockets(shared, 22), node.count_sockets(dedicated, 21)), (0, 0));
@@ -84,7 +85,8 @@ fn kills_leftover_processes_before_uid_reuse() {
 fn keeps_serving_until_adoption_succeeds() {
     let mut node = TestNode::start(&[DEDICATED], &[&DEDICATED_ARGS[..], &["--keep"]].concat());
     let dedicated = TestNode::supervisor_pid(&node.wait_until_running(), "own.t");
-    let (template, moved) = (node.agent.path("supervisor.toml"), node.agent.path("away.toml"));
+    let template = node.agent.path("supervisor.toml");
+    let moved = node.agent.path("away.toml");
     node.agent.kill();
     std::fs::rename(&template, &moved).unwrap();
     node.restart_agent();

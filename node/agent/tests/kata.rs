@@ -27,7 +27,8 @@ fn spawn_fake_shim(dir: &Path, muxer: &Path) {
     let response = format!("HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{url}", url.len());
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let (mut request, mut byte) = (Vec::new(), [0]);
+            let mut request = Vec::new();
+            let mut byte = [0];
             while !request.ends_with(b"\r\n\r\n") && stream.read_exact(&mut byte).is_ok() {
                 request.extend(byte);
             }
@@ -65,7 +66,8 @@ async fn starts_containers_only_in_fresh_guest() {
     let mux = Mux { socket: path("vm/clh.sock"), guest: path("guest"), host_ports: vec![15001] };
     tokio::spawn(mux.run());
     let attach_sandbox = |sandbox: &str| {
-        let (run_dir, request) = (path("run"), AdminRequest::Sandbox { pod_uid: "a".into(), sandbox: sandbox.into() });
+        let run_dir = path("run");
+        let request = AdminRequest::Sandbox { pod_uid: "a".into(), sandbox: sandbox.into() };
         tokio::task::spawn_blocking(move || send_request(&run_dir, &request))
     };
     let attach = attach_sandbox("one");

@@ -70,7 +70,8 @@ impl SocketPaths {
 pub(crate) async fn run(config: Config) -> Result<(), AppError> {
     let mut shutdown = ShutdownSignal::install().map_err(AppError::Signals)?;
     let Config { paths, node, provisioner, broker: broker_options } = config;
-    let (metrics, mut servers) = (Arc::new(DriverMetrics::default()), Servers::default());
+    let metrics = Arc::new(DriverMetrics::default());
+    let mut servers = Servers::default();
     // Bind the admin socket first. If another instance is running, this fails before its other sockets are replaced.
     servers.serve_admin(&paths.admin(), ComponentRegistry::new(vec![Arc::clone(&metrics) as _]))?;
     warn_about_private_mounts([&provisioner.root, &paths.kubelet.join("pods")]);

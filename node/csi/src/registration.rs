@@ -47,7 +47,8 @@ impl Registrar {
     /// socket is recreated. The driver does not exit: supervisors need its broker, and such a kubelet would not restart
     /// its pod.
     pub(crate) async fn serve(self, path: &Path, mut bound: (UnixListener, SocketGuard)) -> Infallible {
-        let (registrar, [min, max]) = (Arc::new(self), RETRY_DELAYS);
+        let registrar = Arc::new(self);
+        let [min, max] = RETRY_DELAYS;
         let mut backoff = Backoff::new(min, max);
         loop {
             let (listener, guard) = bound;

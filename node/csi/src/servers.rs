@@ -56,7 +56,8 @@ impl Servers {
     /// Starts the CSI server.
     pub(crate) fn serve_csi(&mut self, path: &Path, plugin: CsiPlugin) -> Result<SocketGuard, ServerError> {
         let (listener, guard) = socket::listen(path)?;
-        let (services, incoming) = (CsiServices::new(plugin), KubeletListener(listener));
+        let services = CsiServices::new(plugin);
+        let incoming = KubeletListener(listener);
         let shutdown = stopped(self.stop.subscribe());
         self.spawn(Server::builder().serve_with_incoming_shutdown(services, incoming, shutdown));
         Ok(guard)

@@ -75,7 +75,8 @@ impl Fixture {
     }
 
     fn request(&self, operation: BrokerOperation, pod: &str, file: &str) -> Result<OwnedFd, BrokerError> {
-        let (socket, request) = (self.socket(), broker_request(operation, pod, file));
+        let socket = self.socket();
+        let request = broker_request(operation, pod, file);
         let mut result = self.runtime.block_on(request_socket(&socket, &request));
         if matches!(result, Err(BrokerClientError::Unreachable(_))) {
             // Retry once: a loaded machine can miss the one-second timeout, but a blocked broker takes more than two
@@ -113,7 +114,8 @@ fn connect_seqpacket(path: &Path) -> OwnedFd {
 }
 
 pub(crate) fn broker_request(operation: BrokerOperation, pod: &str, file: &str) -> BrokerRequest {
-    let (pod, file) = (PodUid::new(pod).unwrap(), SocketFile::new(file).unwrap());
+    let pod = PodUid::new(pod).unwrap();
+    let file = SocketFile::new(file).unwrap();
     BrokerRequest { operation, pod, file }
 }
 
@@ -129,7 +131,8 @@ fn dials_only_app_sockets() {
         return;
     }
     let fixture = Fixture::new(0);
-    let (a, b) = (fixture.pod_dir("pod-a"), fixture.pod_dir("pod-b"));
+    let a = fixture.pod_dir("pod-a");
+    let b = fixture.pod_dir("pod-b");
     let app = UnixListener::bind(a.join("app.sock")).unwrap();
     let victim = UnixListener::bind(b.join("app.sock")).unwrap();
     victim.set_nonblocking(true).unwrap();
@@ -246,8 +249,10 @@ fn shares_one_group_only_listener() {
     let dir = fixture.pod_dir("pod-a");
     // A stale socket left by a killed process.
     drop(UnixListener::bind(dir.join(EGRESS_SOCKET)).unwrap());
-    let (path, listener) = (dir.join(EGRESS_SOCKET), || fixture.listen_egress());
-    let (first, second) = (listener().unwrap(), listener().unwrap());
+    let path = dir.join(EGRESS_SOCKET);
+    let listener = || fixture.listen_egress();
+    let first = listener().unwrap();
+    let second = listener().unwrap();
     assert_eq!(socket_inode(&first), socket_inode(&second));
     assert_eq!(fs::symlink_metadata(&path).unwrap().mode() & 0o7777, 0o660);
     drop(first);
@@ -280,7 +285,8 @@ fn never_dials_renamed_egress_socket() {
     }
     let fixture = Fixture::new(0);
     let dir = fixture.pod_dir("pod-a");
-    let (egress, app) = (dir.join(EGRESS_SOCKET), dir.join("app.sock"));
+    let egress = dir.join(EGRESS_SOCKET);
+    let app = dir.join("app.sock");
     // A supervisor holds each listener briefly after it loses its name.
     let previous = fixture.listen_egress().unwrap();
     fs::rename(&egress, &app).unwrap();

@@ -128,7 +128,8 @@ fn parse_response(raw: &[u8]) -> Option<(u16, &[u8])> {
     let mut headers = [httparse::EMPTY_HEADER; 32];
     let mut response = httparse::Response::new(&mut headers);
     let httparse::Status::Complete(head_len) = response.parse(raw).ok()? else { return None };
-    let (status, body) = (response.code?, raw.get(head_len..)?);
+    let status = response.code?;
+    let body = raw.get(head_len..)?;
     let find_header = |name: &str| response.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
     if find_header("transfer-encoding").is_some() {
         return None;

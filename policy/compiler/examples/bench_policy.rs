@@ -80,7 +80,8 @@ fn measure(rule_set: &str, size: usize) -> anyhow::Result<Vec<Cost>> {
     fs::set_permissions(dir.path().join("key.pem"), fs::Permissions::from_mode(0o600))?;
     write("approvers.json", "{}")?;
     fs::create_dir(dir.path().join("approvals"))?;
-    let (rules, table) = (rules(rule_set, size), table(size));
+    let rules = rules(rule_set, size);
+    let table = table(size);
     write("rules.yaml", &rules)?;
     write("workloads.yaml", &table)?;
     let measure_step = |step| {
@@ -140,8 +141,10 @@ fn reconcile(is_gated: bool, now_ms: u64) -> anyhow::Result<usize> {
 }
 
 fn build_one(now_ms: u64) -> anyhow::Result<()> {
-    let (rules, table) = (fs::read_to_string("rules.yaml")?, fs::read_to_string("workloads.yaml")?);
-    let (rules, table) = (SourceText { file: "rules", text: &rules }, SourceText { file: "table", text: &table });
+    let rules = fs::read_to_string("rules.yaml")?;
+    let table = fs::read_to_string("workloads.yaml")?;
+    let rules = SourceText { file: "rules", text: &rules };
+    let table = SourceText { file: "table", text: &table };
     let data =
         compile_texts(rules, table, &CompileOptions { node: "node-0".to_owned(), lab: false }, &|_| Ok(Vec::new()))?;
     let key = &SigningKey::from_file(Path::new("key.pem"))?;
@@ -159,8 +162,10 @@ fn peak_memory_mib() -> anyhow::Result<f64> {
 /// Spreads the workloads of each team over the nodes.
 fn table(size: usize) -> String {
     let row = |index: usize| {
-        let (node, team) = (index % size.div_ceil(WORKLOADS_PER_NODE), index / WORKLOADS_PER_TEAM);
-        let (high, low) = (index / 250, index % 250 + 1);
+        let node = index % size.div_ceil(WORKLOADS_PER_NODE);
+        let team = index / WORKLOADS_PER_TEAM;
+        let high = index / 250;
+        let low = index % 250 + 1;
         format!(
             "- {{workload_id: w{index}, tenant: t, labels: {{env: prod, team: t{team}}}, pod_uid: p{index}, \
              workload_ip: 10.0.{high}.{low}, node: node-{node}, \

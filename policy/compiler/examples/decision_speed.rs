@@ -163,7 +163,8 @@ fn rule(workload: usize, rule: usize) -> Value {
 
 /// Builds the data for a node that hosts all workloads, as the compiler would.
 fn data() -> anyhow::Result<NodeData> {
-    let (mut egress, mut workloads) = (Map::new(), Map::new());
+    let mut egress = Map::new();
+    let mut workloads = Map::new();
     let mut peers: Vec<Map<String, Value>> = vec![Map::new(); WORKLOADS];
     for workload in 0..WORKLOADS {
         let mut exact = Map::new();
@@ -194,7 +195,9 @@ fn data() -> anyhow::Result<NodeData> {
 /// Builds ingress and egress requests, 70% of them allowed, in a cache-unfriendly order.
 fn inputs() -> anyhow::Result<Vec<Input>> {
     let path = |text: &str| CanonicalPath::parse(text.as_bytes()).context("invalid path");
-    let (good, segments, bad) = (path("/v1/orders/42")?, path("/v1/77/detail")?, path("/v2/orders/42")?);
+    let good = path("/v1/orders/42")?;
+    let segments = path("/v1/77/detail")?;
+    let bad = path("/v2/orders/42")?;
     let mut inputs = Vec::new();
     for number in 0..INPUTS {
         let workload = number * 7_919 % WORKLOADS;

@@ -43,11 +43,12 @@ pub(crate) fn path(text: &str) -> CanonicalPath {
 /// Compiles the data for one node. Every PEM file name resolves to the test CA.
 pub(crate) fn data(rules: &str, workloads: &str, node: &str) -> Result<NodeData, Report> {
     // The same CA cannot have two names, so `q` is a different one.
-    let (first, second) = (include_str!("../tests/data/partner-ca.pem"), include_str!("review/tests/second-ca.pem"));
+    let first = include_str!("../tests/data/partner-ca.pem");
+    let second = include_str!("review/tests/second-ca.pem");
     let load = |name: &str| Ok(if matches!(name, "q" | "q.pem") { second } else { first }.into());
     let options = CompileOptions { node: node.to_owned(), lab: false };
-    let (rules, workloads) =
-        (SourceText { file: "rules.yaml", text: rules }, SourceText { file: "endpoints.yaml", text: workloads });
+    let rules = SourceText { file: "rules.yaml", text: rules };
+    let workloads = SourceText { file: "endpoints.yaml", text: workloads };
     compile_texts(rules, workloads, &options, &load)
 }
 

@@ -70,7 +70,8 @@ fn matches_recommended_verdicts() {
         let bytes = std::fs::read(data_path("opa-bundle-vectors").join(&case.bundle)).expect(&case.bundle);
         let keys = VerifyKeys::from_json(&case.keys.to_string()).unwrap();
         let key_id = Some(case.keyid.as_str()).filter(|id| !id.is_empty());
-        let (scope, now) = (&case.scope, 1_800_000_000);
+        let scope = &case.scope;
+        let now = 1_800_000_000;
         let options = VerifyOptions { keys: &keys, key_id, scope, now, stale_grace: 0, newer_than: None };
         let result = verify(&bytes, &options);
         assert_eq!(result.is_ok(), case.recommended_accept, "{}: {:?}", case.name, result.err());

@@ -244,7 +244,8 @@ fn verify_matches_test_vectors() {
         let keys = ["--keys", "keys.json", "--key-id", field("keyid")];
         let claims = ["--scope", field("scope"), "--now", "1800000000"];
         let output = run(dir.path(), &[&["bundle", "verify", &file][..], &keys, &claims].concat());
-        let (report, accept) = (json(&output), case["recommended_accept"] == true);
+        let report = json(&output);
+        let accept = case["recommended_accept"] == true;
         let expected = (Some(if accept { 0 } else { 2 }), &accept.into());
         assert_eq!((exit_code(&output), &report["accepted"]), expected, "{file}: {output:?}");
         let has_reason = report["reason"].as_str().is_some_and(|reason| !reason.is_empty());

@@ -83,11 +83,13 @@ fn round_trips_container_runtime_formats() {
             |name: &str| serde_json::from_slice::<serde_json::Value>(&read(name)).expect(name)["seccomp"].clone();
         assert_eq!(seccomp_section("in.json"), seccomp_section("web.json"), "{format}");
     }
-    let (export, image) = ("profile export web.json --format kubernetes", format!("sha256:{}", "cd".repeat(32)));
+    let export = "profile export web.json --format kubernetes";
+    let image = format!("sha256:{}", "cd".repeat(32));
     assert_success(&run_line(dir, &format!("{export} --image web:1@{image} --service-account api -o k.json")));
     let [resource, profile] = ["k.json", "web.json"]
         .map(|name| serde_json::from_slice::<serde_json::Value>(&std::fs::read(dir.join(name)).unwrap()).unwrap());
-    let (seccomp, nova) = (&profile["seccomp"], &profile["nova"]);
+    let seccomp = &profile["seccomp"];
+    let nova = &profile["nova"];
     let spec = serde_json::json!({"serviceAccount": "api", "image": image, "seccomp": seccomp, "nova": nova});
     assert_eq!((&resource["spec"], resource["metadata"]["name"].as_str()), (&spec, Some("api-cdcdcdcdcdcd")));
     assert!(!run_line(dir, &format!("{export} --image web:1")).status.success(), "a tag identifies no image");

@@ -203,7 +203,8 @@ impl Query {
         let port = self.port.as_deref().map_or(Ok(HTTP_PORT), parse_port);
         let (Ok(host), Ok(port)) = (Host::parse(&self.to), port) else { return };
         if let Some((host, port)) = map(caller, &host, port, self.operation == Operation::Udp) {
-            (self.to, self.port) = (host.to_string(), Some(port.to_string()));
+            self.to = host.to_string();
+            self.port = Some(port.to_string());
         }
     }
 

@@ -73,7 +73,8 @@ impl Change {
 
 /// Returns the differences between `live` and `next`. Without a live profile, everything in `next` is an addition.
 pub fn compare(live: Option<&Profile>, next: &Profile) -> Vec<Change> {
-    let (before, after) = (live.map(grants).unwrap_or_default(), grants(next));
+    let before = live.map(grants).unwrap_or_default();
+    let after = grants(next);
     let added = after.iter().filter(|grant| !grant.is_covered_by(&before)).map(|grant| grant.to_change(true));
     let removed = before.iter().filter(|grant| !grant.is_covered_by(&after)).map(|grant| grant.to_change(false));
     added.chain(removed).collect()

@@ -197,7 +197,8 @@ fn emit_conditions(conditions: &[Condition]) -> Vec<Instruction> {
 fn emit_condition(condition: &Condition, remaining: u8) -> Vec<Instruction> {
     let Condition { index, value, value_two, op } = *condition;
     let (low, high) = halves(value);
-    let (load_low, load_high) = (load(low_offset(index)), load(low_offset(index) + 4));
+    let load_low = load(low_offset(index));
+    let load_high = load(low_offset(index) + 4);
     let skip = |extra: u8| remaining.saturating_add(extra);
     match op {
         Operator::Equal => {
@@ -263,7 +264,8 @@ fn ret(value: u32) -> Instruction {
 
 impl Instruction {
     fn to_bytes(self) -> [u8; INSTRUCTION_LEN] {
-        let ([a, b], [c, d, e, f]) = (self.code.to_le_bytes(), self.value.to_le_bytes());
+        let [a, b] = self.code.to_le_bytes();
+        let [c, d, e, f] = self.value.to_le_bytes();
         [a, b, self.jt, self.jf, c, d, e, f]
     }
 }

@@ -118,7 +118,8 @@ pub fn propose(log: &str, options: ProposalOptions) -> Result<Proposal, ProfileE
         None => {
             let tenant =
                 TenantId::new(first.tenant.as_str()).map_err(|error| ProfileError::Structure(error.to_string()))?;
-            let (seccomp, nova) = (Seccomp::empty(Vec::new()), NovaExtension::default());
+            let seccomp = Seccomp::empty(Vec::new());
+            let nova = NovaExtension::default();
             with_baseline(Profile { version: VERSION, tenant, workload, image, serial: 1, seccomp, nova })
         }
     };

@@ -156,7 +156,8 @@ impl Condition {
     pub fn holds(&self, registers: &[u64; SYSCALL_ARG_COUNT]) -> bool {
         let Some(register) = registers.get(usize::from(self.index)) else { return false };
         let width = if self.ignores_high_bits() { u32::MAX.into() } else { u64::MAX };
-        let (register, value) = (register & width, self.value & width);
+        let register = register & width;
+        let value = self.value & width;
         match self.op {
             Operator::NotEqual => register != value,
             Operator::Less => register < value,

@@ -96,7 +96,10 @@ impl SyscallRequest {
 }
 
 fn decode_call(reader: &mut Reader<'_>) -> Result<PendingCall> {
-    let (id, thread, arch, number) = (reader.u64()?, reader.u32()?, reader.u32()?, reader.u32()?);
+    let id = reader.u64()?;
+    let thread = reader.u32()?;
+    let arch = reader.u32()?;
+    let number = reader.u32()?;
     let mut registers = [0; 6];
     for register in &mut registers {
         *register = reader.u64()?;
@@ -127,7 +130,8 @@ impl SyscallResponse {
     /// Decodes a message body (without the length header), which must be exactly one valid response.
     pub fn decode(message: &[u8]) -> Result<Self> {
         let mut reader = Reader(message);
-        let (kind, id) = (reader.u8()?, reader.u64()?);
+        let kind = reader.u8()?;
+        let id = reader.u64()?;
         let response = match kind {
             kind::PLAN => {
                 let filters =

@@ -170,7 +170,8 @@ pub fn parse_header(header: [u8; HEADER_LEN]) -> Result<usize, MalformedMessageE
 pub fn truncate_arguments(arguments: &mut [Vec<u8>], max_bytes: usize) {
     let mut by_length: Vec<_> = arguments.iter_mut().collect();
     by_length.sort_by_key(|argument| argument.len());
-    let (count, mut remaining) = (by_length.len(), max_bytes);
+    let count = by_length.len();
+    let mut remaining = max_bytes;
     for (index, argument) in by_length.into_iter().enumerate() {
         let share = remaining / (count - index);
         if argument.len() > share {
@@ -244,7 +245,8 @@ mod tests {
     #[test]
     fn image_prefix_is_optional_and_single() {
         let image = crate::ids::ImageDigest::new(format!("sha256:{}", "a".repeat(64))).unwrap();
-        let (plain, prefixed) = (call(None).encode(), call(None).encode_for(Some(&image)));
+        let plain = call(None).encode();
+        let prefixed = call(None).encode_for(Some(&image));
         assert_eq!(call(None).encode_for(None), plain);
         assert_eq!(SyscallRequest::decode_with_image(body(&plain)), Ok((None, call(None))));
         assert_eq!(SyscallRequest::decode_with_image(body(&prefixed)), Ok((Some(image), call(None))));
@@ -281,7 +283,8 @@ mod tests {
             let exec = ExecTarget { loader: loader.to_vec(), ..ExecTarget::default() };
             body(&call(Some(exec)).encode()).to_vec()
         };
-        let (older, newer) = (encode_with_loader(b""), encode_with_loader(b"/ld"));
+        let older = encode_with_loader(b"");
+        let newer = encode_with_loader(b"/ld");
         // Exec flag set, zero files, zero arguments.
         assert!(older.ends_with(&[0xff, 1, 0, 0, 0, 0]), "{older:?}");
         assert_eq!(newer, [&older[..], &[0, 3], b"/ld"].concat());

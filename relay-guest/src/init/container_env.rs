@@ -44,7 +44,8 @@ impl ImageDirs {
     /// Collects the directories below `top`, except nova's own and their ancestors, whose owner could replace them.
     pub(super) fn scan(top: &Path, config: &GuestConfig) -> Self {
         let reserved = [Some(&config.socket_dir), config.egress_dir.as_ref(), config.trust_dir.as_ref()];
-        let (mut found, mut pending) = (Vec::new(), vec![top.to_owned()]);
+        let mut found = Vec::new();
+        let mut pending = vec![top.to_owned()];
         while let Some(dir) = pending.pop() {
             for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
                 // `DirEntry::metadata` does not follow symlinks.

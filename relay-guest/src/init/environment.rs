@@ -87,7 +87,8 @@ pub fn environment(config: &GuestConfig, trust: Option<&TrustFiles>) -> BTreeMap
 
 /// Returns the system properties that select the proxy: the JVM ignores the usual variables.
 fn java_proxy_options(config: &GuestConfig) -> String {
-    let (port, workload_ip) = (config.proxy_port, config.workload_ip);
+    let port = config.proxy_port;
+    let workload_ip = config.workload_ip;
     format!(
         "-Dhttp.proxyHost=127.0.0.1 -Dhttp.proxyPort={port} -Dhttps.proxyHost=127.0.0.1 -Dhttps.proxyPort={port} \
          -Dhttp.nonProxyHosts=localhost|127.*|0.0.0.0|{workload_ip} -Daether.connector.http.useSystemProperties=true"
@@ -96,7 +97,8 @@ fn java_proxy_options(config: &GuestConfig) -> String {
 
 /// Returns the home directory of `uid`, defaulting to `/` as container runtimes do.
 fn home_dir(passwd: &[u8], uid: u32) -> String {
-    let (passwd, uid) = (String::from_utf8_lossy(passwd), uid.to_string());
+    let passwd = String::from_utf8_lossy(passwd);
+    let uid = uid.to_string();
     // Name, password, uid, gid, comment, home, shell.
     let mut rows = passwd.lines().map(|line| line.split(':').collect::<Vec<_>>());
     let row = rows.find(|row| row.get(2) == Some(&uid.as_str()));

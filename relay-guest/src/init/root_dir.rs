@@ -52,7 +52,8 @@ impl RootDir {
 
     /// Returns the absolute path of `file` inside the root, without symlinks.
     pub(super) fn path_of(&self, file: &File) -> io::Result<PathBuf> {
-        let (root, path) = (fs::read_link(proc_fd_path(&self.fd))?, fs::read_link(proc_fd_path(file))?);
+        let root = fs::read_link(proc_fd_path(&self.fd))?;
+        let path = fs::read_link(proc_fd_path(file))?;
         Ok(Path::new("/").join(path.strip_prefix(root).map_err(io::Error::other)?))
     }
 
@@ -131,7 +132,8 @@ mod tests {
     #[test]
     fn symlinks_cannot_leave_root() {
         let dir = tempfile::tempdir().unwrap();
-        let (inside, outside) = (dir.path().join("root"), dir.path().join("outside"));
+        let inside = dir.path().join("root");
+        let outside = dir.path().join("outside");
         fs::create_dir(&inside).unwrap();
         fs::create_dir(&outside).unwrap();
         fs::write(outside.join("secret"), "secret").unwrap();

@@ -67,7 +67,8 @@ mod tests {
     #[test]
     fn rejects_symlink_into_socket_dir() {
         let dir = tempfile::tempdir().unwrap();
-        let (app, link) = (dir.path().join("app"), dir.path().join("link"));
+        let app = dir.path().join("app");
+        let link = dir.path().join("link");
         fs::create_dir(&app).unwrap();
         std::os::unix::fs::symlink(&app, &link).unwrap();
         let config = GuestConfig { socket_dir: app, egress_dir: Some(link.join("egress")), ..sample() };

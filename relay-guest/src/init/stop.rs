@@ -35,7 +35,8 @@ struct StopListener {
 impl ShutdownRequests {
     /// Listens for signals only. Until the app starts, killing the guest loses no data.
     pub(super) fn new() -> io::Result<Self> {
-        let (terminate, interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let terminate = signal(SignalKind::terminate())?;
+        let interrupt = signal(SignalKind::interrupt())?;
         Ok(Self { terminate, interrupt, agent: None })
     }
 

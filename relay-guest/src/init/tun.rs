@@ -67,7 +67,8 @@ pub(super) async fn prepare(config: &GuestConfig) -> Result<Option<OwnedFd>, Net
 fn mapped_groups(gid_map: &str) -> (u32, u32) {
     let ranges = gid_map.lines().filter_map(|line| {
         let mut fields = line.split_whitespace().map(|field| field.parse::<u32>().ok());
-        let (first, count) = (fields.next()??, fields.nth(1)??);
+        let first = fields.next()??;
+        let count = fields.nth(1)??;
         Some((first, first.saturating_add(count.saturating_sub(1)).min(MAX_PING_GROUP)))
     });
     // A kernel without user namespaces has no map.

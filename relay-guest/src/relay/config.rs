@@ -112,7 +112,8 @@ impl RelayConfig {
         }
         for (index, dependency) in self.dependencies.iter().enumerate() {
             check_dependency(dependency, &mut errors);
-            let (host, address) = (&dependency.host, dependency.listen_addr());
+            let host = &dependency.host;
+            let address = dependency.listen_addr();
             let is_duplicate = self.dependencies[..index].iter().any(|other| other.listen_addr() == address);
             errors.require(!is_duplicate, || {
                 format!("dependency {host} shares {address} with another dependency: assign it a unique guest_ip")

@@ -40,7 +40,8 @@ thread_local! {
 ///
 /// Drops `unflushed` when nothing more will be written to the link.
 pub(crate) async fn copy(mut app: Stream, mut link: Channel<Stream>, unflushed: FlushGuard) {
-    let (mut up, mut down) = (Pipe::default(), Pipe::default());
+    let mut up = Pipe::default();
+    let mut down = Pipe::default();
     let mut result = run(&mut app, &mut link, &mut up, &mut down, |up, _| up.is_delivered()).await;
     drop(unflushed);
     if result.is_ok() {
@@ -132,7 +133,9 @@ impl Pipe {
                 Err(PipeError::Source(error)) => return Poll::Ready(Err(error)),
                 Err(PipeError::Sink(error)) => {
                     tracing::debug!(%error, "write failed, discarding further input");
-                    (self.discarding, self.pending, self.sent) = (true, Vec::new(), 0);
+                    self.discarding = true;
+                    self.pending = Vec::new();
+                    self.sent = 0;
                     self.done = self.source_eof;
                 }
             }

@@ -66,7 +66,8 @@ impl RelayFds {
 /// # Errors
 /// Fails on an I/O error or if the configuration exceeds 1 MiB.
 pub fn receive(fd: BorrowedFd<'_>) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
-    let (mut text, mut descriptors) = (Vec::new(), Vec::new());
+    let mut text = Vec::new();
+    let mut descriptors = Vec::new();
     let mut buffer = vec![0; 64 * 1024];
     loop {
         let read = match recv_with_fds(fd, &mut buffer, &mut descriptors) {

@@ -72,7 +72,8 @@ pub(crate) async fn serve(listener: Listener, purpose: Purpose, slots: Arc<Super
             accepted = listener.accept() => match accepted {
                 Ok(app) => {
                     let permit = budget.outbound().await;
-                    let (purpose, slots) = (Arc::clone(&purpose), Arc::clone(&slots));
+                    let purpose = Arc::clone(&purpose);
+                    let slots = Arc::clone(&slots);
                     connections.spawn(serve_connection(app, purpose, slots, permit, budget.flush_guard()));
                 }
                 Err(error) => {

@@ -82,7 +82,8 @@ pub enum Packet<'a> {
 /// Parses an unfragmented IPv4 packet without options.
 pub fn parse(packet: &[u8], workload_ip: Ipv4Addr) -> Result<Packet<'_>, DropReason> {
     let ip = Ipv4Slice::from_slice(packet).map_err(|_| DropReason::Malformed)?;
-    let (header, body) = (ip.header(), ip.payload().payload);
+    let header = ip.header();
+    let body = ip.payload().payload;
     if usize::from(header.total_len()) != packet.len() {
         return Err(DropReason::Malformed);
     }
@@ -92,7 +93,8 @@ pub fn parse(packet: &[u8], workload_ip: Ipv4Addr) -> Result<Packet<'_>, DropRea
     if header.is_fragmenting_payload() {
         return Err(DropReason::Fragment);
     }
-    let (from, to) = (header.source_addr(), header.destination_addr());
+    let from = header.source_addr();
+    let to = header.destination_addr();
     let addresses = |source_port, destination_port| AddressPair {
         source: SocketAddrV4::new(from, source_port),
         destination: SocketAddrV4::new(to, destination_port),

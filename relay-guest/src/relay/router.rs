@@ -118,7 +118,8 @@ mod tests {
 
     #[test]
     fn rate_limits_drop_reports() {
-        let (mut drops, start) = (DropCounters::default(), Instant::now());
+        let mut drops = DropCounters::default();
+        let start = Instant::now();
         for (reason, second, is_reported) in [
             (DropReason::Fragment, 0, true),
             (DropReason::Fragment, 1, false),

@@ -171,8 +171,9 @@ impl SupervisorSlots {
     pub(crate) async fn maintain_presence(self: Arc<Self>, index: usize) {
         let Some(slot) = self.slots.get(index) else { return };
         let Ok(hello) = self.hello(HelloKind::Presence, "") else { return };
-        let (mut backoff, mut closed_log, mut unreachable_log) =
-            (BACKOFF.0, LogThrottle::default(), LogThrottle::default());
+        let mut backoff = BACKOFF.0;
+        let mut closed_log = LogThrottle::default();
+        let mut unreachable_log = LogThrottle::default();
         loop {
             if let Ok(mut stream) = self.dial(slot, &hello).await
                 && timeout(ALIVE_THRESHOLD, stream.read_u8()).await.is_err()
@@ -235,7 +236,8 @@ mod tests {
 
     #[test]
     fn throttles_repeated_warnings() {
-        let (mut closed_log, start) = (LogThrottle::default(), Instant::now());
+        let mut closed_log = LogThrottle::default();
+        let start = Instant::now();
         let logged = (0..600).filter(|tick| closed_log.is_due(start + Duration::from_secs(2) * *tick)).count();
         assert_eq!(logged, 2);
     }

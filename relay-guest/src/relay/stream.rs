@@ -45,7 +45,8 @@ impl Stream {
 
     /// Waits until the peer has received all written data, or has made no progress for `DRAIN_TIMEOUT`.
     pub async fn drain(&self) {
-        let (mut remaining, mut last_progress) = (u32::MAX, Instant::now());
+        let mut remaining = u32::MAX;
+        let mut last_progress = Instant::now();
         while last_progress.elapsed() < DRAIN_TIMEOUT {
             match self.undelivered() {
                 0 => return,

@@ -159,7 +159,9 @@ fn hash(file: &File, key: &FileKey) -> io::Result<[u8; 32]> {
     if key.size > MAX_FILE_SIZE {
         return Err(io::ErrorKind::FileTooLarge.into());
     }
-    let (mut hasher, mut buffer, mut reader) = (Sha256::new(), vec![0; 128 * 1024], file.take(key.size));
+    let mut hasher = Sha256::new();
+    let mut buffer = vec![0; 128 * 1024];
+    let mut reader = file.take(key.size);
     loop {
         match reader.read(&mut buffer)? {
             0 => return Ok(hasher.finalize().into()),
@@ -204,7 +206,8 @@ mod tests {
 
     #[tokio::test]
     async fn caches_immutable_file() {
-        let (digests, shell) = (DigestCache::new(), Path::new("/bin/sh"));
+        let digests = DigestCache::new();
+        let shell = Path::new("/bin/sh");
         let first = digests.digest(File::open(shell).unwrap()).await.unwrap();
         let key = FileKey::from_file(&File::open(shell).unwrap(), true).unwrap();
         assert_eq!(digests.cached(&key), Some(first));

@@ -18,7 +18,8 @@ const MAX_READ_SIZE: u64 = 64 * 1024;
 /// Returns the `PT_INTERP` path, or `None` if the file is static or not a valid ELF file.
 pub(crate) fn loader(file: &File) -> Option<Vec<u8>> {
     let header = read_at(file, 0, EHDR_SIZE).filter(|header| header.starts_with(ELF64_MAGIC))?;
-    let (offset, phdr_count) = (u64::from_ne_bytes(field(&header, 32)?), u16::from_ne_bytes(field(&header, 56)?));
+    let offset = u64::from_ne_bytes(field(&header, 32)?);
+    let phdr_count = u16::from_ne_bytes(field(&header, 56)?);
     let table = read_at(file, offset, u64::from(phdr_count) * u64::from(PHDR_SIZE))?;
     let phdr = table.chunks_exact(PHDR_SIZE.into()).find(|phdr| phdr.starts_with(&PT_INTERP.to_ne_bytes()))?;
     let path = read_at(file, u64::from_ne_bytes(field(phdr, 8)?), u64::from_ne_bytes(field(phdr, 32)?))?;
@@ -43,7 +44,8 @@ mod tests {
 
     /// Parses a file with one program header of type `kind`, followed by `path`.
     fn parse_loader(kind: u32, path: &[u8], length: u64) -> Option<Vec<u8>> {
-        let (mut header, mut phdr) = (vec![0; 64], vec![0; 56]);
+        let mut header = vec![0; 64];
+        let mut phdr = vec![0; 56];
         header[..5].copy_from_slice(ELF64_MAGIC);
         header[32..40].copy_from_slice(&64_u64.to_ne_bytes());
         header[56..58].copy_from_slice(&1_u16.to_ne_bytes());

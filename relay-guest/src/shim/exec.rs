@@ -132,7 +132,8 @@ fn exec_confined(
     prctl::set_no_new_privs().map_err(setup_error("set no_new_privs"))?;
     restrict_execution(&plan.executable_paths)?;
     let progress = Arc::new(LaunchState::new());
-    let (name, shared) = (program.path.clone(), Arc::clone(&progress));
+    let name = program.path.clone();
+    let shared = Arc::clone(&progress);
     // The helper thread is unfiltered, so it can still do I/O once this thread cannot.
     let helper = thread::Builder::new().spawn(move || run_helper(&forwarder, &shared, &name));
     helper.map_err(setup_error("start a thread"))?;
@@ -227,7 +228,8 @@ fn read_response(stream: &mut UnixStream) -> io::Result<SyscallResponse> {
 /// If `paths` is empty, everything is executable. The ruleset is still installed, because a separate Landlock domain
 /// prevents the program from inspecting other processes, such as a `nova-shim exec` that is not yet filtered.
 fn restrict_execution(paths: &[Vec<u8>]) -> Result<(), ExecError> {
-    let (is_restricted, root) = (!paths.is_empty(), [b"/".to_vec()]);
+    let is_restricted = !paths.is_empty();
+    let root = [b"/".to_vec()];
     let paths = if is_restricted { paths } else { &root[..] };
     let open = |path: &Vec<u8>| match rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
         Err(rustix::io::Errno::NOENT | rustix::io::Errno::NOTDIR) => None,

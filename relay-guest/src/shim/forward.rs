@@ -110,7 +110,8 @@ impl Forwarder {
     pub async fn serve(self, shutdown: impl Future) {
         let Self { listener, node, dispatcher, slots, closer, boot_token } = self;
         let (stop_tx, stop_rx) = oneshot::channel::<()>();
-        let (runtime, accept_node) = (Handle::current(), Arc::clone(&node));
+        let runtime = Handle::current();
+        let accept_node = Arc::clone(&node);
         let accepting = async move {
             tokio::select! {
                 biased;
@@ -145,14 +146,16 @@ async fn accept(
     node: &Arc<NodeClient>,
     dispatcher: &Arc<SyscallDispatcher>,
 ) -> Infallible {
-    let (mut apps, mut quotas, mut failures) =
-        (JoinSet::new(), StartQuotas::new(user_descriptor_quota()), FailureLog::default());
+    let mut apps = JoinSet::new();
+    let mut quotas = StartQuotas::new(user_descriptor_quota());
+    let mut failures = FailureLog::default();
     loop {
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok((app, _)) => match quotas.begin(&app) {
                     Some(start) => {
-                        let (node, dispatcher) = (Arc::clone(node), Arc::clone(dispatcher));
+                        let node = Arc::clone(node);
+                        let dispatcher = Arc::clone(dispatcher);
                         apps.spawn(serve_app(app, start, boot_token, closer.clone(), node, dispatcher));
                     }
                     None => {
@@ -266,7 +269,8 @@ async fn read_start(app: &mut UnixStream, boot_token: BootToken) -> io::Result<(
         return Err(io::Error::other("expected a start request"));
     };
     let Some(image) = image else { return Ok((id, None)) };
-    let (ticket, mut secret) = (Ticket::derive(boot_token, image), [0; 16]);
+    let ticket = Ticket::derive(boot_token, image);
+    let mut secret = [0; 16];
     app.read_exact(&mut secret).await?;
     if !ticket.client.matches(&secret) {
         return Err(io::Error::other("the ticket is for another image or an earlier boot"));

@@ -148,7 +148,8 @@ impl NodeClient {
 
     /// Maintains the connection forever.
     pub(super) async fn run(&self, slots: SupervisorSlots) -> Infallible {
-        let (mut backoff, mut unreachable_log) = (BACKOFF.0, LogThrottle::default());
+        let mut backoff = BACKOFF.0;
+        let mut unreachable_log = LogThrottle::default();
         loop {
             match slots.open(HelloKind::Syscalls, "").await {
                 Ok((stream, _guard)) => self.serve_connection(stream).await,
@@ -238,7 +239,8 @@ impl NodeClient {
 
     fn reset_connection_state(&self) {
         let mut state = self.state();
-        (state.first_unsent, state.supports_loader) = (0, false);
+        state.first_unsent = 0;
+        state.supports_loader = false;
     }
 
     /// Marks the node as disconnected and returns whether it was connected before.
@@ -293,7 +295,8 @@ mod tests {
             SyscallRequest::Call(PendingCall { id: 1, thread: 1, arch: ARCH, number: 59, registers: [0; 6], exec })
         };
         for (supports_loader, expected) in [(true, &b"/ld"[..]), (false, b"")] {
-            let (node, (response_tx, _response_rx)) = (NodeClient::new(), oneshot::channel());
+            let node = NodeClient::new();
+            let (response_tx, _response_rx) = oneshot::channel();
             node.state().supports_loader = supports_loader;
             node.state().pending.insert(1, PendingRequest { image: None, request: make_request(b"/ld"), response_tx });
             assert_eq!(node.next_message(), Some(make_request(expected).encode()));

@@ -142,7 +142,8 @@ impl ThreadFsView {
             let namespace = fstat(open_at(thread, "ns/pid", OFlags::empty()).ok()?).ok()?.st_ino;
             Some((namespace, status_field(&status(thread)?, "NSpid:")?.last()?.to_owned()))
         };
-        let (expected, status) = (identity(&self.thread)?, status(&self.thread)?);
+        let expected = identity(&self.thread)?;
+        let status = status(&self.thread)?;
         let mut levels = status_field(&status, "NStgid:")?.zip(status_field(&status, "NSpid:")?);
         let (leader, thread) = levels.find(|(leader, thread)| {
             let candidate = open_at(proc, format!("{leader}/task/{thread}"), OFlags::DIRECTORY);

@@ -65,7 +65,8 @@ fn mode_allows(status: &str, file: &Stat) -> Option<bool> {
         return Some(true);
     }
     // The last of the four IDs is the filesystem ID.
-    let (user, group) = (field("Uid:")?.last()?, field("Gid:")?.last()?);
+    let user = field("Uid:")?.last()?;
+    let group = field("Gid:")?.last()?;
     let bit = if user.parse() == Ok(file.st_uid) {
         Mode::XUSR
     } else if field("Groups:")?.chain([group]).any(|group| group.parse() == Ok(file.st_gid)) {
@@ -87,7 +88,9 @@ mod tests {
         };
         let mut file = rustix::fs::stat("/").unwrap();
         for (owner, group, bit) in [(10, 20, 0o100), (0, 20, 0o010), (0, 31, 0o010), (1, 2, 0o001)] {
-            (file.st_uid, file.st_gid, file.st_mode) = (owner, group, bit);
+            file.st_uid = owner;
+            file.st_gid = group;
+            file.st_mode = bit;
             assert_eq!(mode_allows(&status(0), &file), Some(true), "{owner}:{group}");
             file.st_mode = 0o777 & !bit;
             assert_eq!(mode_allows(&status(0), &file), Some(false), "{owner}:{group}");

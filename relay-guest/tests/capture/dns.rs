@@ -27,7 +27,8 @@ node -e 'require("dns").resolve4("db", (error, addresses) => console.log(address
 "#;
     let mut guest = CaptureGuest::shell(&node, script);
     guest.0.config["host_ports"] = serde_json::json!([15002]);
-    let (db, api) = ("198.18.0.1", "198.18.0.2");
+    let db = "198.18.0.1";
+    let api = "198.18.0.2";
     assert_eq!(guest.run().lines().collect::<Vec<_>>(), [db, api, api, db, "api.test.", "NXDOMAIN", db, db, db]);
 }
 

@@ -45,7 +45,8 @@ impl CaptureGuest {
         symlink(socket, guest.path("host_15001")).unwrap();
         let resolver = nova_relay::relay::capture::RESOLVER;
         std::fs::write(guest.path("resolv.conf"), format!("nameserver {resolver}\noptions ndots:0\n")).unwrap();
-        let (path, dir) = (std::env::var("PATH").unwrap(), guest.path(""));
+        let path = std::env::var("PATH").unwrap();
+        let dir = guest.path("");
         let env = ["/usr/bin/env", "-i", &format!("PATH={path}:/usr/sbin"), &format!("DIR={}", dir.display())];
         guest.config["command"] = json!([&env, command].concat());
         guest.config["boot_token"] = json!(format!("{:032x}", u128::from_be_bytes(boot_token(POD_X))));

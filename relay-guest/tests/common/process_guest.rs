@@ -44,7 +44,8 @@ impl ProcessGuest {
     /// Makes the running test the guest's app, with [`APP_ENV`] set.
     pub(crate) fn use_test_as_app(&mut self) {
         // libtest names the test's thread after the test.
-        let (test_binary, thread) = (std::env::current_exe().unwrap(), std::thread::current());
+        let test_binary = std::env::current_exe().unwrap();
+        let thread = std::thread::current();
         let test = thread.name().unwrap();
         self.config["command"] = json!([test_binary, "--exact", test, "--include-ignored", "--nocapture"]);
         self.config["env"][APP_ENV] = json!("1");

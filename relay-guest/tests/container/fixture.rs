@@ -54,7 +54,8 @@ impl Container {
         let container = Self { init: None, guest };
         container.write("image/etc/passwd", "root:x:0:0::/root:/bin/sh\nweb:x:33:33::/var/www:/bin/sh\n");
         container.write("image/etc/group", "root:x:0:\nweb:x:33:\nssl:x:101:web\n");
-        let (bin, busybox) = (container.dir("image/bin"), installed("busybox"));
+        let bin = container.dir("image/bin");
+        let busybox = installed("busybox");
         container.dir("writable");
         copy_program(&busybox, bin.join("busybox"));
         for applet in try_run(Command::new(busybox).arg("--list")).unwrap().lines().filter(|name| *name != "busybox") {

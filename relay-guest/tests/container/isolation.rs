@@ -69,7 +69,8 @@ fn root_sees_only_its_container() {
 fn image_symlinks_stay_in_container() {
     let mut container = Container::new("ls /link/");
     container.write("host/passwd", "ghost:x:1:1:::\n");
-    let (host, image) = (container.dir("host"), container.dir("image"));
+    let host = container.dir("host");
+    let image = container.dir("image");
     fs::remove_dir_all(image.join("etc")).unwrap();
     for link in ["etc", "link", "dev"] {
         symlink(&host, image.join(link)).unwrap();

@@ -61,7 +61,9 @@ fn provides_resizable_terminal() {
 fn sets_user_directory_and_environment() {
     let mut container = Container::new(&format!("echo $(id -u) $(id -G) $PWD $HOME $HOSTNAME $A; {IDLE}"));
     let process = &mut container.config()["process"];
-    (process["user"], process["workdir"], process["env"]) = (json!("web"), json!("/a/b"), json!(["A=0", "A=1"]));
+    process["user"] = json!("web");
+    process["workdir"] = json!("/a/b");
+    process["env"] = json!(["A=0", "A=1"]);
     let main = container.start();
     main.expect("33 33 101 /a/b /var/www x 1\n");
     let script =
@@ -103,7 +105,8 @@ fn reports_start_failures() {
 fn stops_with_stop_signal_then_kills() {
     let mut container = Container::new(&format!("trap 'echo bye; exit 3' QUIT; {IDLE}"));
     for (signal, timeout, stdout, code) in [(3, 600, "bye\n", 3), (15, 0, "", 137)] {
-        (container.config()["stop_signal"], container.config()["stop_timeout_s"]) = (json!(signal), json!(timeout));
+        container.config()["stop_signal"] = json!(signal);
+        container.config()["stop_timeout_s"] = json!(timeout);
         let main = container.start();
         main.expect("up\n");
         let exec = container.exec(&json!({"args": ["sh", "-c", IDLE]}));
@@ -175,7 +178,8 @@ fn mounts_volumes_and_shares() {
     std::os::unix::fs::chown(container.dir("image/app/deps"), Some(33), None).unwrap();
     container.share("share", "/app", false);
     container.share("share", "/ro", true);
-    let (volume, share) = (container.dir("volume"), container.dir("share"));
+    let volume = container.dir("volume");
+    let share = container.dir("share");
     container.mount("/app/deps", json!({"volume": {"directory": volume}}), false);
     container.mount("/file", json!({"bind": {"storage": {"directory": share}, "file": "source"}}), true);
     container.mount("/tmpfs", json!("tmpfs"), false);

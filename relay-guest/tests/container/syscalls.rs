@@ -17,7 +17,8 @@ const SHIM: &str = env!("CARGO_BIN_EXE_nova-shim");
 #[ignore = "nova: needs root, crun and BusyBox"]
 fn filters_main_exec_and_health_processes() {
     let mut container = Container::new(IDLE);
-    (container.guest.config["syscalls"], container.guest.config["shim"]) = (json!(true), json!(SHIM));
+    container.guest.config["syscalls"] = json!(true);
+    container.guest.config["shim"] = json!(SHIM);
     container.config()["healthcheck"] =
         json!({"args": ["true"], "interval_ms": 10, "timeout_ms": 60_000, "start_period_ms": 0, "retries": 1});
     std::os::unix::fs::symlink("/bin/shim", container.guest.path("image/.nova-shim")).unwrap();
@@ -41,13 +42,15 @@ fn filters_main_exec_and_health_processes() {
 #[ignore = "nova: needs root, crun and BusyBox"]
 fn rejects_dynamically_linked_shim() {
     let mut container = Container::new("true");
-    (container.guest.config["syscalls"], container.guest.config["shim"]) = (json!(true), json!(installed("id")));
+    container.guest.config["syscalls"] = json!(true);
+    container.guest.config["shim"] = json!(installed("id"));
     container.run().expect_error(125, "dynamically linked");
 }
 
 #[test]
 fn rejects_forwarder_in_own_pid_namespace() {
-    let (socket, uid) = (format!("@nova-impostor-{}", std::process::id()), nix::unistd::geteuid().to_string());
+    let socket = format!("@nova-impostor-{}", std::process::id());
+    let uid = nix::unistd::geteuid().to_string();
     let _impostor = UnixListener::bind_addr(&abstract_address(&socket).unwrap()).unwrap();
     let args = ["exec", "--socket", &socket, "--forwarder-uid", &uid, "--forwarder-outside", "--", "true"];
     let output = combined_output(&Command::new(SHIM).args(args).output().unwrap());

@@ -38,7 +38,9 @@ fn send(mut stream: &UnixStream, pem: &str) -> bool {
 #[test]
 #[ignore = "nova: needs root, crun and BusyBox"]
 fn installs_and_replaces_ca_while_running() {
-    let (root, first, second) = (pem("AAAA"), pem("AQID"), pem("BAUG"));
+    let root = pem("AAAA");
+    let first = pem("AQID");
+    let second = pem("BAUG");
     let (mut container, mut host) = container(IDLE);
     container.write(&format!("image{BUNDLE}"), &root);
     let main = container.start();

@@ -97,7 +97,8 @@ fn to_errno(error: &io::Error) -> Errno {
 
 /// Moves a file up one directory.
 fn move_up(path: &Path) -> io::Result<()> {
-    let (dir, name) = (path.parent().unwrap(), path.file_name().unwrap());
+    let dir = path.parent().unwrap();
+    let name = path.file_name().unwrap();
     fs::rename(path, dir.with_file_name(name))
 }
 

@@ -64,6 +64,7 @@ fn syscall_nr(call: c_long) -> u32 {
 }
 
 fn insn(code: u16, jt: u8, jf: u8, value: u32) -> [u8; 8] {
-    let ([a, b], [c, d, e, f]) = (code.to_ne_bytes(), value.to_ne_bytes());
+    let [a, b] = code.to_ne_bytes();
+    let [c, d, e, f] = value.to_ne_bytes();
     [a, b, jt, jf, c, d, e, f]
 }

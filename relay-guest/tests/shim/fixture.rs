@@ -52,7 +52,8 @@ impl Fixture {
         let socket = format!("@nova-shim{}", dir.path().display());
         let userns = (!geteuid().is_root()).then(spawn_userns_holder);
         let mut config = ForwardConfig::new(BootToken(TOKEN), HostLink::Unix { dir: dir.path().to_owned() });
-        (config.socket, config.verdict_timeout_ms) = (socket.clone(), VERDICT_TIMEOUT_MS);
+        config.socket = socket.clone();
+        config.verdict_timeout_ms = VERDICT_TIMEOUT_MS;
         let mut command = command_in(userns.as_ref(), Path::new(SHIM));
         let mut forwarder = command.arg("forward").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let config_json = serde_json::to_vec(&config).unwrap();

@@ -20,7 +20,8 @@ fn runs_hard_link_after_inode_eviction() {
     fixture.create_dirs(&["image", "upper", "work", "merged"]);
     copy_program("/bin/true", fixture.path("image/one"));
     fs::hard_link(fixture.path("image/one"), fixture.path("image/other")).unwrap();
-    let (dir, program) = (fixture.path("merged"), fixture.path("merged/one").display().to_string());
+    let dir = fixture.path("merged");
+    let program = fixture.path("merged/one").display().to_string();
     fixture.node.allow_all();
     fixture.node.restrict_exec_to(&[&program]);
     let script = "while read -r _; do \"$0\"; echo $?; done";

@@ -119,7 +119,8 @@ fn landlock_allows_rename_but_not_proc_mem() {
 #[ignore = "userns: needs user namespaces"]
 fn script_requires_allowed_interpreter() {
     let fixture = Fixture::new();
-    let (script, interpreter) = (fixture.path("script"), fixture.path("interpreter"));
+    let script = fixture.path("script");
+    let interpreter = fixture.path("interpreter");
     symlink("/bin/sh", &interpreter).unwrap();
     write_script(&script, &format!("#! {} -e\necho ran\n", interpreter.display()));
     let script = script.to_str().unwrap();
@@ -205,7 +206,8 @@ fn tolerates_processes_killed_mid_syscall() {
 fn landlock_stops_exec_path_race() {
     let fixture = Fixture::new();
     fixture.create_dirs(&["a", "b"]);
-    let (marker, allowed) = (fixture.path("mark"), fixture.path("a/run"));
+    let marker = fixture.path("mark");
+    let allowed = fixture.path("a/run");
     write_script(&allowed, "#!/bin/sh\nexit 0\n");
     write_script(&fixture.path("b/run"), &format!("#!/bin/sh\necho >> {}\n", marker.display()));
     let allowed = allowed.to_str().unwrap();
@@ -302,7 +304,8 @@ fn slow_to_close(linger: Duration) -> (TcpStream, TcpStream) {
 #[ignore = "userns: needs user namespaces"]
 fn slow_close_does_not_block_syscalls() {
     // Long enough to serve as this test's hang deadline.
-    let (fixture, linger) = (Fixture::new(), Duration::from_secs(120));
+    let fixture = Fixture::new();
+    let linger = Duration::from_secs(120);
     let mut app = fixture.app();
     let (slow, _reader) = slow_to_close(linger);
     let deadline = Instant::now() + linger;

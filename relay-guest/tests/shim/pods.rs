@@ -18,7 +18,9 @@ fn pod() -> (Fixture, Ticket, Ticket) {
     let ticket = |digit: &str| {
         Ticket::derive(BootToken(TOKEN), ImageDigest::new(format!("sha256:{}", digit.repeat(64))).unwrap())
     };
-    let (fixture, narrow, wide) = (Fixture::new(), ticket("a"), ticket("b"));
+    let fixture = Fixture::new();
+    let narrow = ticket("a");
+    let wide = ticket("b");
     for (ticket, program) in [(&narrow, "/bin/sh"), (&wide, "/bin/sh"), (&wide, "/bin/echo")] {
         fixture.node.allow_for(&ticket.image, program);
     }

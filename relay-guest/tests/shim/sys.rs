@@ -41,7 +41,8 @@ impl SharedPath {
 /// Spawns `path` and waits for it to exit. `posix_spawn` shares the address space until the exec, so the kernel reads
 /// the live buffer.
 pub(crate) fn spawn(path: &SharedPath) -> Result<(), Errno> {
-    let (mut pid, path) = (0, path.bytes.as_ptr().cast());
+    let mut pid = 0;
+    let path = path.bytes.as_ptr().cast();
     let arguments = [c"program".as_ptr().cast_mut(), ptr::null_mut()];
     let environment = [ptr::null_mut()];
     // SAFETY: `path` stays NUL-terminated however its other bytes change. Both arrays are null-terminated, and all
@@ -60,7 +61,9 @@ pub(crate) fn spawn(path: &SharedPath) -> Result<(), Errno> {
 pub(crate) fn exec_fd(program: &OwnedFd) -> Result<(), Errno> {
     let arguments = [c"program".as_ptr(), ptr::null()];
     let environment: [*const c_char; 1] = [ptr::null()];
-    let (fd, arguments, environment) = (program.as_raw_fd(), arguments.as_ptr(), environment.as_ptr());
+    let fd = program.as_raw_fd();
+    let arguments = arguments.as_ptr();
+    let environment = environment.as_ptr();
     // SAFETY: after `fork`, the child only calls the async-signal-safe `execveat` and `_exit` and does not allocate.
     // Both arrays are null-terminated.
     let pid = unsafe {

@@ -39,7 +39,8 @@ pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str
         })?,
     };
     pair.map_destination(|caller, host, port, is_udp| {
-        let (services, rules) = (&state.endpoints.services().load(), policy.data());
+        let services = &state.endpoints.services().load();
+        let rules = policy.data();
         let route = Router { services, rules, caller: &rules.full_name(caller)?, is_udp }.route(host, port)?;
         Some((route.host, route.port))
     });

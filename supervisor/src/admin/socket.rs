@@ -37,7 +37,8 @@ pub(super) fn explain(state: &AdminState, pod: &str) -> Result<SocketView, Admin
         }
     };
     let Some(status) = endpoint.status.load_full() else { return Ok(view) };
-    let (phase, reason) = (status.phase.to_owned(), status.reason.to_owned());
+    let phase = status.phase.to_owned();
+    let reason = status.reason.to_owned();
     Ok(SocketView { phase, reason, message: status.message.clone(), ..view })
 }
 
@@ -86,8 +87,10 @@ fn describe_mount(mountinfo: &str, dir: &Path) -> Option<String> {
     let dir = dir.to_str()?;
     let row = mountinfo.lines().rfind(|row| row.split(' ').nth(4) == Some(dir))?;
     let (mount, fs_fields) = row.split_once(" - ")?;
-    let (flags, mut fs_fields) = (mount.split(' ').nth(5)?, fs_fields.split(' '));
-    let (fs_type, options) = (fs_fields.next()?, fs_fields.nth(1)?);
+    let flags = mount.split(' ').nth(5)?;
+    let mut fs_fields = fs_fields.split(' ');
+    let fs_type = fs_fields.next()?;
+    let options = fs_fields.nth(1)?;
     Some(format!("{fs_type} {flags} ({options})"))
 }
 

@@ -34,7 +34,8 @@ pub(super) fn effective_decision(
     verdict: &Decision,
 ) -> (DecisionView, Option<&'static str>) {
     let granted = decision(policy, verdict);
-    let (endpoints, workload) = (state.endpoints.load(), policy.data().full_name(input.workload()));
+    let endpoints = state.endpoints.load();
+    let workload = policy.data().full_name(input.workload());
     let endpoint = endpoints.iter().map(|endpoint| endpoint.spec()).find(|spec| {
         Some(spec.workload.key().to_string()) == workload && spec.credentials.contains(&*verdict.credential)
     });

@@ -23,7 +23,8 @@ pub(super) fn all(
     shared: &SharedState,
     running: impl IntoIterator<Item = Arc<dyn Component>>,
 ) -> Vec<Arc<dyn Component>> {
-    let (inputs, endpoints) = (&shared.inputs, || Arc::clone(&shared.endpoints));
+    let inputs = &shared.inputs;
+    let endpoints = || Arc::clone(&shared.endpoints);
     let mut components: Vec<Arc<dyn Component>> = running.into_iter().collect();
     components.push(Arc::clone(&shared.audit) as _);
     components.push(Arc::new(ConfigWarnings::from_config(config)));
@@ -41,8 +42,9 @@ pub(super) fn all(
 }
 
 pub(super) fn metrics_server(config: &Config, shared: &SharedState, workers: &Workers) -> Option<Arc<MetricsServer>> {
-    let (endpoints, subnets, workers) =
-        (Arc::clone(&shared.endpoints), config.routes.subnets().to_vec(), workers.clone());
+    let endpoints = Arc::clone(&shared.endpoints);
+    let subnets = config.routes.subnets().to_vec();
+    let workers = workers.clone();
     // With managed routes, the subnets also cover the workloads of dedicated instances, which are not in this table.
     let is_workload = move |ip| endpoints.load().by_ip(ip).is_some() || subnets.iter().any(|net| net.contains(&ip));
     let is_alive = move || {

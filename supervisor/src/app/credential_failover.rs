@@ -25,7 +25,8 @@ pub(super) async fn watch(
     policy: Arc<PolicyCell>,
     pair: InstancePair,
 ) {
-    let (mut stage, mut advertisement) = (endpoint.watch_stage(), None);
+    let mut stage = endpoint.watch_stage();
+    let mut advertisement = None;
     loop {
         let spec = endpoint.spec();
         let is_stale = credentials.any_stale(&spec);

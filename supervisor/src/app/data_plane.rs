@@ -125,10 +125,12 @@ impl NodeDataPlane {
     /// Lets a port's connections finish, and aborts any that remain after the drain timeout.
     fn drain_port(&self, endpoint: &Arc<Endpoint>, port: &Port, stage_tx: watch::Sender<PortStage>) {
         stage_tx.send_replace(PortStage::Draining);
-        let (stage_tx, key) = (Arc::new(stage_tx), endpoint_key(endpoint));
+        let stage_tx = Arc::new(stage_tx);
+        let key = endpoint_key(endpoint);
         let draining = DrainingPort { spec: port.clone(), stage_tx: Arc::clone(&stage_tx) };
         lock(&self.draining_ports).entry(key).or_default().push(draining);
-        let (timeout, draining_ports) = (endpoint.spec().drain_timeout, Arc::clone(&self.draining_ports));
+        let timeout = endpoint.spec().drain_timeout;
+        let draining_ports = Arc::clone(&self.draining_ports);
         // The weak reference keeps the allocation alive, so that no other endpoint can get the same key.
         let key_guard = Arc::downgrade(endpoint);
         self.runtime.spawn(async move {
@@ -168,7 +170,8 @@ impl DataPlane for NodeDataPlane {
             sockets.into_iter().map(|socket| listen::listen(Socket::from(socket))).collect::<io::Result<_>>()?;
         let (stage_tx, stage) = watch::channel(PortStage::Open);
         let (current_tx, current) = watch::channel(OpenPort::new(Arc::new(port.clone()), stage));
-        let (key, mut open) = (port_key(endpoint, port), lock(&self.open_ports));
+        let key = port_key(endpoint, port);
+        let mut open = lock(&self.open_ports);
         let mut stages = open.remove(&key).map(|previous| previous.stages).unwrap_or_default();
         stages.retain(|stage_tx| !stage_tx.is_closed());
         stages.push(stage_tx);
@@ -215,25 +218,30 @@ impl DataPlane for NodeDataPlane {
     fn accept_guest(&self, endpoint: &Arc<Endpoint>) -> io::Result<Box<dyn Send>> {
         let _context = self.runtime.enter();
         let spawn_watcher = |store| {
-            let (policy, pair) = (Arc::clone(&self.policy), self.pair.clone());
+            let policy = Arc::clone(&self.policy);
+            let pair = self.pair.clone();
             ScopedTask::spawn(credential_failover::watch(Arc::clone(endpoint), store, policy, pair))
         };
         Ok(Box::new((self.start_acceptor(endpoint)?, self.remote_credentials.clone().map(spawn_watcher))))
     }
 
     fn check_health(&self, endpoint: &Arc<Endpoint>, port: &Port) -> BoxFuture<'static, Result<(), HealthError>> {
-        let (links, spec, port) = (self.links.clone(), endpoint.spec(), port.clone());
+        let links = self.links.clone();
+        let spec = endpoint.spec();
+        let port = port.clone();
         async move { dial::check_health(&links, &spec, &port).await }.boxed()
     }
 
     fn is_connected(&self, endpoint: &Arc<Endpoint>) -> BoxFuture<'static, bool> {
-        let (links, spec, has_connected) =
-            (self.links.clone(), endpoint.spec(), endpoint.first_contact.has_connected());
+        let links = self.links.clone();
+        let spec = endpoint.spec();
+        let has_connected = endpoint.first_contact.has_connected();
         async move { has_connected || links.is_relay_listening(&spec).await }.boxed()
     }
 
     fn is_gone(&self, endpoint: &Arc<Endpoint>) -> BoxFuture<'static, bool> {
-        let (links, spec) = (self.links.clone(), endpoint.spec());
+        let links = self.links.clone();
+        let spec = endpoint.spec();
         async move { links.is_gone(&spec).await }.boxed()
     }
 }

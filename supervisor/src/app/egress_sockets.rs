@@ -41,9 +41,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn serve(broker: PathBuf, acceptor: Arc<EgressAcceptor>, pair: InstancePair) {
     let endpoint = &acceptor.endpoint;
     let mut open: BTreeMap<SocketFile, ScopedTask> = BTreeMap::new();
-    let (mut warned, mut advertisement) = (BTreeSet::new(), None);
+    let mut warned = BTreeSet::new();
+    let mut advertisement = None;
     loop {
-        let (spec, mut stage, serves) = (endpoint.spec(), endpoint.watch_stage(), acceptor.serves_calls());
+        let spec = endpoint.spec();
+        let mut stage = endpoint.watch_stage();
+        let serves = acceptor.serves_calls();
         if !serves {
             // Stop advertising before querying the peer, or both instances could defer to each other.
             advertisement = None;
@@ -89,7 +92,8 @@ fn spawn_listener(
     socket: EgressSocket,
 ) -> ScopedTask {
     let request = BrokerRequest { operation: BrokerOperation::Listen, pod: pod.clone(), file: file.clone() };
-    let (broker, acceptor) = (broker.to_owned(), Arc::clone(acceptor));
+    let broker = broker.to_owned();
+    let acceptor = Arc::clone(acceptor);
     ScopedTask::spawn(async move {
         let accept = |listener| Arc::clone(&acceptor).accept_egress_socket(listener, socket.clone());
         serve_brokered_listener(&broker, &request, accept).await;

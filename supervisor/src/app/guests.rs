@@ -90,7 +90,8 @@ impl EgressAcceptor {
             let stream = backoff.next("an app", || listener.accept_socket()).await;
             // Keeps a drain from completing before the connection is counted.
             let accepting = self.endpoint.register_acceptor();
-            let (acceptor, socket) = (Arc::clone(&self), Some(socket.clone()));
+            let acceptor = Arc::clone(&self);
+            let socket = Some(socket.clone());
             // Use a separate task: this one is aborted when the socket is given up or replaced, which must not drop an
             // accepted connection.
             let task = tokio::spawn(async move {

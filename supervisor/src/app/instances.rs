@@ -86,7 +86,8 @@ mod tests {
 
     #[test]
     fn debounce_ignores_brief_changes() {
-        let (mut writable, start) = (Debounce { value: true, differs_since: None }, Instant::now());
+        let mut writable = Debounce { value: true, differs_since: None };
+        let start = Instant::now();
         let mut sample = |input, ticks: std::ops::Range<u32>| -> Vec<bool> {
             ticks.map(|tick| writable.update(input, start + POLL_INTERVAL * tick)).collect()
         };

@@ -156,7 +156,8 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
     inputs.spawn_watchers();
     let (presence_tx, presence_rx) = mpsc::unbounded_channel();
     let shared = SharedState::open(config, inputs, budget, presence_tx)?;
-    let (credentials, identity) = (Arc::clone(&shared.inputs.credentials), Arc::clone(&shared.inputs.identity));
+    let credentials = Arc::clone(&shared.inputs.credentials);
+    let identity = Arc::clone(&shared.inputs.identity);
     tokio::spawn(credentials.run_refresh(Arc::clone(&shared.endpoints), identity));
     let feed = open_feed(config, &shared)?;
     // Acquire this instance's exclusive resources before opening anything that clients or guests could notice.
@@ -169,7 +170,8 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
         std::fs::write(path, certificate).map_err(system_error("failed to write [identity] bundle_out"))?;
     }
     // The audit log is ours too, and no stream has been opened yet.
-    let (leftovers, audit) = (LostStreamScan::new(&config.audit.file), Arc::clone(&shared.audit));
+    let leftovers = LostStreamScan::new(&config.audit.file);
+    let audit = Arc::clone(&shared.audit);
     tokio::task::spawn_blocking(move || leftovers.write_lost_records(&audit));
     let (plane, workers) = start_data_plane(config, &shared, pair.clone())?;
     tokio::spawn(tick_audit_sink(Arc::clone(&shared.audit)));
@@ -255,7 +257,8 @@ async fn tick_audit_sink(audit: Arc<AuditSink>) {
 }
 
 fn open_feed(config: &Config, shared: &SharedState) -> Result<Arc<BundleFeed>, AppError> {
-    let (policy, trust) = (Arc::clone(&shared.policy), Arc::clone(&shared.inputs.trust));
+    let policy = Arc::clone(&shared.policy);
+    let trust = Arc::clone(&shared.inputs.trust);
     let on_activate = Box::new(move |policy: &_| trust.apply_policy(policy));
     let feed = BundleFeed::open(&config.policy, &config.node.id, policy, on_activate)?;
     let feed =

@@ -42,7 +42,8 @@ impl Component for SvidMonitor {
         let longest = svids.iter().max_by_key(|(_, svid)| svid.lifetime);
         let too_long =
             longest.zip(self.max_ttl).filter(|((_, svid), max)| svid.lifetime > *max).map(|((workload, svid), max)| {
-                let (lifetime, max) = (humantime::format_duration(svid.lifetime), humantime::format_duration(max));
+                let lifetime = humantime::format_duration(svid.lifetime);
+                let max = humantime::format_duration(max);
                 format!(
                     "the SVID of {workload} is valid for {lifetime}, longer than max_ttl ({max}): configure \
                      the issuer with a shorter TTL"
@@ -51,7 +52,8 @@ impl Component for SvidMonitor {
         let overdue: Vec<_> = svids.iter().filter(|(_, svid)| is_overdue(svid, now)).collect();
         let overdue = overdue.iter().min_by_key(|(_, svid)| svid.not_after).map(|(workload, svid)| {
             let remaining = Duration::from_secs(svid.not_after.duration_since(now).unwrap_or_default().as_secs());
-            let (remaining, count) = (humantime::format_duration(remaining), overdue.len());
+            let remaining = humantime::format_duration(remaining);
+            let count = overdue.len();
             format!(
                 "SVIDs overdue for renewal: {count}; the SVID of {workload} expires in {remaining}: check \
                  the identity source (with SPIRE, also its server)"

@@ -37,7 +37,8 @@ mod tests {
 
     #[test]
     fn does_not_retain_removed_endpoint() {
-        let (table, removed) = (EndpointTable::default(), endpoint("a", "10.0.0.1", 3));
+        let table = EndpointTable::default();
+        let removed = endpoint("a", "10.0.0.1", 3);
         table.insert(&removed);
         let stages = ready_stages(&table);
         table.remove(&removed.spec().pod_uid);

@@ -123,7 +123,8 @@ mod tests {
     #[test]
     fn throttles_only_endpoint_over_budget() {
         let budgets = AuditBudgets::new(Some(3_600_000), &Arc::default());
-        let (busy, quiet) = (budgets.for_endpoint(&spec("a")), budgets.for_endpoint(&spec("b")));
+        let busy = budgets.for_endpoint(&spec("a"));
+        let quiet = budgets.for_endpoint(&spec("b"));
         for _ in 0..3_600 {
             assert_eq!(budgets.delay(&busy, Source::GUEST), Duration::ZERO);
             budgets.charge(&busy, Source::GUEST, 1_000);

@@ -56,8 +56,8 @@ impl AddAssign<&Self> for Totals {
 impl TrafficCounters {
     pub(super) fn count(&self, event: &AuditEvent) {
         let AuditEvent { kind, direction, verdict, reason, .. } = *event;
-        let (workload, key) =
-            (event.endpoint.workload.spiffe_id.as_str(), CounterKey { kind, direction, verdict, reason });
+        let workload = event.endpoint.workload.spiffe_id.as_str();
+        let key = CounterKey { kind, direction, verdict, reason };
         // Denials are throttled on purpose, and pings have no method.
         let is_timed = kind == RecordKind::Request && verdict != Verdict::Deny && !event.method.is_empty();
         memory::uncharged(|| {
@@ -88,7 +88,9 @@ impl TrafficCounters {
             let WorkloadKey { tenant, name: workload } = &workloads[&*id];
             for (key, totals) in &counts {
                 let Some((name, help)) = metric_family(key.kind) else { continue };
-                let (direction, verdict, reason) = (key.direction.as_str(), key.verdict.as_str(), key.reason.as_str());
+                let direction = key.direction.as_str();
+                let verdict = key.verdict.as_str();
+                let reason = key.reason.as_str();
                 let labels: [(&str, &dyn Display); 5] = [
                     ("workload", workload),
                     ("tenant", tenant),

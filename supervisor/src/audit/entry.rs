@@ -139,7 +139,8 @@ impl Entry {
         detail: &'static str,
     ) {
         let Some(addr) = addr else { return };
-        let (list, new) = (&mut self.event.dest.skipped, SkippedAddr { addr, action, reason: reason.as_str(), detail });
+        let list = &mut self.event.dest.skipped;
+        let new = SkippedAddr { addr, action, reason: reason.as_str(), detail };
         match list.iter().position(|listed| listed.addr == addr) {
             Some(index) if action != SkipAction::Skipped => list[index] = new,
             None if list.len() < MAX_LISTED_ADDRESSES => list.push(new),

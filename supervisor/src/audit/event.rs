@@ -357,7 +357,8 @@ mod tests {
     #[test]
     fn escapes_like_serde() {
         for character in ('\0'..='\u{ff}').chain(['\u{2028}']) {
-            let (text, mut out) = (format!("a{character}b"), Vec::new());
+            let text = format!("a{character}b");
+            let mut out = Vec::new();
             JsonFields(&mut out).text("path", &text).unwrap();
             assert_eq!(String::from_utf8(out).unwrap(), format!(r#","path":{}"#, serde_json::json!(text)));
         }

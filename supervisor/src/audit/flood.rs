@@ -71,7 +71,9 @@ impl FloodControl {
             return false;
         }
         let endpoint = Arc::clone(&event.endpoint);
-        let (direction, verdict, reason) = (event.direction, event.verdict, event.reason);
+        let direction = event.direction;
+        let verdict = event.verdict;
+        let reason = event.reason;
         merge(&mut self.suppressed, Suppressed { endpoint, direction, verdict, reason, count: 1 });
         true
     }
@@ -86,7 +88,8 @@ impl FloodControl {
         }
         let Some(window) = self.by_pod.get_mut(pod) else { return };
         if window.second != second {
-            (window.second, window.denials) = (second, 0);
+            window.second = second;
+            window.denials = 0;
         }
         if is_suppressible(event) {
             let weight = u32::try_from(bytes.div_ceil(BYTES_PER_DENIAL)).unwrap_or(u32::MAX);

@@ -60,7 +60,8 @@ impl Record {
     pub(crate) fn deny_without_decision(&mut self, reason: Reason) {
         let event = &mut *self.entry.event;
         (event.revision, event.input, event.policy_reason) = Default::default();
-        (event.engine, event.phase) = ("", None);
+        event.engine = "";
+        event.phase = None;
         (event.rule, event.credential) = Default::default();
         self.deny(reason);
     }
@@ -74,7 +75,8 @@ impl Record {
         self.granted = is_granted.then_some((verdict, reason));
         let (verdict, reason) = if is_granted { (Verdict::Error, Reason::Aborted) } else { (verdict, reason) };
         let event = &mut *self.entry.event;
-        (event.verdict, event.reason) = (verdict, reason);
+        event.verdict = verdict;
+        event.reason = reason;
     }
 
     pub fn deny(&mut self, reason: Reason) {

@@ -59,7 +59,8 @@ impl LostStreamScan {
                 tracing::warn!(%error, "failed to read the audit log: some streams that were left open may have no `lost` record");
             }
         }
-        let (now, mut buffer) = (SystemTime::now(), RecordBuffer::default());
+        let now = SystemTime::now();
+        let mut buffer = RecordBuffer::default();
         let found = open.records.len();
         for record in open.records.values().filter_map(|record| OrderedFields::lost_from_open(record, now)) {
             sink.write_lost(&mut buffer, &record);

@@ -67,7 +67,8 @@ impl AuditSink {
         let denials_per_second = (config.denials_per_second / threads).max(1);
         let budgets = Arc::new(AuditBudgets::new(config.bytes_per_hour, log.health()));
         let summaries = Arc::new(Mutex::new(Summaries { pending: Vec::new(), last_written: Instant::now() }));
-        let (required, counters) = (config.required, Arc::default());
+        let required = config.required;
+        let counters = Arc::default();
         Ok(Arc::new(Self { log, required, denials_per_second, budgets, summaries, counters }))
     }
 

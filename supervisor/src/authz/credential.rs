@@ -99,7 +99,8 @@ pub(super) fn may_send(policy: &Policy, input: &Input, decision: &Decision) -> b
 /// Returns the credential's declaration if it belongs to the caller's tenant and lists the destination host.
 fn find_declaration<'p>(policy: &'p Policy, input: &Input, decision: &Decision) -> Option<&'p CredentialEntry> {
     let declaration = policy.data().credentials.get(&*decision.credential)?;
-    let (host, (_, workload)) = (input.dest_host()?, policy.data().find(input.workload())?);
+    let host = input.dest_host()?;
+    let (_, workload) = policy.data().find(input.workload())?;
     let is_own = declaration.tenant == workload.tenant;
     (is_own && declaration.hosts.iter().any(|listed| listed == host)).then_some(declaration)
 }

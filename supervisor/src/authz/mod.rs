@@ -64,7 +64,8 @@ impl Permit {
             let form = policy.data().credentials.get(credential.name())?.form.clone();
             Some(Arc::new((credential, form)))
         });
-        let (target, policy) = (target.cloned().map(Arc::new), Arc::downgrade(policy));
+        let target = target.cloned().map(Arc::new);
+        let policy = Arc::downgrade(policy);
         Self {
             input,
             decision,
@@ -188,7 +189,8 @@ pub struct Decider {
 
 impl Decider {
     pub fn new(policy: Arc<PolicyCell>, audit: Arc<AuditSink>, credentials: Arc<Credentials>) -> Self {
-        let (engine, cache) = (RefCell::default(), RefCell::default());
+        let engine = RefCell::default();
+        let cache = RefCell::default();
         Self { policy, audit, credentials, features: Vec::new(), engine, cache }
     }
 
@@ -330,7 +332,8 @@ impl Decider {
 
     /// Returns this thread's handle to the active bundle.
     pub(crate) fn current_policy(&self) -> Option<Arc<Policy>> {
-        let (active, mut cache) = (self.policy.peek(), self.cache.borrow_mut());
+        let active = self.policy.peek();
+        let mut cache = self.cache.borrow_mut();
         if cache.is_outdated(active.as_ref()) {
             drop(self.engine.take());
         }

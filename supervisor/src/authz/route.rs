@@ -95,7 +95,9 @@ impl Router<'_> {
     fn candidates(&self, Match { service, pod }: &Match<'_>, dialed: &Host, port: u16) -> Vec<Candidate> {
         let alias = Alias { service: Arc::clone(&service.name), pod: pod.clone(), port };
         let candidate = |host: &Host, port, weight| {
-            let (service, alias, dialed) = (Arc::clone(service), alias.clone(), dialed.clone());
+            let service = Arc::clone(service);
+            let alias = alias.clone();
+            let dialed = dialed.clone();
             Candidate { route: Route { service, alias, dialed, host: host.clone(), port }, weight }
         };
         // Another tenant must not choose among the caller's external hosts, which may receive credentials.

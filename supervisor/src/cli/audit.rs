@@ -123,7 +123,8 @@ impl LogArgs {
 
 /// Returns whether the chain is intact and the export is complete.
 fn export(log: &LogArgs, bundles: &[PathBuf], out: &Path) -> Result<bool, CliError> {
-    let (mut exporter, mut written) = (Exporter::create(out, bundles)?, Ok(()));
+    let mut exporter = Exporter::create(out, bundles)?;
+    let mut written = Ok(());
     let chain = log.verify(|path, number, line| {
         if written.is_ok() {
             written = exporter.add(&format!("{}:{number}", path.display()), line);
@@ -154,7 +155,8 @@ fn render_chain(report: &VerifyReport) -> String {
     let VerifyReport { files, lines, torn, begins_inside, deleted_start, faults, last, .. } = report;
     let mut text: String = faults.iter().flat_map(|fault| [fault, "\n"]).collect();
     if let Some(deletion) = deleted_start {
-        let (file, time) = (cell(&deletion.file), cell(&deletion.time));
+        let file = cell(&deletion.file);
+        let time = cell(&deletion.time);
         text += &format!("retention deleted the files up to {file}\n  at {time}\n");
     } else if *begins_inside && faults.is_empty() {
         text += "the first record continues a chain that is not in these files\n";

@@ -181,7 +181,8 @@ fn index_bundles(sources: &[PathBuf]) -> Result<HashMap<String, PathBuf>, CliErr
             let (hash, first) =
                 found.entry(bundle.manifest.revision).or_insert_with(|| (bundle.sha256.clone(), path.clone()));
             if *hash != bundle.sha256 {
-                let (first, second) = (first.display(), path.display());
+                let first = first.display();
+                let second = path.display();
                 let problem = format!("{first} and {second} differ, but both have revision {revision}");
                 return Err(CliError::BadInput(format!("{problem}; pass only the one that this node used")));
             }

@@ -155,7 +155,8 @@ pub(super) fn replay(response: &Value) -> Rendered {
         }
         // A stage other than the policy denied the call, and may do so again.
         Some(then) => {
-            let (recorded, then) = (&view.recorded, format_verdict(&then.decision));
+            let recorded = &view.recorded;
+            let then = format_verdict(&then.decision);
             cell(format!("then: {} ({})", recorded.verdict, recorded.reason))
                 + &format!("; policy verdict then: {then}; now: {now}\n")
         }

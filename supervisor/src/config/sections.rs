@@ -96,7 +96,8 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
     let egress = egress::parse_egress(document);
     let interception = parse_interception(document, context.dev);
     let identity_headers = parse_identity_headers(document);
-    let (node, guests) = (node?, guests?);
+    let node = node?;
+    let guests = guests?;
     Some(Config {
         run_dir: run_dir.unwrap_or_else(|| default_run_dir(&node, &guests)),
         node,
@@ -343,7 +344,8 @@ fn parse_lab(document: &Document<'_>, context: NodeContext) -> Vec<IpNet> {
 
 fn parse_interception(document: &Document<'_>, dev: bool) -> InterceptionConfig {
     let mut section = document.optional_section("interception");
-    let (chain, key) = (section.optional_file("chain"), section.optional_file("key"));
+    let chain = section.optional_file("chain");
+    let key = section.optional_file("key");
     if section.has("chain") && !section.has("key") {
         let remedy = "add key: the intermediate's private key in PEM, with mode 0400 or 0600";
         section.reject("chain", "requires key", remedy);

@@ -358,9 +358,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn drains_unhealthy_endpoint_after_min_age() {
-        let (endpoint, policy) = (endpoint("a", "10.0.0.1", 3), PolicyCell::default());
+        let endpoint = endpoint("a", "10.0.0.1", 3);
+        let policy = PolicyCell::default();
         endpoint.advance(EndpointStage::Serving);
-        let (start, mut watcher) = (Instant::now(), CloseWatcher::new(&endpoint, &policy).with_health(&endpoint));
+        let start = Instant::now();
+        let mut watcher = CloseWatcher::new(&endpoint, &policy).with_health(&endpoint);
         assert_eq!(watcher.next().await, ConnectionEvent::PolicyChanged);
         endpoint.set_unhealthy(true);
         assert_eq!((watcher.next().await, start.elapsed()), (ConnectionEvent::Draining, MIN_UNHEALTHY_AGE));
@@ -369,19 +371,22 @@ mod tests {
 
     #[tokio::test]
     async fn reauthorization_yields_to_other_tasks() {
-        let (endpoint, policy) = (endpoint("a", "10.0.0.1", 3), Rc::new(PolicyCell::default()));
+        let endpoint = endpoint("a", "10.0.0.1", 3);
+        let policy = Rc::new(PolicyCell::default());
         endpoint.advance(EndpointStage::Serving);
         let evaluated = Rc::new(Cell::new(0));
         let local = tokio::task::LocalSet::new();
         for _ in 0..CONNECTIONS {
-            let (mut watcher, evaluated) = (CloseWatcher::new(&endpoint, &policy), Rc::clone(&evaluated));
+            let mut watcher = CloseWatcher::new(&endpoint, &policy);
+            let evaluated = Rc::clone(&evaluated);
             local.spawn_local(async move {
                 while watcher.next().await == ConnectionEvent::PolicyChanged {
                     evaluated.set(evaluated.get() + 1);
                 }
             });
         }
-        let (policy, count) = (Rc::clone(&policy), Rc::clone(&evaluated));
+        let policy = Rc::clone(&policy);
+        let count = Rc::clone(&evaluated);
         let observer = local.spawn_local(async move {
             while count.get() < CONNECTIONS {
                 tokio::task::yield_now().await;

@@ -98,7 +98,8 @@ pub(crate) fn raw_error_response(record: &mut Entry, reason: Reason, call: &str)
 /// Serializes the response for a request that the gate rejected. No audit record exists yet, so a new decision ID is
 /// returned with it.
 pub(crate) fn raw_gate_error_response(error: &RejectionDiagnostic) -> (String, Vec<u8>) {
-    let (id, status) = (next_decision_id(), error.reason.status());
+    let id = next_decision_id();
+    let status = error.reason.status();
     let problem = ProblemDetails {
         r#type: "about:blank",
         title: title(PublicReason::Malformed),

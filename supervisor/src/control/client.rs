@@ -84,7 +84,8 @@ impl AgentClient {
         let mut backoff = Backoff::new(self.timing.min_reconnect_delay, self.timing.max_reconnect_delay);
         loop {
             let Err(error) = self.run_stream().await;
-            let (socket, error) = (self.socket.display(), error_chain::format_error_chain(&error));
+            let socket = self.socket.display();
+            let error = error_chain::format_error_chain(&error);
             tracing::warn!(%socket, error, "control stream is down; keeping current endpoints and reconnecting");
             self.control.set_source_error(Some(format!(
                 "not connected to the node agent at {socket}, so endpoints are not being updated: {error}; \

@@ -76,7 +76,8 @@ impl FileSource {
 
     /// Applies the file now and after every change.
     pub async fn run(self, control: ControlHandle) -> std::convert::Infallible {
-        let (mut changes, mut last_error) = (FileWatcher::default(), None);
+        let mut changes = FileWatcher::default();
+        let mut last_error = None;
         loop {
             changes.next(|| file_watch::versions([self.path.clone()])).await;
             match file_watch::read(&self.path, MAX_BUNDLE_BYTES) {
@@ -140,7 +141,8 @@ fn to_row(placement: Placement, own_workload: Option<&DedicatedWorkload>) -> End
             boot_token.ok_or("boot_token is missing: specify the token given to the guest"),
         ),
     };
-    let (pod, generation) = (endpoint.pod_uid.to_string(), endpoint.generation);
+    let pod = endpoint.pod_uid.to_string();
+    let generation = endpoint.generation;
     let guest = backend.zip(boot_token).map(|(backend, boot_token)| Guest { backend, boot_token });
     diagnostics.finish(guest.map(|guest| endpoint.with_guest(guest)), pod, generation)
 }
@@ -225,7 +227,8 @@ endpoints:
             "protocol: http, health: {http_path: /live, interval_ms: 300, timeout_ms: 200, unhealthy_after: 2}}";
         let spec = rows(&GOOD.replace("protocol: http}", check)).remove(0).unwrap();
         assert_eq!(spec.workload.ports[0].health, HealthCheck::Http("/live".to_owned()));
-        let (interval, timeout) = (Duration::from_millis(300), Duration::from_millis(200));
+        let interval = Duration::from_millis(300);
+        let timeout = Duration::from_millis(200);
         assert_eq!(spec.health, HealthPlan { interval, timeout, unhealthy_after: 2 });
         let spec = rows(GOOD).remove(0).unwrap();
         assert_eq!((&spec.workload.ports[0].health, spec.health), (&HealthCheck::Connect, HealthPlan::default()));

@@ -309,7 +309,8 @@ impl ControlService {
     fn report(&self, status: Status) {
         if status.phase != Phase::Drained {
             let Status { pod, generation, phase, reason, message, .. } = status.clone();
-            let (phase, reason) = (phase.as_str(), reason.as_str());
+            let phase = phase.as_str();
+            let reason = reason.as_str();
             tracing::warn!(pod, generation, phase, reason, message, "endpoint rejected");
             self.services.table.rejections().insert(EndpointRejection { pod, generation, phase, reason, message });
         }

@@ -110,7 +110,8 @@ impl StatusQueue {
 
 impl Inner {
     fn push(&mut self, status: Status, min_interval: Duration) {
-        let (now, key) = (Instant::now(), (status.pod.clone(), status.generation));
+        let now = Instant::now();
+        let key = (status.pod.clone(), status.generation);
         let mut statuses = self.remove_queue(&key);
         // The node agent already knows the phase of a delayed status, so replace it instead of queueing behind it.
         let is_delayed =
@@ -176,7 +177,8 @@ mod tests {
     use super::*;
 
     fn status(pod: &str, phase: Phase, message: &str) -> Status {
-        let (pod, message) = (pod.into(), message.into());
+        let pod = pod.into();
+        let message = message.into();
         Status { pod, generation: 1, phase, reason: PhaseReason::Normal, message, open_connections: 0 }
     }
 

@@ -102,7 +102,9 @@ impl DirectorySource {
 
     /// Reads new and changed files and returns any errors. An invalid file keeps its previous value.
     fn reread(&self, files: &BTreeMap<String, Fingerprint>) -> Vec<CredentialReloadError> {
-        let (old, mut next, mut errors) = (self.entries.load_full(), BTreeMap::new(), Vec::new());
+        let old = self.entries.load_full();
+        let mut next = BTreeMap::new();
+        let mut errors = Vec::new();
         for (name, file_version) in files {
             let cached = old.get(name);
             if let Some(cached) = cached.filter(|cached| cached.file_version == *file_version) {

@@ -67,7 +67,8 @@ fn version_changes_only_with_value() {
     }
     let credentials = open(dir.path());
     let version = |name: &str| get(&credentials, name).unwrap().version();
-    let (key, same) = (version("key"), version("same"));
+    let key = version("key");
+    let same = version("same");
     publish(2, "two");
     assert_eq!(reload(&credentials), "");
     assert_eq!(text(&credentials, "key").as_deref(), Some("two"));
@@ -94,7 +95,8 @@ fn tenant_directory_serves_only_its_tenant() {
     assert_eq!((text(&credentials, "key").as_deref(), text(&credentials, "only")), (Some("of-t"), None));
     assert_eq!(get(&credentials, "key").unwrap().name(), "key");
     // An overwrite in place does not change the directory's own fingerprint.
-    let (before, path) = (credentials.watched_files(), dir.path().join("t/key"));
+    let before = credentials.watched_files();
+    let path = dir.path().join("t/key");
     fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
     fs::write(&path, "rotated").unwrap();
     assert!(credentials.watched_files() != before && reload(&credentials).is_empty());

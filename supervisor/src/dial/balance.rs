@@ -94,8 +94,10 @@ impl Dialer {
         if !destination.addresses.begin_refresh(version) {
             return;
         }
-        let (dialer, permit) = (Rc::clone(self), permit.clone());
-        let (caller, destination) = (Arc::clone(caller), Arc::clone(destination));
+        let dialer = Rc::clone(self);
+        let permit = permit.clone();
+        let caller = Arc::clone(caller);
+        let destination = Arc::clone(destination);
         let mut task = Box::pin(async move {
             // If the lookup fails, the current addresses stay in use.
             let _ = dialer.resolve_destination(&permit, &caller, &destination.addresses, &mut None).await;

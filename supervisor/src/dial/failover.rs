@@ -74,7 +74,8 @@ impl Dialer {
             tracing::debug!("circuit breaker is open; reporting the failure of an earlier dial");
             record_unusable(&state.addresses, record);
         })?;
-        let (addresses, record) = (&state.addresses, RefCell::new(record));
+        let addresses = &state.addresses;
+        let record = RefCell::new(record);
         let dial = Dial { dialer: self, permit, caller, target, parent, addresses, record };
         dial.run(selection, &mut attempt).await.inspect_err(|failure| {
             if failure.is_destination_down() {
@@ -152,7 +153,8 @@ impl Dial<'_> {
         let mut remaining = self.order(addresses, selection);
         let capacity = Arc::new(reserve_destination(attempt, self.caller).await?);
         let mut handshakes = FuturesUnordered::new();
-        let (mut latest, mut failure) = (None, None);
+        let mut latest = None;
+        let mut failure = None;
         loop {
             let stalled = latest.clone().filter(|_| !handshakes.is_empty());
             tokio::select! {

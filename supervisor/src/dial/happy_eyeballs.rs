@@ -17,7 +17,8 @@ use crate::reason::Reason;
 pub(super) const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 pub(super) fn shuffle<T>(list: &mut [T]) {
-    let (hasher, mut index) = (RandomState::new(), 0_usize);
+    let hasher = RandomState::new();
+    let mut index = 0_usize;
     list.sort_by_cached_key(|_| {
         index += 1;
         hasher.hash_one(index)

@@ -84,7 +84,8 @@ async fn start_upload(body: RequestBody, stream: SendStream<Bytes>) -> UploadTas
 }
 
 async fn send_body(body: RequestBody, mut stream: SendStream<Bytes>) {
-    let (mut body, mut sent) = (pin!(body), 0);
+    let mut body = pin!(body);
+    let mut sent = 0;
     // An error means that the stream has closed. The response future reports the cause.
     while let Ok(true) = send_next_frame(body.as_mut(), &mut stream, sent >= EAGER_FRAMES).await {
         sent += 1;

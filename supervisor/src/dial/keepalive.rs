@@ -58,7 +58,8 @@ impl Keepalive {
             peer.owes_reply && self.pings_without_payload < MAX_PINGS_WITHOUT_PAYLOAD
         };
         if peer.sent_bytes || !(may_ping || self.awaits_pong) {
-            (self.silent_ticks, self.awaits_pong) = (0, false);
+            self.silent_ticks = 0;
+            self.awaits_pong = false;
             return None;
         }
         if is_delayed {
@@ -67,7 +68,8 @@ impl Keepalive {
         self.silent_ticks = self.silent_ticks.saturating_add(1);
         match (self.awaits_pong, self.silent_ticks) {
             (false, PING_TICKS) => {
-                (self.silent_ticks, self.awaits_pong) = (0, true);
+                self.silent_ticks = 0;
+                self.awaits_pong = true;
                 self.pings_without_payload = self.pings_without_payload.saturating_add(1);
                 Some(KeepaliveAction::Ping)
             }

@@ -101,7 +101,8 @@ impl PoolKey {
         protocol: UpstreamProtocol,
         limits: MessageLimits,
     ) -> Self {
-        let (input, target) = (permit.input(), permit.target());
+        let input = permit.input();
+        let target = permit.target();
         let host = input.dest_host().unwrap_or_default();
         let is_workload = matches!(target, Some(EgressTarget::Workload { .. }));
         let proxy = match target.map(|target| dialer.parents.next_hop(target, host)) {

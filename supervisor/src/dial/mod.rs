@@ -146,7 +146,8 @@ impl Dialer {
             self.refresh(permit, caller, destination);
         }
         if protocol == UpstreamProtocol::Negotiated {
-            let (host, port) = (permit.input().dest_host(), permit.input().dest_port());
+            let host = permit.input().dest_host();
+            let port = permit.input().dest_port();
             pool.set_http1_fallback(|| {
                 self.http1_fallbacks.entry(&caller.spec().pod_uid, host.unwrap_or_default(), port.unwrap_or_default())
             });

@@ -97,7 +97,8 @@ impl Http2Connection {
         let peer = Peer::of(&stream);
         let scheme = if matches!(stream, Stream::TlsClient(..)) { Scheme::HTTPS } else { Scheme::HTTP };
         let callee = stream.callee().cloned();
-        let (is_remote, backlog) = (peer.is_some(), SendBacklog::default());
+        let is_remote = peer.is_some();
+        let backlog = SendBacklog::default();
         let stream = PrefixedStream::monitored(stream, backlog.clone());
         let stream = CountedIo::new(stream, PeerRole::Server).with_guard(lease);
         let streams = stream.opened_streams();

@@ -77,7 +77,8 @@ impl Dialer {
         known: &AddressSet,
         canonical: &mut Option<Arc<str>>,
     ) -> Result<Vec<Arc<Address>>, UpstreamDialError> {
-        let ((host, port), sources) = (destination(permit)?, self.source_addrs(caller));
+        let (host, port) = destination(permit)?;
+        let sources = self.source_addrs(caller);
         let target = permit.target().ok_or(UpstreamDialError::new(Reason::NoGrant))?;
         let checked = match self.parents.next_hop(target, host).parent()? {
             None => self.resolve_direct(permit, target, caller, canonical).await,
@@ -100,7 +101,8 @@ impl Dialer {
         caller: &Endpoint,
         canonical: &mut Option<Arc<str>>,
     ) -> Result<CheckedAddrs, UpstreamDialError> {
-        let ((host, port), sources) = (destination(permit)?, self.source_addrs(caller));
+        let (host, port) = destination(permit)?;
+        let sources = self.source_addrs(caller);
         let Some(route) = permit.route().filter(|route| !route.is_external_name()) else {
             return self.resolve_addresses(host, port, target, caller, sources, canonical).await;
         };
@@ -148,7 +150,8 @@ impl Dialer {
         sources: SourceAddrs,
     ) -> Result<CheckedAddrs, UpstreamDialError> {
         // Treat IPv4-mapped addresses as IPv4, including for source address selection.
-        let (mut addresses, mut forbidden) = (Vec::new(), Vec::new());
+        let mut addresses = Vec::new();
+        let mut forbidden = Vec::new();
         for address in found.iter().map(IpAddr::to_canonical) {
             match self.check_address(address, target) {
                 Ok(()) => addresses.push(address),
@@ -238,7 +241,8 @@ impl Dialer {
 
     /// Merges a workload's listed addresses with its endpoints on this node, whose state is more recent.
     fn ready_addresses(&self, workload: &SpiffeId, listed: &[IpAddr]) -> Result<ResolvedName, UpstreamDialError> {
-        let (mut ready, mut standby) = (listed.to_vec(), Vec::new());
+        let mut ready = listed.to_vec();
+        let mut standby = Vec::new();
         let endpoints = self.endpoints.load();
         for endpoint in endpoints.iter().filter(|endpoint| endpoint.spec().workload.spiffe_id == *workload) {
             let spec = endpoint.spec();

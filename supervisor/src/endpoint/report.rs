@@ -40,7 +40,8 @@ impl Component for EndpointTable {
             let spec = endpoint.spec();
             let labels: [(&str, &dyn Display); 3] =
                 [("workload", &spec.workload.id), ("tenant", &spec.workload.tenant), ("pod", &spec.pod_uid)];
-            let (open, memory) = (endpoint.open_connections() as u64, endpoint.memory.used() as u64);
+            let open = endpoint.open_connections() as u64;
+            let memory = endpoint.memory.used() as u64;
             metrics.gauge("nova_open_connections", "Open connections in both directions.", &labels, open);
             metrics.gauge("nova_connection_memory_bytes", "Memory held by connections.", &labels, memory);
             if let Some(ttl) = endpoint.svid.ttl_secs(SystemTime::now()) {

@@ -224,7 +224,8 @@ pub(crate) mod tests {
     #[test]
     fn keeps_reassigned_address_on_removal() {
         let table = EndpointTable::default();
-        let (old, new) = (endpoint("a", "10.0.0.1", 3), endpoint("b", "10.0.0.1", 4));
+        let old = endpoint("a", "10.0.0.1", 3);
+        let new = endpoint("b", "10.0.0.1", 4);
         table.insert(&old);
         table.insert(&new);
         table.remove(&old.spec().pod_uid);

@@ -53,7 +53,8 @@ impl<'a> ValidatedCa<'a> {
 fn check_validity(certificate: &X509Certificate<'_>, time: UnixTime) -> Result<(), Error> {
     let unix =
         |time: ASN1Time| UnixTime::since_unix_epoch(Duration::from_secs(time.timestamp().try_into().unwrap_or(0)));
-    let (not_before, not_after) = (unix(certificate.validity().not_before), unix(certificate.validity().not_after));
+    let not_before = unix(certificate.validity().not_before);
+    let not_after = unix(certificate.validity().not_after);
     if time < not_before {
         return Err(Error::CertNotValidYet { time, not_before });
     }

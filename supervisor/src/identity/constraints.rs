@@ -200,7 +200,9 @@ mod tests {
     #[test]
     fn matches_subtrees() {
         // Expected results when the base is a permitted subtree and when it is an excluded one.
-        let (inside, outside, neither) = ((true, false), (false, true), (false, false));
+        let inside = (true, false);
+        let outside = (false, true);
+        let neither = (false, false);
         let cases: &[(u32, &[u8], &[u8], _)] = &[
             (DNS, b"example.com", b"EXAMPLE.com", inside),
             (DNS, b"example.com", b"a.b.example.com", inside),

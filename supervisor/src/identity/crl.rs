@@ -64,7 +64,8 @@ impl CrlSet {
     /// An unusable file keeps its previous CRLs in force. A removed CRL applies until it expires, so that losing a file
     /// or directory does not reinstate revoked certificates.
     pub fn reload(&self, paths: &[impl AsRef<Path>], grace: Duration) -> (Self, Vec<IdentityError>) {
-        let (mut crls, mut errors) = (Self { grace, ..Self::default() }, Vec::new());
+        let mut crls = Self { grace, ..Self::default() };
+        let mut errors = Vec::new();
         for path in paths {
             let crl_files = files(path.as_ref()).unwrap_or_else(|error| {
                 errors.push(error);

@@ -96,7 +96,8 @@ impl DevCa {
     ) -> Result<IssuedCertificate, IdentityError> {
         let key = EcKey::generate()?;
         let invalid = |_| dev_ca_error(format!("{dns:?} is not a valid DNS name"));
-        let (uri, dns) = (id.as_str().try_into().map_err(invalid)?, dns.try_into().map_err(invalid)?);
+        let uri = id.as_str().try_into().map_err(invalid)?;
+        let dns = dns.try_into().map_err(invalid)?;
         let mut params = leaf_params("nova dev", not_before, not_after.min(self.not_after));
         params.subject_alt_names = vec![SanType::URI(uri), SanType::DnsName(dns)];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];

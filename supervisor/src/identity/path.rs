@@ -84,7 +84,8 @@ impl<'a> PeerChain<'a> {
         crls: &'a CrlSet,
     ) -> Result<Self, Error> {
         let mut certificates = vec![PresentedCert::parse(leaf)?];
-        let (mut unlinked, mut parse_error) = (Vec::<PresentedCert<'_>>::new(), None);
+        let mut unlinked = Vec::<PresentedCert<'_>>::new();
+        let mut parse_error = None;
         for der in others {
             match PresentedCert::parse(der) {
                 Ok(new) if unlinked.iter().any(|known| known.tbs_bytes() == new.tbs_bytes()) => {}
@@ -154,7 +155,8 @@ impl<'a> PeerChain<'a> {
         self.signatures.update(|count| count + 1);
         let checked = if is_leaf {
             let anchors = [TrustAnchor { name_constraints: None, ..issuer.anchor.clone() }];
-            let (leaf, accepted_at) = (&child.certificate, self.time.accepted);
+            let leaf = &child.certificate;
+            let accepted_at = self.time.accepted;
             leaf.verify_for_usage(ALL_VERIFICATION_ALGS, &anchors, &[], accepted_at, self.usage, None, None).map(drop)
         } else if is_signed_by(&child.certificate.der(), &spki_for_anchor(issuer.anchor)) {
             Ok(())

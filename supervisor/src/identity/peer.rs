@@ -114,7 +114,8 @@ fn identify_at(
     };
     // CAs put any text into a common name, so one outside their constraints is ignored if the leaf has another name.
     if !verified.permits_common_name {
-        (parsed.names.cn, parsed.names.subject) = (None, None);
+        parsed.names.cn = None;
+        parsed.names.subject = None;
         if parsed.spiffe_id.is_none() && parsed.names.dns.is_empty() {
             return Err(IdentifyError::Chain(webpki::Error::NameConstraintViolation));
         }
@@ -144,7 +145,8 @@ pub(super) fn verify_against(
     now: UnixTime,
 ) -> Result<(), IdentifyError> {
     let (leaf, intermediates) = split_chain(certificates)?;
-    let (time, crls) = (ValidationTime { accepted: now, now }, CrlSet::default());
+    let time = ValidationTime { accepted: now, now };
+    let crls = CrlSet::default();
     let chain = build_chain(leaf, intermediates, usage, time, &crls)?;
     chain.verify(roots.roots()).map(drop).map_err(|error| to_identify_error(error, id.as_str()))
 }
@@ -168,7 +170,8 @@ pub fn verify_host(
     roots: HostRoots<'_>,
     now: UnixTime,
 ) -> Result<(), IdentifyError> {
-    let (time, crls) = (ValidationTime { accepted: now, now }, CrlSet::default());
+    let time = ValidationTime { accepted: now, now };
+    let crls = CrlSet::default();
     let chain =
         PeerChain::new(leaf, intermediates, KeyUsage::server_auth(), time, &crls).map_err(IdentifyError::Chain)?;
     let verified = match roots {

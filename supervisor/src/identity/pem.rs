@@ -94,7 +94,8 @@ mod tests {
     /// Returns whether the parser's freed base64 buffer still contains `text`. Relies on the allocator reusing that
     /// block for the next allocation of the same size.
     fn remains_in_heap(text: &str) -> bool {
-        let (block, mut contents) = (Vec::<u8>::with_capacity(1024), [0; 1024]);
+        let block = Vec::<u8>::with_capacity(1024);
+        let mut contents = [0; 1024];
         let memory = File::open("/proc/self/mem").unwrap();
         memory.read_exact_at(&mut contents, block.as_ptr().addr() as u64).unwrap();
         contents.windows(text.len()).any(|part| part == text.as_bytes())

@@ -77,7 +77,8 @@ impl KeySet {
         match id {
             Some(id) => candidates.find(|key| key.id.as_deref() == Some(id)).map(|key| &key.key),
             None => {
-                let (first, second) = (candidates.next()?, candidates.next());
+                let first = candidates.next()?;
+                let second = candidates.next();
                 second.is_none().then_some(&first.key)
             }
         }

@@ -35,7 +35,9 @@ impl JwksSource {
         match keys {
             KeySource::File(path) => Self::File { path: path.clone(), key_use: KeyUse::Signatures },
             KeySource::Url { url, ca } => {
-                let (url, ca, guard) = (url.clone(), ca.clone(), Some(guard.clone()));
+                let url = url.clone();
+                let ca = ca.clone();
+                let guard = Some(guard.clone());
                 let service = RemoteService { url, ca, client: None, guard, uid: None };
                 Self::Url { service: Box::new(service), refresh }
             }

@@ -56,7 +56,8 @@ impl AcceptPermit {
     /// Runs the connection's task, releasing the permit after the first poll.
     pub fn run(self, task: impl Future<Output = ()>) -> impl Future<Output = ()> {
         // An `async fn` would reserve space for the task twice.
-        let (mut permit, mut task) = (Some(self), Box::pin(task));
+        let mut permit = Some(self);
+        let mut task = Box::pin(task);
         std::future::poll_fn(move |cx| {
             let _permit = permit.take();
             task.as_mut().poll(cx)

@@ -175,7 +175,8 @@ mod tests {
     #[test]
     fn protects_guaranteed_share() {
         let budget = ConnectionBudget::new(40, 8, 0);
-        let (greedy, quiet) = (EndpointShare::new(&budget), EndpointShare::new(&budget));
+        let greedy = EndpointShare::new(&budget);
+        let quiet = EndpointShare::new(&budget);
         let acquired: Vec<_> = std::iter::from_fn(|| greedy.try_acquire()).collect();
         assert_eq!(acquired.len(), 30, "10 guaranteed plus the whole shared pool");
         for _ in 0..10 {
@@ -203,7 +204,8 @@ mod tests {
     #[test]
     fn splits_spare_descriptors_equally() {
         let budget = ConnectionBudget::new(40, 8, 0);
-        let (greedy, quiet) = (EndpointShare::new(&budget), EndpointShare::new(&budget));
+        let greedy = EndpointShare::new(&budget);
+        let quiet = EndpointShare::new(&budget);
         assert_eq!(std::iter::repeat_with(|| greedy.try_acquire_spare()).take_while(|acquired| *acquired).count(), 4);
         assert!(quiet.try_acquire_spare());
         greedy.release_spare();

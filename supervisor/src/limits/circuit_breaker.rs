@@ -104,7 +104,8 @@ impl CircuitBreakers {
             destination.addresses.active_replicas(REPORT_TTL).into_iter().map(move |address| (key, address))
         });
         for (key, address) in replicas.take(MAX_REPORTED_REPLICAS) {
-            let ((rule, authority), addr) = (key.rsplit_once(' ').unwrap_or_default(), address.addr());
+            let (rule, authority) = key.rsplit_once(' ').unwrap_or_default();
+            let addr = address.addr();
             let labels = [labels, &[("rule", &rule), ("destination", &authority), ("address", &addr)]].concat();
             let help = "Requests and tunnels that were sent to a replica.";
             metrics.counter("nova_replica_calls_total", help, &labels, address.calls());
@@ -272,7 +273,8 @@ mod tests {
         interrupted.record_success();
         interrupted.record_failure(REFUSED);
         // `slow` begins before `fast` succeeds.
-        let (mut slow, mut fast) = (begin(), begin());
+        let mut slow = begin();
+        let mut fast = begin();
         fast.record_success();
         slow.record_failure(REFUSED);
         // This dial begins after the last success, so its failure counts.

@@ -141,7 +141,8 @@ mod tests {
 
     #[test]
     fn honors_ttl_up_to_five_minutes() {
-        let (cache, now) = (DnsCache::default(), Instant::now());
+        let cache = DnsCache::default();
+        let now = Instant::now();
         cache.insert_at("none.test", &resolved_name(), Duration::ZERO, now);
         cache.insert_at("short.test", &resolved_name(), SECOND, now);
         cache.insert_at("long.test", &resolved_name(), SECOND * 86_400, now);
@@ -153,7 +154,8 @@ mod tests {
 
     #[test]
     fn bounds_age_of_stale_answer() {
-        let (cache, now) = (DnsCache::default(), Instant::now());
+        let cache = DnsCache::default();
+        let now = Instant::now();
         cache.insert_at("none.test", &resolved_name(), Duration::ZERO, now);
         assert_eq!(cache.serve_stale_at("none.test", now), None);
         cache.insert_at("a.test", &resolved_name(), SECOND, now);
@@ -167,7 +169,8 @@ mod tests {
 
     #[test]
     fn evicts_soonest_expiring_entry() {
-        let (cache, now) = (DnsCache::default(), Instant::now());
+        let cache = DnsCache::default();
+        let now = Instant::now();
         for n in 0..MAX_ENTRIES {
             let ttl = SECOND * 10 + SECOND * u32::try_from(n % 200).unwrap();
             cache.insert_at(&format!("{n}.test"), &resolved_name(), ttl, now);
@@ -180,7 +183,8 @@ mod tests {
 
     #[test]
     fn delays_then_denies_excess_lookups() {
-        let (cache, start) = (DnsCache::default(), Instant::now());
+        let cache = DnsCache::default();
+        let start = Instant::now();
         let delays: Vec<_> = (0..300).map(|_| cache.charge_lookup(10)).collect();
         // On a slow machine, extra tokens are refilled during the loop.
         let slack = usize::try_from(start.elapsed().as_millis() / 100).unwrap();
@@ -194,7 +198,8 @@ mod tests {
 
     #[tokio::test]
     async fn shares_zero_ttl_result_with_waiters() {
-        let (cache, now) = (DnsCache::default(), Instant::now());
+        let cache = DnsCache::default();
+        let now = Instant::now();
         let mut waiting = std::pin::pin!(cache.wait_for_lookup("a.test", now));
         assert!(futures_util::poll!(waiting.as_mut()).is_pending());
         cache.insert_at("b.test", &resolved_name(), Duration::ZERO, now);

@@ -210,7 +210,8 @@ mod tests {
 
     #[test]
     fn spares_young_connections_of_same_source() {
-        let (eviction_set, start) = (Arc::<EvictionSet>::default(), Instant::now());
+        let eviction_set = Arc::<EvictionSet>::default();
+        let start = Instant::now();
         let mut first = eviction_set.register(source(1));
         eviction_set.evict_for(source(1));
         let was_evicted = first.evicted().now_or_never().is_some();
@@ -221,7 +222,8 @@ mod tests {
 
     #[test]
     fn evict_own_spares_other_sources() {
-        let (eviction_set, start) = (Arc::<EvictionSet>::default(), Instant::now());
+        let eviction_set = Arc::<EvictionSet>::default();
+        let start = Instant::now();
         let mut handles = [2, 2, 1].map(|last_octet| eviction_set.register(source(last_octet)));
         let mut evict = || {
             eviction_set.evict_own(source(1));

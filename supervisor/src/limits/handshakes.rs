@@ -78,7 +78,8 @@ mod tests {
         let limiter = Arc::<HandshakeLimiter>::default();
         let acquire = || limiter.acquire(Source::GUEST, 1);
         let held = acquire().now_or_never().unwrap();
-        let (mut cancelled, mut waiter) = (Box::pin(acquire()), Box::pin(acquire()));
+        let mut cancelled = Box::pin(acquire());
+        let mut waiter = Box::pin(acquire());
         assert!((&mut cancelled).now_or_never().is_none() && (&mut waiter).now_or_never().is_none());
         drop(held);
         drop(cancelled);

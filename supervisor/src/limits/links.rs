@@ -179,7 +179,8 @@ mod tests {
 
     #[tokio::test]
     async fn reserves_capacity_for_outbound_calls() {
-        let (limiter, other) = (LinkLimiter::new(&ConnectionBudget::unlimited()), source(1));
+        let limiter = LinkLimiter::new(&ConnectionBudget::unlimited());
+        let other = source(1);
         let to_guest = || limiter.acquire_to_guest(Source::GUEST);
         let mut held: Vec<_> = std::iter::from_fn(|| to_guest().now_or_never()).collect();
         assert_eq!(held.len(), MAX_PER_SOURCE, "one source should not fill the relay");

@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn limits_rate_per_rule() {
-        let (limiter, start) = (Arc::<PingLimiter>::default(), Instant::now());
+        let limiter = Arc::<PingLimiter>::default();
+        let start = Instant::now();
         for _ in 0..5 {
             assert!(limiter.try_acquire("slow", 5).is_some());
         }

@@ -51,7 +51,8 @@ impl Addressing {
     /// Returns the loopback address that stands for `addr`, or `None` if `addr` is not a nominal workload address.
     pub(crate) fn to_loopback(self, addr: SocketAddr) -> Option<SocketAddr> {
         let (Self::Loopback { subnet, port }, IpAddr::V4(ip)) = (self, addr.ip()) else { return None };
-        let ([.., host], [high, low]) = (ip.octets(), addr.port().to_be_bytes());
+        let [.., host] = ip.octets();
+        let [high, low] = addr.port().to_be_bytes();
         (subnet.contains(&ip) && is_host(host)).then(|| SocketAddr::from(([127, host, high, low], port)))
     }
 

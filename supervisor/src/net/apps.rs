@@ -136,7 +136,8 @@ mod tests {
         }
 
         async fn dial(&self, timeout: Duration) -> Result<UnixStream, BrokerError> {
-            let (pod, file) = (PodUid::new("pod-a").unwrap(), SocketFile::new("app.sock").unwrap());
+            let pod = PodUid::new("pod-a").unwrap();
+            let file = SocketFile::new("app.sock").unwrap();
             self.sockets.connect(&pod, &file, timeout).await
         }
 

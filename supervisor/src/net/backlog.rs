@@ -116,14 +116,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_first_waiter_retries_full_backlog() {
-        let (queues, (pod, file), attempts) = (BacklogQueues::default(), app("stuck"), Cell::new(0));
+        let queues = BacklogQueues::default();
+        let (pod, file) = app("stuck");
+        let attempts = Cell::new(0);
         let open = || async {
             attempts.set(attempts.get() + 1);
             Err::<(), _>(BrokerError::Overloaded)
         };
         // A burst, followed by a steady stream for one minute.
         let calls = (0..900_u64).map(|call| {
-            let (queues, pod, file, open) = (&queues, &pod, &file, &open);
+            let queues = &queues;
+            let pod = &pod;
+            let file = &file;
+            let open = &open;
             async move {
                 sleep(Duration::from_millis(call.saturating_sub(300) * 100)).await;
                 queues.connect(pod, file, TIMEOUT, open).await
@@ -136,7 +141,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn drains_waiters_without_blocking_others() {
-        let (queues, (pod, file), start) = (BacklogQueues::default(), app("busy"), Instant::now());
+        let queues = BacklogQueues::default();
+        let (pod, file) = app("busy");
+        let start = Instant::now();
         let accepts_at = start + Duration::from_secs(4);
         let open = || async { if Instant::now() < accepts_at { Err(BrokerError::Overloaded) } else { Ok(()) } };
         let waiters = join_all((0..300).map(|_| queues.connect(&pod, &file, TIMEOUT, open)));
@@ -153,7 +160,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn resets_backoff_after_success() {
-        let (queues, (pod, file)) = (BacklogQueues::default(), app("busy"));
+        let queues = BacklogQueues::default();
+        let (pod, file) = app("busy");
         // Keep the queue alive, as continuous traffic would.
         let _queue = queues.queue(&pod, &file);
         let stuck = queues.connect(&pod, &file, TIMEOUT, || async { Err::<(), _>(BrokerError::Overloaded) });
@@ -168,7 +176,8 @@ mod tests {
 
     #[test]
     fn backs_off_while_backlog_is_full() {
-        let (mut waited, mut attempts) = (Duration::ZERO, 0);
+        let mut waited = Duration::ZERO;
+        let mut attempts = 0;
         while waited < TIMEOUT {
             let delay = retry_delay(waited);
             assert!(delay <= waited.max(RETRY_DELAY_BOUNDS.0), "the delay should not exceed the time already waited");

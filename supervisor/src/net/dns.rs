@@ -244,7 +244,8 @@ async fn join_families(
     v4: impl Future<Output = LookupResult>,
     v6: impl Future<Output = LookupResult>,
 ) -> (LookupResult, LookupResult) {
-    let (mut v4, mut v6) = (std::pin::pin!(v4), std::pin::pin!(v6));
+    let mut v4 = std::pin::pin!(v4);
+    let mut v6 = std::pin::pin!(v6);
     tokio::select! {
         v4_result = &mut v4 => {
             let v6_result = await_second_family(v4_result.is_ok(), v6).await;

@@ -219,9 +219,11 @@ mod tests {
     #[tokio::test]
     async fn reports_peer_serving_changes() {
         let dir = tempfile::tempdir().unwrap();
-        let (a, b) = (pair(&dir, 0), pair(&dir, 1));
+        let a = pair(&dir, 0);
+        let b = pair(&dir, 1);
         // Neither the instance's own socket nor one for another address counts.
-        let (mut own, mut other_address) = (a.advertise_serving(ip(1)), b.advertise_serving(ip(2)));
+        let mut own = a.advertise_serving(ip(1));
+        let mut other_address = b.advertise_serving(ip(2));
         assert!(own.next().now_or_never().is_none() && other_address.next().now_or_never().is_none());
         let mut events = a.watch_peer_serving(ip(1));
         for _ in 0..2 {

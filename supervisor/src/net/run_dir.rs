@@ -117,7 +117,8 @@ mod tests {
     #[test]
     fn rejects_non_private_directory() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, link) = (dir.path().join("guests/run"), dir.path().join("link"));
+        let path = dir.path().join("guests/run");
+        let link = dir.path().join("link");
         RunDir::check(&path, None).unwrap();
         RunDir::open(&path, None).unwrap();
         symlink(&path, &link).unwrap();

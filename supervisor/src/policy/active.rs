@@ -125,13 +125,16 @@ pub(crate) mod testing {
 
     #[test]
     fn defers_egress_only_to_more_capable_peer() {
-        let (budget, spec) = (ConnectionBudget::unlimited(), spec());
-        let (cell, endpoint) = (PolicyCell::default(), Endpoint::with_budget(&budget, spec.clone()));
+        let budget = ConnectionBudget::unlimited();
+        let spec = spec();
+        let cell = PolicyCell::default();
+        let endpoint = Endpoint::with_budget(&budget, spec.clone());
         cell.activate(Some(policy(1, NodeData::default())));
         assert!(cell.serves(&endpoint), "there is no peer to defer to");
         budget.set_live_slots(2);
         assert!(!cell.serves(&endpoint), "the policy lacks the workload");
-        let (tenant, spiffe_id) = ("t".to_owned(), spec.workload.spiffe_id.clone());
+        let tenant = "t".to_owned();
+        let spiffe_id = spec.workload.spiffe_id.clone();
         let entry = WorkloadEntry { tenant, spiffe_id, groups: Vec::new(), ports: BTreeMap::new() };
         let workloads = BTreeMap::from([(spec.workload.key().to_string(), entry)]);
         cell.activate(Some(policy(2, NodeData { workloads, ..NodeData::default() })));

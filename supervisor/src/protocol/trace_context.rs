@@ -27,7 +27,10 @@ impl TraceId {
     fn parse(value: &[u8]) -> Option<Self> {
         let mut fields = value.split(|byte| *byte == b'-');
         let mut next = |digits| parse_hex(fields.next().filter(|field| field.len() == digits)?);
-        let (version, trace_id, parent_id, _flags) = (next(2)?, next(32)?, next(16)?, next(2)?);
+        let version = next(2)?;
+        let trace_id = next(32)?;
+        let parent_id = next(16)?;
+        let _flags = next(2)?;
         let is_valid = version != 0xff && parent_id != 0 && (version != 0 || fields.next().is_none());
         NonZeroU128::new(trace_id).filter(|_| is_valid).map(Self)
     }

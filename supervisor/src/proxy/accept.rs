@@ -316,8 +316,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn liveness_fails_if_any_thread_is_stuck() {
-        let ((first, mut running), (second, hanging)) =
-            (mpsc::channel(JOB_QUEUE_CAPACITY), mpsc::channel(JOB_QUEUE_CAPACITY));
+        let (first, mut running) = mpsc::channel(JOB_QUEUE_CAPACITY);
+        let (second, hanging) = mpsc::channel(JOB_QUEUE_CAPACITY);
         tokio::spawn(async move {
             while let Some(Job::Ping(reply_tx)) = running.recv().await {
                 reply_tx.send(()).unwrap();

@@ -52,7 +52,8 @@ pub(super) fn identify_cached(
         return Ok(peer);
     }
     let peer = identify(leaf, intermediates, bundles, usage, now)?;
-    let (bundles, verified_at) = (Arc::clone(bundles), now.as_secs());
+    let bundles = Arc::clone(bundles);
+    let verified_at = now.as_secs();
     insert(CacheEntry { chain_hash, usage, bundles, verified_at, peer: peer.clone() }, now);
     Ok(peer)
 }

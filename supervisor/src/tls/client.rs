@@ -102,7 +102,8 @@ impl ServerCertVerifier for WorkloadVerifier {
         let peer =
             identify_cached(leaf, intermediates, &self.trust.load_full(), CertUsage::Server, now).map_err(to_rustls)?;
         if peer.ca.is_some() || peer.spiffe_id.as_ref() != Some(&self.expected) {
-            let (found, expected) = (peer.label(), self.expected.clone());
+            let found = peer.label();
+            let expected = self.expected.clone();
             return Err(other_certificate_error(WorkloadVerifyError::UnexpectedIdentity { found, expected }));
         }
         Ok(ServerCertVerified::assertion())

@@ -92,7 +92,9 @@ mod tests {
 
     #[test]
     fn caches_per_endpoint_and_host() {
-        let (cache, one, other) = (LeafCache::default(), ca("*.test"), ca("*.test"));
+        let cache = LeafCache::default();
+        let one = ca("*.test");
+        let other = ca("*.test");
         let first = cache.config(&one, "a.test", &[]).unwrap();
         assert!(Arc::ptr_eq(&first, &cache.config(&one, "a.test", &[]).unwrap()));
         assert!(!Arc::ptr_eq(&first, &cache.config(&one, "b.test", &[]).unwrap()));
@@ -102,7 +104,8 @@ mod tests {
 
     #[test]
     fn reissues_leaf_after_clock_goes_back() {
-        let (cache, ca) = (LeafCache::default(), ca("*.test"));
+        let cache = LeafCache::default();
+        let ca = ca("*.test");
         let first = cache.config(&ca, "a.test", &[]).unwrap();
         for leaf in cache.endpoints.borrow_mut().values_mut().flat_map(|endpoint| endpoint.leaves.values_mut()) {
             leaf.issued_at += Duration::from_secs(8 * 86_400);
@@ -113,7 +116,9 @@ mod tests {
 
     #[test]
     fn bounds_cache_size() {
-        let (cache, one, other) = (LeafCache::default(), ca("*.test"), ca("*.test"));
+        let cache = LeafCache::default();
+        let one = ca("*.test");
+        let other = ca("*.test");
         let other_config = cache.config(&other, "a.test", &[]).unwrap();
         for number in 0..2 * MAX_LEAVES {
             cache.config(&one, &format!("n{number}.test"), &[]).unwrap();

@@ -42,7 +42,8 @@ impl TrustCell {
     /// Validity periods are ignored. Otherwise an expiry error would mask the fact that the chain is no longer trusted.
     pub(super) fn reverify(&self, peer: &PeerIdentity, usage: CertUsage) -> Result<(), HandshakeError> {
         let (leaf, intermediates) = peer.chain.split_first().ok_or(HandshakeError::NoClientCert)?;
-        let (bundles, now) = (self.load_full(), UnixTime::now());
+        let bundles = self.load_full();
+        let now = UnixTime::now();
         let current = match identify_cached(leaf, intermediates, &bundles, usage, now) {
             Err(IdentifyError::Expired | IdentifyError::NotYetValid) => reidentify(peer, &bundles, usage, now),
             result => result,

@@ -78,8 +78,10 @@ impl SocketApp {
         let _removed = fs::remove_file(path);
         let listener = UnixListener::bind(path).unwrap();
         fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
-        let (app, stop) = (Arc::<AppLog>::default(), Arc::<AtomicBool>::default());
-        let (shared, stopped) = (Arc::clone(&app), Arc::clone(&stop));
+        let app = Arc::<AppLog>::default();
+        let stop = Arc::<AtomicBool>::default();
+        let shared = Arc::clone(&app);
+        let stopped = Arc::clone(&stop);
         let accept_thread = std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 if stopped.load(Ordering::SeqCst) {

@@ -44,7 +44,8 @@ fn audit(node: &Node, arguments: &str) -> (bool, Value) {
 /// Sends allowed requests with long paths until the log has been rotated once more.
 fn fill_file(node: &Node) {
     let newest = || log_files(node).into_iter().nth_back(1);
-    let (before, mut client) = (newest(), node.connect_https());
+    let before = newest();
+    let mut client = node.connect_https();
     wait_until("the log is rotated", || {
         for _ in 0..20 {
             let request = format!("GET /v1/orders/{} HTTP/1.1\r\nHost: a\r\n\r\n", "a".repeat(4000));
@@ -127,7 +128,8 @@ fn records_match_schema() {
 #[test]
 fn schema_lists_every_field() {
     let read = |path| fs::read_to_string(workspace_root().join(path)).unwrap();
-    let (schema, source) = (read("docs/audit.schema.json"), read("supervisor/src/audit/event.rs"));
+    let schema = read("docs/audit.schema.json");
+    let source = read("supervisor/src/audit/event.rs");
     let schema: Value = serde_json::from_str(&schema).unwrap();
     let calls = source.split(" line.").skip(1).filter_map(|call| call.split_once('(')?.1.trim().strip_prefix('"'));
     let written: BTreeSet<_> = calls.filter_map(|call| call.split('"').next()).chain(["time", "previous"]).collect();
@@ -141,10 +143,12 @@ fn send_requests(node: &Node, count: usize) {
     let plain = ["/v1/orders/", "/v1/orders/a/", "/admin/", "/v2/caf%C3%A9"];
     // These are rare, because their denials close the connection.
     let ambiguous = ["/v1/orders/%2F", "/v1/orders//", "/v1/%252e"];
-    let (mut client, mut link) = (node.connect_https(), node.connect_proxy(POD_X));
+    let mut client = node.connect_https();
+    let mut link = node.connect_proxy(POD_X);
     for n in 0..count {
         let paths = if n % 47 == 0 { &ambiguous[..] } else { &plain };
-        let (method, path) = (methods[n % methods.len()], paths[n % paths.len()]);
+        let method = methods[n % methods.len()];
+        let path = paths[n % paths.len()];
         let host = if n % 11 == 0 { "other.test" } else { "plain.test" };
         let response = client.round_trip(format!("{method} {path}{n} HTTP/1.1\r\nHost: a\r\n\r\n"));
         if response.status == 400 {

@@ -229,7 +229,8 @@ fn with_background_traffic(fixture: &mut BrokerFixture, work: impl FnOnce(&mut N
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
         }
     });
-    let (socket, stop) = (fixture.dir.join("mesh.sock"), AtomicBool::new(false));
+    let socket = fixture.dir.join("mesh.sock");
+    let stop = AtomicBool::new(false);
     // The deadline stops the apps if `work` panics.
     let deadline = Instant::now() + 5 * TIMEOUT;
     let app = || {

@@ -159,7 +159,8 @@ fn reports_denied_requests() {
     let node = Node::start_with(NodeOptions::default().with_port(RPC_PORT).with_rules(RPC_RULE));
     let rules = format!("{RULES}{RPC_RULE}");
     publish_skewed(&node, &rules, &rules.replace("/v1/orders/**", "/v2/**").replace("[Get]", "[List]"));
-    let (response, [grpc_status, grpc_id]) = (node.connect_proxy(POD_X).round_trip(get(HTTPS_PORT)), call_grpc(&node));
+    let response = node.connect_proxy(POD_X).round_trip(get(HTTPS_PORT));
+    let [grpc_status, grpc_id] = call_grpc(&node);
     assert_eq!((response.status, grpc_status.as_str(), response.header("x-nova-refusal")), (403, "7", None));
     assert!(response.text().contains("callee's node") && !response.text().contains("l7_mismatch"), "{response:?}");
     for id in [response.decision_id(), grpc_id] {

@@ -166,7 +166,8 @@ fn literal_paths_need_rule_option() {
 fn https_target_leaves_only_over_tls() {
     let node = Node::start_with(NodeOptions::default().edit_rule("x-to-tcp", json!({"to": {"ca": "web-ca"}})));
     let https = |host: &str, port: u16| Upstream::https(&node.addr(80, port), &node.web_cert(host));
-    let (_originated, passthrough) = (https("api.test", 9443), https("tcp.test", 5432));
+    let _originated = https("api.test", 9443);
+    let passthrough = https("tcp.test", 5432);
     let plaintext = node.plain_upstream();
     let get = |url: &str| node.send_egress(format!("GET {url} HTTP/1.1\r\nHost: ignored\r\n\r\n")).status;
     assert_eq!(get("https://api.test:9443/v1/a"), 200);
@@ -186,7 +187,8 @@ fn accepts_self_signed_upstream_named_as_ca() {
     let server = |is_ca: bool, name: &'static str, edit: fn(&mut CertificateParams)| {
         LeafCert::self_signed(|params| {
             params.distinguished_name.push(DnType::CommonName, "api.test");
-            (params.subject_alt_names, params.key_usages) = (dns(&[name]), Vec::new());
+            params.subject_alt_names = dns(&[name]);
+            params.key_usages = Vec::new();
             params.is_ca = if is_ca { IsCa::Ca(BasicConstraints::Unconstrained) } else { IsCa::ExplicitNoCa };
             edit(params);
         })

@@ -259,7 +259,8 @@ fn aborts_body_before_echoed_secret() {
 fn forwards_large_scanned_body_intact() {
     let node = Node::start_with(plan());
     let text = (0..40_000).map(|n| format!("{n}: 100%\\u00e4 &amp; bearer-valu ")).collect::<String>();
-    let (sent, length) = (text.clone(), text.len());
+    let sent = text.clone();
+    let length = text.len();
     let _host =
         start_upstream(&node, "bearer", move |_| format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{sent}"));
     let mut link = node.connect_proxy(POD_X);

@@ -258,7 +258,8 @@ fn fills_only_declared_bodies() {
     assert_eq!(link.round_trip(format!("{head}d\r\n\"nova_credent\r\nb\r\nial_filled\"\r\n0\r\n\r\n")).status, 200);
     assert!(upstream.received()[1].ends_with(r#""filled-\"value\"-2b6d90""#), "{:?}", upstream.received());
 
-    let (long, text) = ("x".repeat(4097), "Content-Type: text/plain\r\n");
+    let long = "x".repeat(4097);
+    let text = "Content-Type: text/plain\r\n";
     for (fields, body, status, detail) in [
         (json, long.as_str(), 413, "credential_body_size"),
         (&format!("{json}Content-Encoding: gzip\r\n"), "x", 403, "credential_body_encoding"),
@@ -290,7 +291,8 @@ fn injects_into_websocket_handshake_only_if_granted() {
             let response = format!("HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n{frame}");
             let _ = stream.write_all(response.as_bytes()).and_then(|()| stream.read(&mut [0]));
         });
-        let (mut link, mut frame) = (node.connect_proxy(POD_X), [0; 4]);
+        let mut link = node.connect_proxy(POD_X);
+        let mut frame = [0; 4];
         assert_eq!(link.round_trip(get(&host, "/v1/x", handshake).replace("http://", scheme)).status, 101);
         link.read_exact(&mut frame).unwrap();
         assert_eq!(&frame, b"good", "{name}");

@@ -121,7 +121,8 @@ fn replaces_chunk_signatures() {
     let upstream = upstream(&node, "aws");
     let body =
         |first: &str, last: &str| format!("5;chunk-signature={first}\r\nhello\r\n0;chunk-signature={last}\r\n\r\n");
-    let (headers, dummy) = (format!("X-Amz-Content-Sha256: {PAYLOAD}\r\n"), "0".repeat(64));
+    let headers = format!("X-Amz-Content-Sha256: {PAYLOAD}\r\n");
+    let dummy = "0".repeat(64);
     assert_eq!(node.send_egress(post("aws.test", &headers, &body(&dummy, &dummy))).status, 200);
     let request = upstream.received().remove(0);
     let authorization = expected_authorization(&request, PAYLOAD, "s3", "/v1/x", "");
@@ -129,7 +130,8 @@ fn replaces_chunk_signatures() {
     let time = header(&request, "x-amz-date").unwrap();
     let scope = format!("{}/eu-west-1/s3/aws4_request", &time[..8]);
     let chunk = |previous: &str, data: &str| {
-        let (empty, data) = (sha256(""), sha256(data));
+        let empty = sha256("");
+        let data = sha256(data);
         sign(&scope, &format!("AWS4-HMAC-SHA256-PAYLOAD\n{time}\n{scope}\n{previous}\n{empty}\n{data}"))
     };
     let first = chunk(&authorization[authorization.len() - 64..], "hello");

@@ -92,7 +92,8 @@ pub(crate) fn plan() -> NodeOptions {
 
 /// Atomically writes a secret file.
 pub(crate) fn write_secret(dir: &Path, name: &str, value: &str) {
-    let (temp_file, file) = (dir.join("secrets/.new"), dir.join("secrets").join(name));
+    let temp_file = dir.join("secrets/.new");
+    let file = dir.join("secrets").join(name);
     fs::write(&temp_file, value).unwrap();
     fs::set_permissions(&temp_file, fs::Permissions::from_mode(0o400)).unwrap();
     fs::rename(temp_file, file).unwrap();

@@ -74,7 +74,8 @@ fn readable_range(line: &str) -> Option<(u64, u64)> {
 #[ignore = "root: needs root"]
 fn isolates_keys_between_supervisors() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
-    let (shared, dedicated) = (start_supervisor(None), start_supervisor(Some("service-a")));
+    let shared = start_supervisor(None);
+    let dedicated = start_supervisor(Some("service-a"));
     wait_until("each supervisor rejects the other's endpoints", || {
         let count_rejected = |node: &Node, reason: &str| {
             let rows = node.admin(&json!({"op": "endpoints"})).unwrap_or_default().to_string();

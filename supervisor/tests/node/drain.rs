@@ -450,7 +450,8 @@ fn drains_egress_h2_streams_with_goaway() {
         // This stream is above the last stream ID and must not be served.
         h2.headers(5, &api_request("GET", "/v1/new"), true);
         h2.data(3, b"pong", true);
-        let (mut upload, mut response) = (Vec::new(), Vec::new());
+        let mut upload = Vec::new();
+        let mut response = Vec::new();
         let mut finished_streams = 0;
         while let Ok(event) = h2.next_event() {
             match event {

@@ -131,7 +131,9 @@ impl Fixture {
 /// Copies bytes in both directions with half-close, like the guest's relay.
 fn relay(link: GuestStream, address: SocketAddr) {
     let mut app = TcpStream::connect(address).unwrap();
-    let (mut from_app, mut from_link, mut to_link) = (app.try_clone().unwrap(), link.duplicate(), link);
+    let mut from_app = app.try_clone().unwrap();
+    let mut from_link = link.duplicate();
+    let mut to_link = link;
     let reverse_copy = std::thread::spawn(move || {
         let _ = std::io::copy(&mut from_app, &mut to_link);
         to_link.finish();

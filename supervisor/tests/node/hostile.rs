@@ -24,7 +24,8 @@ struct Bystander {
 impl Bystander {
     fn start(node: &Arc<Node>) -> Self {
         let stop = Arc::<AtomicBool>::default();
-        let (node, stopped) = (Arc::clone(node), Arc::clone(&stop));
+        let node = Arc::clone(node);
+        let stopped = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
             let mut latencies = Vec::new();
             while !stopped.load(Ordering::SeqCst) || latencies.len() < 20 {
@@ -329,7 +330,8 @@ fn rejects_and_audits_clients_over_limit() {
 #[test]
 fn times_out_stalled_handshakes() {
     let node = Node::start();
-    let (mut silent, start) = (Vec::new(), Instant::now());
+    let mut silent = Vec::new();
+    let start = Instant::now();
     for n in 0..40 {
         let mut tcp = dial(&node.ip(96 + n % 4), &node.addr(21, HTTPS_PORT)).unwrap();
         tcp.write_all(&[0x16]).unwrap();

@@ -33,10 +33,12 @@ fn p99(node: &Node, calls: usize) -> Duration {
 
 /// Checks that B's requests succeed and descriptors stay bounded while X floods the supervisor with connections.
 fn call_during_flood(node: &Node, before: usize) {
-    let (baseline, stop) = (p99(node, 100), AtomicBool::new(false));
+    let baseline = p99(node, 100);
+    let stop = AtomicBool::new(false);
     let (under_load, peak_fds, connections) = std::thread::scope(|scope| {
         let flood = scope.spawn(|| {
-            let (mut connections, mut peak_fds) = (0, 0);
+            let mut connections = 0;
+            let mut peak_fds = 0;
             while connections <= 1000 || !stop.load(Ordering::Relaxed) {
                 // Send a hello and close immediately, without waiting for the supervisor.
                 let _ = node.guest(POD_X).connect().write_all(&encode_hello(1, false, boot_token(POD_X), ""));
@@ -111,7 +113,8 @@ fn start_retry_server(node: &Node, received: &Shared<Vec<u8>>) -> Upstream {
         .with_no_client_auth()
         .with_single_cert(identity.chain.clone(), key.into())
         .unwrap();
-    let (config, received) = (Arc::new(config), Arc::clone(received));
+    let config = Arc::new(config);
+    let received = Arc::clone(received);
     Upstream::start(&node.addr(80, 5432), move |mut stream| {
         let mut server = rustls::ServerConnection::new(Arc::clone(&config)).unwrap();
         let mut buf = [0; 4096];

@@ -84,7 +84,9 @@ fn rejects_unsolicited_101() {
 /// request with a body.
 fn serve_downloads(mut h2: H2Conn<TlsServer>) {
     const CHUNK: [u8; 16_384] = [b'x'; 16_384];
-    let (mut connection_window, mut stream_windows, mut uploads) = (65_535, BTreeMap::new(), Vec::new());
+    let mut connection_window = 65_535;
+    let mut stream_windows = BTreeMap::new();
+    let mut uploads = Vec::new();
     while let Ok(Frame { kind, flags, stream, payload }) = h2.read_frame() {
         match kind {
             HEADERS => {
@@ -111,7 +113,8 @@ fn serve_downloads(mut h2: H2Conn<TlsServer>) {
         for (stream, window) in &mut stream_windows {
             while *window >= 16_384 && connection_window >= 16_384 {
                 let _ = h2.try_send_raw(&encode_frame(DATA, 0, *stream, &CHUNK));
-                (*window, connection_window) = (*window - 16_384, connection_window - 16_384);
+                *window = *window - 16_384;
+                connection_window = connection_window - 16_384;
             }
         }
     }

@@ -58,7 +58,8 @@ impl IcmpTap {
 
     /// Waits for exactly `count` echo requests, leaving later ones unread.
     pub(crate) fn wait_for_requests(&self, count: usize) -> Vec<EchoPacket> {
-        let (mut requests, deadline) = (Vec::new(), Instant::now() + TIMEOUT);
+        let mut requests = Vec::new();
+        let deadline = Instant::now() + TIMEOUT;
         while requests.len() < count {
             assert!(Instant::now() < deadline, "only {} of {count} requests: {requests:?}", requests.len());
             match self.try_recv() {

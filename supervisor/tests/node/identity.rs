@@ -219,7 +219,8 @@ const INVALID_PAIRS: [(&str, CorruptFn); 11] = [
         svids::write_file(dir, "b.t.key", b"-----BEGIN PRIVATE KEY-----\nMIG")
     }),
     ("b.t.key has mode 0644", |dir, ca| {
-        let (issued, key) = (svids::issue_for(ca, "b"), dir.join("svids/b.t.key"));
+        let issued = svids::issue_for(ca, "b");
+        let key = dir.join("svids/b.t.key");
         svids::write_file(dir, "b.t.key", issued.key_pem().as_bytes());
         std::fs::set_permissions(key, std::fs::Permissions::from_mode(0o644)).unwrap();
         svids::write_file(dir, "b.t.crt", issued.chain_pem().as_bytes());
@@ -233,7 +234,8 @@ const INVALID_PAIRS: [(&str, CorruptFn); 11] = [
 #[test]
 fn invalid_svid_does_not_block_other_reloads() {
     let node = node_with_svid_files();
-    let (dir, x) = (node.dir.path(), svids::issue_for(&node.ca, "x"));
+    let dir = node.dir.path();
+    let x = svids::issue_for(&node.ca, "x");
     let original_cert = server_certificate(&node, 31, &x).unwrap();
     for (expected, corrupt) in INVALID_PAIRS {
         corrupt(dir, &node.ca);

@@ -168,7 +168,9 @@ fn delivers_early_response_before_reset() {
         });
         for prefix in [&b"PUT "[..], &hello].repeat(ATTEMPTS) {
             let mut link = open_tunnel(&node);
-            let (mut writer, prefix, tls_record) = (link.duplicate(), prefix.to_vec(), tls_record.clone());
+            let mut writer = link.duplicate();
+            let prefix = prefix.to_vec();
+            let tls_record = tls_record.clone();
             let upload = std::thread::spawn(move || {
                 writer.send(prefix);
                 while writer.write_all(&tls_record).is_ok() {}
@@ -186,7 +188,8 @@ fn delivers_early_response_before_reset() {
 fn flushes_app_data_after_app_closes() {
     for half_close in [true, false] {
         let node = Node::start_with(NodeOptions { half_close, ..NodeOptions::default() });
-        let ((blocked_tx, blocked_rx), (received_tx, received_rx)) = (channel(), channel());
+        let (blocked_tx, blocked_rx) = channel();
+        let (received_tx, received_rx) = channel();
         let _upstream = Upstream::start(&node.addr(80, 5432), move |mut stream: TcpStream| {
             stream.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
             while send_pattern(&mut stream).is_ok() {}

@@ -115,7 +115,8 @@ fn rejects_address_outside_subnet() {
 
 #[test]
 fn rejects_listen_without_loopback_routes() {
-    let (node, address) = (Node::start(), format!("127.0.0.1:{}", free_port()));
+    let node = Node::start();
+    let address = format!("127.0.0.1:{}", free_port());
     node.edit_endpoint("service-a", publish_at(&address));
     wait_for_rejection(&node, "listen requires");
     TcpStream::connect(address).unwrap_err();

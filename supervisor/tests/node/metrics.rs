@@ -123,7 +123,8 @@ fn reports_bundle_expiry() {
 
     node.publish_with_ttl(RULES, 6);
     wait_for(&address, &[&format!("{GRACE_END} 0")]);
-    let (response, ready) = (get(&address, "/readyz"), node.ready());
+    let response = get(&address, "/readyz");
+    let ready = node.ready();
     assert_eq!((response.status, &ready["ready"]), (503, &json!(false)));
     assert_eq!(response.text(), format!("policy: {}\n", ready["checks"][0]["message"].as_str().unwrap()));
     assert_eq!(get(&address, "/healthz").status, 200);

@@ -35,7 +35,9 @@ impl ParentProxy {
     fn start(node: &Node, to: &str) -> Self {
         let (heads, response): (Shared<Vec<String>>, Shared<Vec<u8>>) = Default::default();
         *response.lock().unwrap() = CONNECT_OK.to_vec();
-        let (recorded_heads, scripted, to) = (Arc::clone(&heads), Arc::clone(&response), to.to_owned());
+        let recorded_heads = Arc::clone(&heads);
+        let scripted = Arc::clone(&response);
+        let to = to.to_owned();
         let upstream = Upstream::start(&node.addr(60, 3128), move |mut stream| {
             let Ok(head) = read_head(&mut stream) else { return };
             recorded_heads.lock().unwrap().push(head);
@@ -62,7 +64,8 @@ impl ParentProxy {
 
 fn relay(mut client: TcpStream, to: &str) {
     let Ok(mut upstream) = TcpStream::connect(to) else { return };
-    let (mut upstream_read, mut client_write) = (upstream.try_clone().unwrap(), client.try_clone().unwrap());
+    let mut upstream_read = upstream.try_clone().unwrap();
+    let mut client_write = client.try_clone().unwrap();
     std::thread::spawn(move || {
         let _ = io::copy(&mut upstream_read, &mut client_write);
         let _ = client_write.shutdown(std::net::Shutdown::Both);
@@ -245,7 +248,8 @@ fn verifies_https_parent_against_its_ca() {
     let config_for =
         |ca: &DevCa, name| LeafCert::issued_by(ca, |params| params.subject_alt_names = dns(&[name])).server_config(&[]);
     let proxy = TlsUpstream::start(&node.addr(60, 3129), config_for(&untrusted_ca, "proxy.test"), {
-        let (heads, address) = (Arc::clone(&heads), address.clone());
+        let heads = Arc::clone(&heads);
+        let address = address.clone();
         move |_, mut tls| {
             let Ok(head) = read_head(&mut tls) else { return };
             heads.lock().unwrap().push(head);

@@ -93,7 +93,8 @@ fn sends_goaway_on_peer_expiry() {
     let resume_app = node.guest(POD_A).serve_split_response();
     let mut h2 = node.connect_h2(&svid_expiring_in(&node, SHORT_TTL_SECS), HTTPS_PORT);
     h2.request(1, "GET", "/v1/orders/42");
-    let (mut body, mut got_goaway) = (Vec::new(), false);
+    let mut body = Vec::new();
+    let mut got_goaway = false;
     loop {
         match h2.next_event().unwrap() {
             Event::GoAway { code, .. } => {
@@ -135,7 +136,8 @@ fn write_empty_crl(dir: &Path, ca: &DevCa) {
 #[test]
 fn disconnects_and_rejects_revoked_peer() {
     let node = node_with_crls(write_empty_crl, "");
-    let (revoked, valid) = (node.svid("x"), node.svid("x"));
+    let revoked = node.svid("x");
+    let valid = node.svid("x");
     let mut stream = node.connect_mtls(Some(&revoked), MTLS_TCP_PORT).unwrap();
     let mut http = node.connect_mtls(Some(&revoked), HTTPS_PORT).unwrap();
     let mut other = node.connect_mtls(Some(&valid), MTLS_TCP_PORT).unwrap();
@@ -158,7 +160,8 @@ fn lookalike_ca_does_not_bypass_revocation() {
     // An expired, self-signed CA with the real CA's subject, which any attacker can create.
     let mut lookalike = dev_ca_params(&node.ca);
     lookalike.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    (lookalike.not_before, lookalike.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2021, 1, 1));
+    lookalike.not_before = date_time_ymd(2020, 1, 1);
+    lookalike.not_after = date_time_ymd(2021, 1, 1);
     let lookalike = lookalike.self_signed(&KeyPair::generate().unwrap()).unwrap();
     let mut revoked = node.svid("x");
     revoked.chain.push(lookalike.into());
@@ -260,7 +263,8 @@ fn matches_partner_by_dns_name_or_cn() {
     assert_eq!(call_as(&node, issue_without_spiffe_id(&node.partner_ca, &[], "gw-7")).unwrap().status, 200);
     let requests = node.app_requests();
     let xfcc = |request: &String| header(request, "x-forwarded-client-cert").unwrap();
-    let (first, second) = (xfcc(&requests[0]), xfcc(&requests[1]));
+    let first = xfcc(&requests[0]);
+    let second = xfcc(&requests[1]);
     assert!(first.starts_with("By=spiffe://dev.invalid/t/t/w/service-a;Hash="), "{first}");
     assert!(first.ends_with(r#";Subject="CN=a\\;\\\"b,O=Partner";DNS=gw.partner.example"#), "{first}");
     assert!(second.ends_with(r#";Subject="CN=gw-7,O=Partner""#), "{second}");

@@ -66,9 +66,11 @@ fn sends_own_payload_from_workload_address() {
     if !enter_netns_with_loopback(&sends_own_payload_from_workload_address) {
         return;
     }
-    let (node, wire) = (start_node(), IcmpTap::open());
+    let node = start_node();
+    let wire = IcmpTap::open();
     let mut link = open_ping_link(&node, POD_X);
-    let (first, second) = (echo_to(&node, 80, 0x1234, 1), echo_to(&node, 81, 0x1234, 1));
+    let first = echo_to(&node, 80, 0x1234, 1);
+    let second = echo_to(&node, 81, 0x1234, 1);
     send_echo(&mut link, first);
     assert_eq!(read_reply(&mut link), first);
     send_echo(&mut link, second);
@@ -97,7 +99,8 @@ fn drops_ungranted_ping() {
     if !enter_netns_with_loopback(&drops_ungranted_ping) {
         return;
     }
-    let (node, wire) = (start_node(), IcmpTap::open());
+    let node = start_node();
+    let wire = IcmpTap::open();
     let mut link = open_ping_link(&node, POD_X);
     // Neither a grant to connect nor another workload's grant allows a ping.
     for octet in [82, 31, 1] {
@@ -125,7 +128,8 @@ fn never_pings_local_workload() {
     if !enter_netns_with_loopback(&never_pings_local_workload) {
         return;
     }
-    let (node, wire) = (start_node(), IcmpTap::open());
+    let node = start_node();
+    let wire = IcmpTap::open();
     let mut link = open_ping_link(&node, POD_X);
     send_echo(&mut link, echo_to(&node, 21, 7, 1));
     let allowed = echo_to(&node, 80, 7, 2);
@@ -144,7 +148,8 @@ fn enforces_ping_rate_per_rule() {
     if !enter_netns_with_loopback(&enforces_ping_rate_per_rule) {
         return;
     }
-    let (node, wire) = (start_node(), IcmpTap::open());
+    let node = start_node();
+    let wire = IcmpTap::open();
     let start = Instant::now();
     // Use two connections, since the rate limit is per workload.
     let mut links = [open_ping_link(&node, POD_X), open_ping_link(&node, POD_X)];
@@ -170,7 +175,8 @@ fn ignores_forged_replies() {
         return;
     }
     set_sysctl(ECHO_IGNORE_ALL, "1");
-    let (node, wire) = (start_node(), IcmpTap::open());
+    let node = start_node();
+    let wire = IcmpTap::open();
     let mut link = open_ping_link(&node, POD_X);
     let request = echo_to(&node, 80, 0x1234, 1);
     send_echo(&mut link, request);
@@ -204,8 +210,10 @@ fn separates_guests_with_same_identifier() {
         return;
     }
     set_sysctl(ECHO_IGNORE_ALL, "1");
-    let (node, wire) = (start_node(), IcmpTap::open());
-    let (mut x, mut b) = (open_ping_link(&node, POD_X), open_ping_link(&node, POD_B));
+    let node = start_node();
+    let wire = IcmpTap::open();
+    let mut x = open_ping_link(&node, POD_X);
+    let mut b = open_ping_link(&node, POD_B);
     let requests: Vec<Echo> = (1..=3).map(|sequence| echo_to(&node, 80, 0x1234, sequence)).collect();
     for echo in &requests {
         send_echo(&mut x, *echo);
@@ -235,7 +243,8 @@ fn bounds_in_flight_pings_per_endpoint() {
         return;
     }
     set_sysctl(ECHO_IGNORE_ALL, "1");
-    let (node, wire) = (start_node(), IcmpTap::open());
+    let node = start_node();
+    let wire = IcmpTap::open();
     let mut first = open_ping_link(&node, POD_X);
     for sequence in 0..200 {
         send_echo(&mut first, echo_to(&node, 80, 1, sequence));
@@ -247,7 +256,8 @@ fn bounds_in_flight_pings_per_endpoint() {
         is_ping_record(record) && has_fields(record, &[("verdict", "deny"), ("reason", "limit_rate")])
     });
     // Another endpoint is unaffected.
-    let (mut b, request) = (open_ping_link(&node, POD_B), echo_to(&node, 80, 1, 1));
+    let mut b = open_ping_link(&node, POD_B);
+    let request = echo_to(&node, 80, 1, 1);
     send_echo(&mut b, request);
     let is_from_b = |packet: &EchoPacket| packet.from.to_string() == node.ip(31);
     let captured = wait_for("b's ping is on the wire", || wire.requests().into_iter().find(is_from_b));
@@ -262,7 +272,8 @@ fn revokes_in_flight_ping() {
         return;
     }
     set_sysctl(ECHO_IGNORE_ALL, "1");
-    let (node, wire) = (start_node(), IcmpTap::open());
+    let node = start_node();
+    let wire = IcmpTap::open();
     let mut link = open_ping_link(&node, POD_X);
     // The reply timeout exceeds the send interval, so a ping is always in flight when the bundle changes.
     let stop = std::sync::atomic::AtomicBool::new(false);
@@ -326,7 +337,8 @@ fn closes_link_on_invalid_message() {
     if !enter_netns_with_loopback(&closes_link_on_invalid_message) {
         return;
     }
-    let (node, wire) = (start_node(), IcmpTap::open());
+    let node = start_node();
+    let wire = IcmpTap::open();
     let request = echo_to(&node, 80, 1, 1);
     for bytes in [Message::Reply(request).encode(), [0; MESSAGE_LEN], [0xff; MESSAGE_LEN]] {
         let mut link = open_ping_link(&node, POD_X);

@@ -89,7 +89,8 @@ fn backs_off_and_recovers_from_fd_exhaustion() {
     let queued: Vec<_> = (0..6).map(|_| node.connect_raw()).collect();
     wait_until("the accept check fails", || !admin.can_accept());
 
-    let (before, start) = (cpu_time(&node), Instant::now());
+    let before = cpu_time(&node);
+    let start = Instant::now();
     std::thread::sleep(Duration::from_secs(2));
     let used = cpu_time(&node) - before;
     assert!(used < start.elapsed() * 3 / 20, "accept loop is spinning: {used:?} of CPU time in {:?}", start.elapsed());

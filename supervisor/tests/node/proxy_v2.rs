@@ -82,7 +82,8 @@ fn sends_certificate_and_spiffe_id_for_mtls() {
     client.close_notify();
     let mut received = Vec::new();
     let _ = client.read_to_end(&mut received);
-    let (source, destination) = (client.tcp().local_addr().unwrap(), client.tcp().peer_addr().unwrap());
+    let source = client.tcp().local_addr().unwrap();
+    let destination = client.tcp().peer_addr().unwrap();
     let expected = header(source, destination, &mtls_tlvs(&x));
     assert_eq!(hex::encode(&received), hex::encode([expected, forged].concat()));
 }
@@ -105,7 +106,8 @@ fn sends_no_identity_for_server_only_tls() {
             client.close_notify();
             let mut received = Vec::new();
             let _ = client.read_to_end(&mut received);
-            let (source, destination) = (client.tcp().local_addr().unwrap(), client.tcp().peer_addr().unwrap());
+            let source = client.tcp().local_addr().unwrap();
+            let destination = client.tcp().peer_addr().unwrap();
             let expected = header(source, destination, &[tlv(0x02, b"service-a.t.nova"), tlv(0x20, &ssl)].concat());
             assert_eq!(hex::encode(&received), hex::encode([&expected[..], b"hello"].concat()));
         }

@@ -94,7 +94,9 @@ fn decisions_stay_consistent_across_reloads() {
     let x = Arc::new(node.svid("x"));
     let mut clients = Vec::new();
     for n in 0..3 {
-        let (node, load, x) = (Arc::clone(&node), Arc::clone(&load), Arc::clone(&x));
+        let node = Arc::clone(&node);
+        let load = Arc::clone(&load);
+        let x = Arc::clone(&x);
         clients.push(std::thread::spawn(move || {
             let connect = || node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
             run_client(format!("in-{n}"), load, connect, |tls, path| {
@@ -104,7 +106,8 @@ fn decisions_stay_consistent_across_reloads() {
         }));
     }
     for n in 0..3 {
-        let (node, load) = (Arc::clone(&node), Arc::clone(&load));
+        let node = Arc::clone(&node);
+        let load = Arc::clone(&load);
         clients.push(std::thread::spawn(move || {
             let connect = || node.connect_proxy(POD_X);
             run_client(format!("out-{n}"), load, connect, |link, path| {

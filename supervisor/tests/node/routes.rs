@@ -118,7 +118,8 @@ fn helper_keeps_only_cap_net_admin() {
 #[ignore = "userns: needs user namespaces"]
 fn makes_added_address_local() {
     if enter_netns(&makes_added_address_local) {
-        let (a, b) = (ip("10.64.3.11"), ip("10.64.3.12"));
+        let a = ip("10.64.3.11");
+        let b = ip("10.64.3.12");
         let helper = spawn_helper(SUBNET).unwrap();
         assert!(verify_local(a).is_err());
         helper.add(a).unwrap();
@@ -200,7 +201,8 @@ fn removes_routes_when_channel_closes() {
 #[ignore = "userns: needs user namespaces"]
 fn resynchronizes_after_helper_timeout() {
     if enter_netns(&resynchronizes_after_helper_timeout) {
-        let (a, b) = (ip("10.64.3.11"), ip("10.64.3.12"));
+        let a = ip("10.64.3.11");
+        let b = ip("10.64.3.12");
         let helper = spawn_helper(SUBNET).unwrap();
         helper.add(a).unwrap();
         signal(&helper, Signal::SIGSTOP);

@@ -84,7 +84,8 @@ async fn cost_per_endpoint_stays_constant() {
     let serving = proto::Phase::Serving;
     // CPU time is noisy on a shared machine, so one passing round is enough.
     for round in 1..=MAX_ROUNDS {
-        let (small, large) = (endpoints(0..SMALL_COUNT, round), endpoints(0..LARGE_COUNT, round));
+        let small = endpoints(0..SMALL_COUNT, round);
+        let large = endpoints(0..LARGE_COUNT, round);
         let small_cost = cpu_per_endpoint(&node, &mut session, small, (serving, SMALL_COUNT, SMALL_COUNT)).await;
         let added = LARGE_COUNT - SMALL_COUNT;
         let large_cost = cpu_per_endpoint(&node, &mut session, large, (serving, LARGE_COUNT, added)).await;

@@ -119,7 +119,8 @@ fn assert_no_secret_leaks(proc_name: &str) {
     };
     let identity = svids::IDENTITY_CONFIG.to_owned();
     let node = Node::start_with(NodeOptions { log: "trace", identity, prepare, ..plan() });
-    let (dir, upstream) = (node.dir.path(), upstream(&node, "bearer"));
+    let dir = node.dir.path();
+    let upstream = upstream(&node, "bearer");
     let wait_for_injection = |value: &str| {
         wait_until("the credential is injected", || {
             let response = node.send_egress(get("bearer.test", "/v1/x", ""));
@@ -131,7 +132,8 @@ fn assert_no_secret_leaks(proc_name: &str) {
     assert_eq!(node.send_egress(ORDER_REQUEST).status, 200);
     wait_for_injection(BEARER);
 
-    let (x, renewed) = (svids::issue_for(&node.ca, "x"), svids::issue_for(&node.ca, "service-a"));
+    let x = svids::issue_for(&node.ca, "x");
+    let renewed = svids::issue_for(&node.ca, "service-a");
     svids::write_pair(dir, "x", &x);
     svids::write_pair(dir, "service-a", &renewed);
     write_secret(dir, "bearer", ROTATED);

@@ -27,7 +27,8 @@ pub(crate) fn start_agent() -> (FakeSpireAgent, tempfile::TempDir, String) {
     for (workload, pod) in WORKLOADS {
         agent.set_svids(&format!("nova:pod_uid:{pod}"), &[(&spiffe_id(workload), &agent.issue(&spiffe_id(workload)))]);
     }
-    let (socket, uid) = (agent.socket.display(), rustix::process::getuid().as_raw());
+    let socket = agent.socket.display();
+    let uid = rustix::process::getuid().as_raw();
     let identity =
         format!("source = \"spire\"\nsocket = \"{socket}\"\nagent_uid = {uid}\ntrust_domain = \"nova.test\"\n");
     (agent, dir, identity)

@@ -149,7 +149,8 @@ fn presents_named_certificate_or_svid() {
 #[test]
 fn keeps_old_pair_when_new_one_is_invalid() {
     let node = Node::start_with(plan());
-    let (original, dir) = (presented_certificate(&node), node.dir.path().join("edge"));
+    let original = presented_certificate(&node);
+    let dir = node.dir.path().join("edge");
     let new = issue_edge_certificate(&node.ca);
     // A certificate without its key.
     fs::create_dir(dir.join("v2")).unwrap();
@@ -376,7 +377,8 @@ fn parse_server_hello(record: &[u8]) -> HelloOutcome {
     let mut rest = body.get(offset + 5..end).unwrap_or_default();
     let mut version = legacy;
     while let [k1, k2, l1, l2, tail @ ..] = rest {
-        let (kind, length) = (u16::from_be_bytes([*k1, *k2]), usize::from(u16::from_be_bytes([*l1, *l2])));
+        let kind = u16::from_be_bytes([*k1, *k2]);
+        let length = usize::from(u16::from_be_bytes([*l1, *l2]));
         assert_ne!(kind, 35, "server offered a session ticket");
         if kind == 43 {
             version = u16::from_be_bytes([tail[0], tail[1]]);

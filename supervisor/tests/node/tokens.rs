@@ -248,7 +248,8 @@ fn authenticates_each_h2_stream() {
     let tls = TlsClient::handshake(tcp, Arc::new(config), "service-a.t.nova").unwrap();
     let mut h2 = H2Conn::client(tls);
     let bearer = |token: &str| format!("Bearer {token}");
-    let (valid, bob) = (bearer(&token(|_| {})), bearer(&token(|claims| claims["sub"] = "bob".into())));
+    let valid = bearer(&token(|_| {}));
+    let bob = bearer(&token(|claims| claims["sub"] = "bob".into()));
     let mut send_stream = |stream: u32, extra_headers: &[(&str, &str)]| {
         let mut fields = request_headers("GET", "/v1/orders/42");
         fields.extend(extra_headers);

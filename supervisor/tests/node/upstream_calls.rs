@@ -341,7 +341,8 @@ fn start_with_svid_files() -> (Node, TlsUpstream) {
 fn stops_using_pool_after_svid_expiry() {
     let (node, host) = start_with_svid_files();
     // Issue the short-lived SVID only now, since node startup may outlast it.
-    let (id, ttl) = (SpiffeId::new("spiffe://prod.test/t/t/w/x").unwrap(), Duration::from_secs(8));
+    let id = SpiffeId::new("spiffe://prod.test/t/t/w/x").unwrap();
+    let ttl = Duration::from_secs(8);
     svids::write_pair(node.dir.path(), "x", &node.ca.issue(&id, "x.t.nova", ttl).unwrap());
     let expiry = SystemTime::now() + ttl;
     wait_until("the short-lived SVID is active", || {

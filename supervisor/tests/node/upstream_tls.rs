@@ -71,7 +71,8 @@ fn verifies_host_with_ca_of_active_rule() {
 fn rejects_invalid_host_certificates() {
     let node = Node::start();
     let unknown_ca = DevCa::generate().unwrap();
-    let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));
+    let now = SystemTime::now();
+    let hour = Duration::from_secs(3600);
     let id = SpiffeId::new("spiffe://web/api").unwrap();
     let expired = node.web_ca.issue_between(&id, "api.test", now - 2 * hour, now - hour).unwrap();
     let future = node.web_ca.issue_between(&id, "api.test", now + hour, now + 2 * hour).unwrap();
@@ -130,7 +131,8 @@ fn retires_connection_on_certificate_expiry() {
     for protocols in [&["h2"], &["http/1.1"]] {
         let node = Node::start();
         let id = SpiffeId::new("spiffe://web/api").unwrap();
-        let (now, hour) = (SystemTime::now(), Duration::from_secs(3600));
+        let now = SystemTime::now();
+        let hour = Duration::from_secs(3600);
         let expiry = now + Duration::from_secs(8);
         let expiring = node.web_ca.issue_between(&id, "api.test", now - hour, expiry).unwrap();
         let host = TlsUpstream::start_ok(&node.addr(80, 9443), server_tls_config(&expiring, protocols));
@@ -229,7 +231,8 @@ fn rejects_callee_with_wrong_identity() {
             "peer_expired",
             LeafCert::issued_by(&node.ca, |params| {
                 params.subject_alt_names = vec![uri("spiffe://dev.invalid/t/t/w/service-a")];
-                (params.not_before, params.not_after) = (date_time_ymd(2020, 1, 1), date_time_ymd(2020, 1, 2));
+                params.not_before = date_time_ymd(2020, 1, 1);
+                params.not_after = date_time_ymd(2020, 1, 2);
             })
             .server_config(&[]),
         ),

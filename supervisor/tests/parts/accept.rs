@@ -113,7 +113,8 @@ fn fails_over_to_other_instance_on_drain() {
     std::fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1").expect("root of the namespace");
     let instances = [0, 1].map(|_| Workers::start(2, || Ok(OneByteService)).unwrap());
     let mut endpoints = instances.each_ref().map(serve);
-    let (stop, served) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let served = AtomicUsize::new(0);
     let lost: Vec<String> = std::thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS).map(|_| scope.spawn(|| run_client(&stop, &served))).collect();
         {

@@ -295,7 +295,8 @@ fn never_rolls_back_after_expiry() {
 #[test]
 fn never_rolls_back_after_key_removal() {
     let (node, feed) = node_with(ALSO_B, 24 * HOUR);
-    let (original_keys, new_pair) = (fs::read(&node.config.keys).unwrap(), KeyPair::es256().unwrap());
+    let original_keys = fs::read(&node.config.keys).unwrap();
+    let new_pair = KeyPair::es256().unwrap();
     let key = SigningKey::from_pem(new_pair.private_pem.as_bytes()).unwrap();
     node.trust(&new_pair);
     node.publish(&signed_bundle(&key, NODE, 6, ONLY_A, HOUR));

@@ -82,7 +82,8 @@ impl BundleServer {
         let listener = UnixListener::bind(&socket).unwrap();
         let requests = Arc::<Mutex<Vec<(Instant, String)>>>::default();
         let handler: Arc<Mutex<Handler>> = Arc::new(Mutex::new(Box::new(handler)));
-        let (log, shared_handler) = (Arc::clone(&requests), Arc::clone(&handler));
+        let log = Arc::clone(&requests);
+        let shared_handler = Arc::clone(&handler);
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let Ok(mut stream) = stream else { return };

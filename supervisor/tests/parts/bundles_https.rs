@@ -27,9 +27,11 @@ impl BundleServer {
     fn start(certificate: Option<&IssuedCertificate>, pause: Duration) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let (response, requests) = (Arc::<Mutex<Vec<u8>>>::default(), Arc::<AtomicUsize>::default());
+        let response = Arc::<Mutex<Vec<u8>>>::default();
+        let requests = Arc::<AtomicUsize>::default();
         let config = certificate.map(server_config);
-        let (bytes, count) = (Arc::clone(&response), Arc::clone(&requests));
+        let bytes = Arc::clone(&response);
+        let count = Arc::clone(&requests);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let bytes = bytes.lock().unwrap().clone();
@@ -98,7 +100,8 @@ fn wait_rejected(client: &BundleClient, reason: &str) {
 
 #[test]
 fn verifies_https_server_with_configured_ca() {
-    let (ca, other_ca) = (DevCa::generate().unwrap(), DevCa::generate().unwrap());
+    let ca = DevCa::generate().unwrap();
+    let other_ca = DevCa::generate().unwrap();
     let [server, other_name] = ["localhost", "elsewhere"]
         .map(|host| BundleServer::start(Some(&issue_cert(&ca, "spiffe://dev.invalid/bundles", host)), Duration::ZERO));
 

@@ -26,7 +26,8 @@ async fn ignores_truncated_snapshot() {
     let a = || endpoint("a", 1, 11, State::Ready);
     session.send(snapshot(vec![a()])).await;
     session.wait_for_phase("a", 1, Phase::Serving).await;
-    let (before, events) = (node.endpoint("a"), node.events.entries());
+    let before = node.endpoint("a");
+    let events = node.events.entries();
     drop((session, agent));
     // This snapshot omits a and adds b, so applying any part of it would be visible.
     let encoded = with_unknown_fields(&[endpoint("b", 1, 12, State::Ready), endpoint("c", 1, 13, State::Ready)], 1);
@@ -88,7 +89,8 @@ async fn keeps_serving_during_long_agent_outage() {
     node.control.apply(snapshot_of(&[("a", 11), ("b", 12)])).await;
     let is_serving = |pod| node.endpoint(pod).stage() == EndpointStage::Serving;
     until("both endpoints are serving", || is_serving("a") && is_serving("b")).await;
-    let (a, events) = (node.endpoint("a"), node.events.entries());
+    let a = node.endpoint("a");
+    let events = node.events.entries();
     let connection = a.try_admit().unwrap();
     for _ in 0..60 {
         tokio::time::sleep(Duration::from_mins(1)).await;

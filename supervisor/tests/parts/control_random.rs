@@ -150,7 +150,8 @@ impl Ledger {
 
 async fn run_scenario(actions: Vec<Action>) {
     // Short enough to expire during the run.
-    let (svid_timeout, abort_timeout) = (Duration::from_millis(500), Duration::from_secs(2));
+    let svid_timeout = Duration::from_millis(500);
+    let abort_timeout = Duration::from_secs(2);
     let node = TestNode::with_timing(Timing { svid_timeout, abort_timeout, ..fast_timing() });
     node.control.apply(Update::Snapshot { epoch: 1, rows: vec![steady_endpoint()] }).await;
     until("the steady endpoint is serving", || node.endpoint("steady").stage() == EndpointStage::Serving).await;

@@ -34,8 +34,8 @@ async fn updates_one_of_many_workloads() {
     let entries = (0..10_000).map(|n| replica_entry(&format!("t/w{n}"), &[&format!("10.1.{}.{}", n / 250, n % 250)]));
     apply(&mut session, with_replicas(entries.collect())).await;
     let table = node.table.replicas();
-    let (get, version) =
-        (|name: &str| table.get(&name.parse().unwrap()).map(|ips| format!("{ips:?}")), table.version());
+    let get = |name: &str| table.get(&name.parse().unwrap()).map(|ips| format!("{ips:?}"));
+    let version = table.version();
     apply(&mut session, replicas(&[("t/w7", &["10.2.0.1"]), ("other/w7", &[])])).await;
     apply(&mut session, Op::Replicas(proto::ReplicaUpdate { upsert: Vec::new(), remove: vec!["t/w8".into()] })).await;
     let found = ["t/w7", "other/w7", "t/w8", "t/w9"].map(get);

@@ -46,7 +46,8 @@ async fn sends_instance_info_in_hello() {
 #[tokio::test]
 async fn shared_instance_rejects_dedicated_pods() {
     let dedicated = |row: proto::Endpoint| proto::Endpoint { isolation: "dedicated".into(), ..row };
-    let (a, b) = (endpoint("a", 1, 11, State::Ready), endpoint("b", 1, 12, State::Ready));
+    let a = endpoint("a", 1, 11, State::Ready);
+    let b = endpoint("b", 1, 12, State::Ready);
     let (node, _agent, mut session) = start_with_snapshot(vec![dedicated(a.clone()), b.clone()]).await;
     assert_eq!(session.wait_for_phase("a", 1, Phase::Rejected).await.reason, "dedicated_not_here");
     session.wait_for_phase("b", 1, Phase::Serving).await;
@@ -356,7 +357,8 @@ async fn keeps_serving_across_agent_restart() {
     session.wait_for_phase("b", 1, Phase::Serving).await;
     until("a is serving", || node.endpoint("a").stage() == EndpointStage::Serving).await;
     let before = node.events.entries();
-    let (a, connection) = (node.endpoint("a"), node.endpoint("a").try_admit().unwrap());
+    let a = node.endpoint("a");
+    let connection = node.endpoint("a").try_admit().unwrap();
 
     drop(session);
     agent.stop();

@@ -98,7 +98,8 @@ impl DataPlane for FakeDataPlane {
     fn listen(&self, endpoint: &Arc<Endpoint>, port: &Port, sockets: Vec<OwnedFd>) -> io::Result<()> {
         assert_eq!(sockets.len(), 1, "listen should receive the bound socket");
         self.events.push(format!("listen {} {}", endpoint_label(endpoint), port.port));
-        let (events, event) = (self.events.clone(), format!("closed {} {}", endpoint_label(endpoint), port.port));
+        let events = self.events.clone();
+        let event = format!("closed {} {}", endpoint_label(endpoint), port.port);
         let mut stage = endpoint.watch_stage();
         tokio::spawn(async move {
             let _closed = stage.wait_for(|stage| *stage >= EndpointStage::Draining).await.map(drop);
@@ -186,7 +187,8 @@ impl RecordingSource {
 impl IdentitySource for RecordingSource {
     fn subscribe(&self, request: IdentityRequest) -> Subscription {
         self.subscriptions.push(format!("{} of {}", request.spiffe_id, request.pod_uid));
-        let (pod, events) = (request.pod_uid.to_string(), self.subscriptions.clone());
+        let pod = request.pod_uid.to_string();
+        let events = self.subscriptions.clone();
         let initial = self.dev.subscribe(request).borrow().clone();
         let (sender, subscription) = watch::channel(initial.clone());
         let sender = Arc::new(sender);
@@ -270,7 +272,8 @@ impl TestNode {
 
     pub(crate) fn with_timing(timing: Timing) -> Self {
         let ca = DevCa::generate().unwrap();
-        let (events, subscriptions) = (EventLog::default(), EventLog::default());
+        let events = EventLog::default();
+        let subscriptions = EventLog::default();
         let plane = Arc::new(FakeDataPlane { events: events.clone(), ..FakeDataPlane::default() });
         let policy = Arc::new(FakePolicy(watch::Sender::new(0), true.into()));
         let dev = Arc::new(DevSource::new(true, ca).unwrap());
@@ -330,7 +333,8 @@ pub(crate) fn foreign_socket(path: &Path) -> (UnixListener, u32) {
         return (UnixListener::bind(path).unwrap(), current_uid() + 1);
     }
     // Root is always trusted, so bind as a third user. On Linux, a single thread can change its UID.
-    let (path, untrusted_uid) = (path.to_owned(), rustix::thread::Uid::from_raw(65_534));
+    let path = path.to_owned();
+    let untrusted_uid = rustix::thread::Uid::from_raw(65_534);
     let listener = std::thread::spawn(move || {
         rustix::thread::set_thread_res_uid(untrusted_uid, untrusted_uid, untrusted_uid).expect("root may");
         let listener = std::os::unix::net::UnixListener::bind(path).unwrap();

@@ -69,7 +69,8 @@ impl IdentitySource for JwtSource {
 
 fn open(url: ServiceUrl, uid: Option<u32>, ca: Option<PathBuf>, login: VaultLogin) -> Arc<Credentials> {
     let path = "secret/data/nova/{tenant}/{workload}/{name}".to_owned();
-    let (refresh, max_stale) = (Duration::from_millis(300), Duration::from_secs(3600));
+    let refresh = Duration::from_millis(300);
+    let max_stale = Duration::from_secs(3600);
     let config = VaultConfig { url, uid, ca, path, login, refresh, max_stale };
     Arc::new(Credentials::open(Some(&CredentialConfig::Vault(config))).unwrap())
 }
@@ -128,8 +129,10 @@ fn logs_in_and_renews_with_jwt_svid() {
 
 #[tokio::test]
 async fn sends_no_token_to_untrusted_socket() {
-    let (dir, shared) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (token, socket) = (dir.path().join("token"), shared.path().join("vault.sock"));
+    let dir = tempfile::tempdir().unwrap();
+    let shared = tempfile::tempdir().unwrap();
+    let token = dir.path().join("token");
+    let socket = shared.path().join("vault.sock");
     std::fs::write(&token, "hvs.s3cr3t").unwrap();
     set_permissions(&token, Permissions::from_mode(0o600)).unwrap();
     set_permissions(shared.path(), Permissions::from_mode(0o777)).unwrap();

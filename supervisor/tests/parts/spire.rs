@@ -131,7 +131,8 @@ async fn selects_own_svid_across_rotations() {
     let reason = wait_pending(&mut svids, "no entry").await;
     assert!(reason.contains("nova:pod_uid:pod-a") && reason.contains(A), "{reason}");
     // Another workload's SVID and a malformed one precede the matching SVID.
-    let (own, other) = (fixture.agent.issue(A), fixture.agent.issue(B));
+    let own = fixture.agent.issue(A);
+    let other = fixture.agent.issue(B);
     let mut malformed = svid_message(A, &fixture.agent.issue(A));
     malformed.x509_svid_key.truncate(10);
     let svid_messages = vec![svid_message(B, &other), malformed, svid_message(A, &own)];
@@ -182,7 +183,8 @@ async fn rejects_svid_of_other_workload() {
 async fn deleted_entry_revokes_only_its_svid() {
     // The grace period applies only after a reconnect, so it does not delay this revocation.
     let fixture = Fixture::with_grace(HOUR);
-    let (mut a, mut b) = (fixture.subscribe_ready("a").await, fixture.subscribe_ready("b").await);
+    let mut a = fixture.subscribe_ready("a").await;
+    let mut b = fixture.subscribe_ready("b").await;
     b.mark_unchanged();
     fixture.agent.set_svids(&selector("a"), &[]);
     wait_for(&mut a, |state| matches!(state, SvidState::Revoked(reason) if reason.contains("no entry"))).await;
@@ -201,7 +203,8 @@ async fn keeps_svid_and_federation_during_reissue() {
         fixture.agent.set_response(&selector("a"), SvidResponse::Svids(vec![svid_message(A, svid)], domains));
     };
     publish(&fixture.agent.issue(A));
-    let (mut svids, mut trusted) = (fixture.subscribe("a"), fixture.source.trust_bundles());
+    let mut svids = fixture.subscribe("a");
+    let mut trusted = fixture.source.trust_bundles();
     wait_ready(&mut svids).await;
     wait_for(&mut trusted, |trusted| trusted.federated("partner.example").is_some()).await;
     for _ in 0..3 {
@@ -252,7 +255,9 @@ async fn withdrawal_survives_failing_calls() {
 #[tokio::test]
 async fn unusable_root_does_not_keep_withdrawn_roots() {
     let fixture = Fixture::new();
-    let (own, old, new) = (ca_der(&fixture.agent.ca), Ca::new("old"), Ca::new("new"));
+    let own = ca_der(&fixture.agent.ca);
+    let old = Ca::new("old");
+    let new = Ca::new("new");
     fixture.register_federated("a");
     let _subscription = fixture.subscribe("a");
     let leaf = new.issue(B).chain[0].to_vec();
@@ -311,7 +316,8 @@ async fn retries_rejected_svid_on_local_root_change() {
     let mut rejected = fixture.subscribe("a");
     wait_pending(&mut rejected, "does not verify").await;
     // Add a federated trust domain, which must not trigger a retry.
-    let (own, partner) = (ca_der(&fixture.agent.ca), ca_der(&DevCa::generate().unwrap()));
+    let own = ca_der(&fixture.agent.ca);
+    let partner = ca_der(&DevCa::generate().unwrap());
     fixture.agent.set_bundles(&[(DOMAIN, own.clone()), ("partner.example", partner.clone())]);
     fixture.register_federated("b");
     // The federated domain is trusted only while this subscription lives.
@@ -457,7 +463,8 @@ async fn isolates_failing_subscriptions() {
 
 #[tokio::test]
 async fn retries_after_response_timeout() {
-    let (response_timeout, min_backoff) = (Duration::from_millis(50), Duration::from_millis(5));
+    let response_timeout = Duration::from_millis(50);
+    let min_backoff = Duration::from_millis(5);
     let fixture = Fixture::with_timing(SpireTiming { response_timeout, min_backoff, ..SpireTiming::default() });
     fixture.agent.set_response(&selector("a"), SvidResponse::Silent);
     let mut stalled = fixture.subscribe("a");
@@ -488,7 +495,8 @@ async fn shares_one_agent_connection() {
 #[tokio::test]
 async fn tracks_local_and_federated_roots() {
     let fixture = Fixture::new();
-    let (own, partner) = (ca_der(&fixture.agent.ca), DevCa::generate().unwrap());
+    let own = ca_der(&fixture.agent.ca);
+    let partner = DevCa::generate().unwrap();
     let both_domains = [(DOMAIN, own.clone()), ("partner.example", ca_der(&partner))];
     fixture.agent.set_bundles(&both_domains);
     let mut svids = fixture.subscribe("a");

@@ -30,9 +30,11 @@ fn decoy_sets(ca: &Ca, name: &str) -> [(&'static str, Vec<CertificateDer<'static
 
 #[tokio::test]
 async fn decoys_do_not_mask_revocation() {
-    let (own, partner) = (Ca::new("own"), Ca::new("partner"));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
     for (case, decoys) in decoy_sets(&own, "own") {
-        let (mut revoked, mut valid) = (own.issue(WORKLOAD_X), own.issue(WORKLOAD_X));
+        let mut revoked = own.issue(WORKLOAD_X);
+        let mut valid = own.issue(WORKLOAD_X);
         // The first CRL is still valid but predates the revocation.
         let crls = [own.crl(&[], in_one_hour()), own.crl(&[&revoked], in_one_hour())];
         revoked.chain.extend(decoys.clone());
@@ -45,7 +47,8 @@ async fn decoys_do_not_mask_revocation() {
 
 #[test]
 fn decoys_do_not_defeat_reverification() {
-    let (own, partner) = (Ca::new("own"), Ca::new("partner"));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
     for (case, decoys) in decoy_sets(&own, "own") {
         let mut peer = own.issue(WORKLOAD_X);
         let crl = own.crl(&[&peer], in_one_hour());
@@ -68,7 +71,8 @@ fn decoys_do_not_defeat_reverification() {
 #[test]
 fn reverify_checks_trust_but_not_ca_expiry() {
     let own = Ca::new("own");
-    let (now, minute) = (SystemTime::now(), Duration::from_secs(60));
+    let now = SystemTime::now();
+    let minute = Duration::from_secs(60);
     let intermediate = own.intermediate("middle", |params| set_validity(params, now - 60 * minute, now - 15 * minute));
     let leaf = intermediate.issue(WORKLOAD_X);
     let handshake_time = (now - 30 * minute).duration_since(SystemTime::UNIX_EPOCH).unwrap();
@@ -107,7 +111,8 @@ fn issue_with_decoys(root: &Ca, id: &str) -> LeafCert {
 
 #[tokio::test]
 async fn finds_path_among_same_name_cas() {
-    let (own, partner) = (Ca::new("ca"), Ca::new("ca"));
+    let own = Ca::new("ca");
+    let partner = Ca::new("ca");
     let trusted = || bundles(&own, &[("another-ca", &Ca::new("ca")), ("partner-ca", &partner)]);
     assert_eq!(authenticate(&own, trusted(), issue_with_decoys(&own, WORKLOAD_X)).await.unwrap().ca, None);
     let peer = authenticate(&own, trusted(), issue_with_decoys(&partner, PARTNER)).await.unwrap();
@@ -118,7 +123,8 @@ async fn finds_path_among_same_name_cas() {
 
 #[tokio::test]
 async fn finds_path_among_cross_certificates() {
-    let (old, new) = (Ca::new("old root"), Ca::new("new root"));
+    let old = Ca::new("old root");
+    let new = Ca::new("new root");
     let intermediate = old.intermediate("middle", |_| {});
     let ca_certs = [
         intermediate.cross_signed("middle", &new, expired),
@@ -131,8 +137,9 @@ async fn finds_path_among_cross_certificates() {
     ];
     for root in [&old, &new] {
         for reversed in [false, true] {
-            let (mut workload, mut partner, mut ca_certs) =
-                (intermediate.issue(WORKLOAD_X), intermediate.issue(PARTNER), ca_certs.to_vec());
+            let mut workload = intermediate.issue(WORKLOAD_X);
+            let mut partner = intermediate.issue(PARTNER);
+            let mut ca_certs = ca_certs.to_vec();
             if reversed {
                 ca_certs.reverse();
             }
@@ -147,7 +154,8 @@ async fn finds_path_among_cross_certificates() {
 
 #[tokio::test]
 async fn picks_first_external_ca_by_name() {
-    let (own, root) = (Ca::new("own"), Ca::new("root"));
+    let own = Ca::new("own");
+    let root = Ca::new("root");
     let issuing = root.intermediate("issuing", |_| {});
     for cas in [[("corp", &root), ("partner", &issuing)], [("corp", &issuing), ("partner", &root)]] {
         let mut partner = issuing.issue(PARTNER);
@@ -159,7 +167,8 @@ async fn picks_first_external_ca_by_name() {
 
 #[tokio::test]
 async fn bounds_path_search() {
-    let (own, partner) = (Ca::new("own"), Ca::new("partner"));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
     let trusted = || bundles(&own, &[("partner-ca", &partner)]);
     // Sixteen CAs with one name have too many permutations to search.
     let untrusted = Ca::new("untrusted");
@@ -184,7 +193,8 @@ async fn bounds_path_search() {
 
 #[tokio::test]
 async fn gives_up_after_a_few_bad_signatures() {
-    let (own, forger) = (Ca::new("own"), Ca::new("own"));
+    let own = Ca::new("own");
+    let forger = Ca::new("own");
     let intermediate = own.intermediate("middle", |_| {});
     // The valid intermediate comes last, so the verdict shows whether every forgery before it was checked.
     for (forgeries, expected) in [(5, Ok(())), (6, Err(HandshakeError::UnknownIssuer))] {

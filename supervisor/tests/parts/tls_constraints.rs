@@ -71,7 +71,8 @@ async fn accepts_own_svid_under_uri_constraint() {
 
 #[tokio::test]
 async fn dns_constraints_apply_to_common_name() {
-    let (own, root) = (Ca::new("own"), Ca::new("root"));
+    let own = Ca::new("own");
+    let root = Ca::new("root");
     let team = root.intermediate("team", team_only);
     let peer = |dns, cn| with_chain(issue_named(&team, dns, cn), &[&team]);
     assert_eq!(verify(&root, peer(&["admin.example.com"], "a.team.example.com")).await, VIOLATION);
@@ -117,7 +118,8 @@ async fn enforces_path_length() {
 
 #[tokio::test]
 async fn expired_root_does_not_lift_constraints() {
-    let (own, renewed) = (Ca::new("own"), Ca::with("root", team_only));
+    let own = Ca::new("own");
+    let renewed = Ca::with("root", team_only);
     let old = renewed.cross_signed("root", &renewed, expired);
     let roots = Arc::new(RootSet::from_der("test", vec![old, renewed.der()]).unwrap());
     let trusted =
@@ -148,7 +150,8 @@ async fn enforces_extensions_of_roots_and_intermediates() {
 
 #[tokio::test]
 async fn rejects_crl_of_root_without_crl_sign() {
-    let (own, signer) = (Ca::new("own"), Ca::new("root"));
+    let own = Ca::new("own");
+    let signer = Ca::new("root");
     let root = signer.cross_signed("root", &signer, |params| params.key_usages = vec![KeyUsagePurpose::KeyCertSign]);
     let roots = Arc::new(RootSet::from_der("test", vec![root]).unwrap());
     let trusted = with_crls(&own, &signer, &[signer.crl(&[], in_one_hour())], DAY);

@@ -79,7 +79,8 @@ fn authority_key_id_matches_ca() {
 
 #[test]
 fn rejects_invalid_ca_from_fd() {
-    let (ca, other) = (DevCa::generate().unwrap(), DevCa::generate().unwrap());
+    let ca = DevCa::generate().unwrap();
+    let other = DevCa::generate().unwrap();
     let ca_pem = ca.to_pem().unwrap();
     let key_only = ca_pem.find("-----BEGIN PRIVATE").map(|at| ca_pem[at..].to_owned()).unwrap();
     let mismatched = format!("{}{key_only}", other.certificate_pem());
@@ -215,7 +216,8 @@ fn rejects_mismatched_key() {
 fn rejects_permissive_key_file_mode() {
     let (dir, ca) = dir_with_bundle();
     write_pair(dir.path(), &ca.issue(WORKLOAD_X));
-    let (key, real) = (dir.path().join("x.t.key"), dir.path().join("real.key"));
+    let key = dir.path().join("x.t.key");
+    let real = dir.path().join("real.key");
     for mode in [0o640, 0o604, 0o620, 0o666] {
         fs::set_permissions(&key, fs::Permissions::from_mode(mode)).unwrap();
         let error = read_svid(dir.path()).unwrap_err();
@@ -300,7 +302,8 @@ async fn activates_svid_at_not_before() {
 #[test]
 fn reloads_after_kubernetes_symlink_swap() {
     let dir = tempfile::tempdir().unwrap();
-    let (old, new) = (Ca::new("old"), Ca::new("new"));
+    let old = Ca::new("old");
+    let new = Ca::new("new");
     for (name, ca) in [("..1", &old), ("..2", &new)] {
         let version = dir.path().join(name);
         fs::create_dir(&version).unwrap();
@@ -326,7 +329,8 @@ fn reloads_after_kubernetes_symlink_swap() {
 
 #[test]
 fn rejects_invalid_trust_configuration() {
-    let (ca, other) = (Ca::new("own"), Ca::new("other"));
+    let ca = Ca::new("own");
+    let other = Ca::new("other");
     let leaf = RootSet::from_der("partner.pem", ca.issue(WORKLOAD_X).chain).expect_err("a leaf is no root");
     assert!(leaf.to_string().contains("partner.pem: certificate 1"), "{leaf}");
     assert!(RootSet::from_der("nothing", vec![]).is_err());
@@ -373,7 +377,8 @@ fn write_pair(dir: &Path, leaf: &LeafCert) {
 
 /// Returns a directory that contains only the bundle of a new CA.
 fn dir_with_bundle() -> (tempfile::TempDir, Ca) {
-    let (dir, ca) = (tempfile::tempdir().unwrap(), Ca::new("own"));
+    let dir = tempfile::tempdir().unwrap();
+    let ca = Ca::new("own");
     write_bundle(dir.path(), &ca);
     (dir, ca)
 }

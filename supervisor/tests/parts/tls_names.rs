@@ -19,7 +19,9 @@ use crate::tls_support::{
 
 #[tokio::test]
 async fn requires_spiffe_id_unless_ca_allows_names() {
-    let (own, partner, other) = (Ca::new("own"), Ca::new("partner"), Ca::new("other"));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
+    let other = Ca::new("other");
     let gateway = || issue_named(&partner, &["gw.partner.example"], "gw");
     let unnamed = bundles(&own, &[("partner-ca", &partner)]);
     assert_eq!(authenticate(&own, unnamed, gateway()).await, Err(HandshakeError::BadSan));
@@ -36,7 +38,8 @@ async fn requires_spiffe_id_unless_ca_allows_names() {
 
 #[tokio::test]
 async fn applies_leaf_checks_to_named_peers() {
-    let (own, partner) = (Ca::new("own"), Ca::new("partner"));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
     let issue_modified = |modify: fn(&mut rcgen::CertificateParams)| {
         partner.issue_with(WORKLOAD_X, |p| {
             p.subject_alt_names = vec![dns("gw.partner.example")];
@@ -68,7 +71,8 @@ async fn applies_leaf_checks_to_named_peers() {
 
 #[tokio::test]
 async fn extracts_names_of_named_peer() {
-    let (own, partner) = (Ca::new("own"), Ca::new("partner"));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
     let credential = issue_named(&partner, &["gw.partner.example", "*.wild.example", "10.0.0.1"], "gw 1");
     let peer = authenticate(&own, bundles_with_named_peers(&own, &partner), credential).await.unwrap();
     assert_eq!((&peer.spiffe_id, peer.ca.as_deref()), (&None, Some("partner-ca")));
@@ -91,7 +95,9 @@ fn federated_bundles(own: &Ca, domain: &str, roots: &Ca, external: &[(&str, &Ca)
 
 #[tokio::test]
 async fn binds_federated_id_to_its_bundle() {
-    let (own, partner, fed) = (Ca::new("own"), Ca::new("partner"), Ca::new("fed"));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
+    let fed = Ca::new("fed");
     let id = "spiffe://fed.test/t/t/w/y";
     let external: &[(&str, &Ca)] = &[("partner-ca", &partner)];
     let bundles = || federated_bundles(&own, "fed.test", &fed, external);
@@ -112,8 +118,10 @@ async fn binds_federated_id_to_its_bundle() {
 
 #[tokio::test]
 async fn rejects_only_revoked_certificate() {
-    let (own, partner) = (Ca::new("own"), Ca::new("partner"));
-    let (revoked, valid) = (own.issue(WORKLOAD_X), own.issue(WORKLOAD_X));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
+    let revoked = own.issue(WORKLOAD_X);
+    let valid = own.issue(WORKLOAD_X);
     let crl = own.crl(&[&revoked], in_one_hour());
     let bundles = || with_crls(&own, &partner, std::slice::from_ref(&crl), DAY);
     let error = authenticate(&own, bundles(), revoked).await.unwrap_err();
@@ -125,7 +133,8 @@ async fn rejects_only_revoked_certificate() {
 
 #[tokio::test]
 async fn rejects_leaf_of_revoked_intermediate() {
-    let (own, partner) = (Ca::new("own"), Ca::new("partner"));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
     let intermediate = own.intermediate("middle", |_| {});
     let revoked = LeafCert { chain: vec![intermediate.der()], key: rcgen::KeyPair::generate().unwrap() };
     let crl = own.crl(&[&revoked], in_one_hour());
@@ -136,7 +145,8 @@ async fn rejects_leaf_of_revoked_intermediate() {
 
 #[tokio::test]
 async fn fails_closed_on_forged_crl() {
-    let (own, partner) = (Ca::new("own"), Ca::new("partner"));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
     // Same issuer name, different key: write access to the CRL directory must not be enough to undo a revocation.
     let forged = Ca::new("own").crl(&[], in_one_hour());
     let bundles = with_crls(&own, &partner, &[forged], DAY);
@@ -146,10 +156,13 @@ async fn fails_closed_on_forged_crl() {
 #[tokio::test]
 async fn separates_crls_of_same_name_cas() {
     // Two CAs share a subject name, as after a root rotation or when a partner picks the same name.
-    let (own, partner) = (Ca::new("ca"), Ca::new("ca"));
+    let own = Ca::new("ca");
+    let partner = Ca::new("ca");
     for reversed in [false, true] {
-        let (revoked, valid) = (own.issue(WORKLOAD_X), own.issue(WORKLOAD_X));
-        let (revoked_partner, valid_partner) = (partner.issue(PARTNER), partner.issue(PARTNER));
+        let revoked = own.issue(WORKLOAD_X);
+        let valid = own.issue(WORKLOAD_X);
+        let revoked_partner = partner.issue(PARTNER);
+        let valid_partner = partner.issue(PARTNER);
         let mut crls = [own.crl(&[&revoked], in_one_hour()), partner.crl(&[&revoked_partner], in_one_hour())];
         if reversed {
             crls.reverse();
@@ -170,8 +183,11 @@ async fn separates_crls_of_same_name_cas() {
 
 #[tokio::test]
 async fn checks_every_crl_of_ca() {
-    let (own, partner) = (Ca::new("own"), Ca::new("partner"));
-    let (first, second, valid) = (own.issue(WORKLOAD_X), own.issue(WORKLOAD_X), own.issue(WORKLOAD_X));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
+    let first = own.issue(WORKLOAD_X);
+    let second = own.issue(WORKLOAD_X);
+    let valid = own.issue(WORKLOAD_X);
     let crls = [own.crl(&[&first], in_one_hour()), own.crl(&[&second], in_one_hour())];
     let bundles = || with_crls(&own, &partner, &crls, DAY);
     assert_eq!(authenticate(&own, bundles(), first).await, Err(HandshakeError::PeerRevoked));
@@ -187,10 +203,12 @@ async fn checks_every_crl_of_ca() {
 
 #[tokio::test]
 async fn checks_crl_of_same_name_intermediate() {
-    let (own, partner) = (Ca::new("ca"), Ca::new("partner"));
+    let own = Ca::new("ca");
+    let partner = Ca::new("partner");
     let intermediate = own.intermediate("ca", |_| {});
     for reversed in [false, true] {
-        let (mut revoked, mut valid) = (intermediate.issue(WORKLOAD_X), intermediate.issue(WORKLOAD_X));
+        let mut revoked = intermediate.issue(WORKLOAD_X);
+        let mut valid = intermediate.issue(WORKLOAD_X);
         let mut crls = [own.crl(&[], in_one_hour()), intermediate.crl(&[&revoked], in_one_hour())];
         if reversed {
             crls.reverse();
@@ -205,9 +223,12 @@ async fn checks_crl_of_same_name_intermediate() {
 
 #[tokio::test]
 async fn ignores_superseded_crl() {
-    let (own, partner) = (Ca::new("own"), Ca::new("partner"));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
     for reversed in [false, true] {
-        let (revoked, valid, unrevoked) = (own.issue(WORKLOAD_X), own.issue(WORKLOAD_X), own.issue(WORKLOAD_X));
+        let revoked = own.issue(WORKLOAD_X);
+        let valid = own.issue(WORKLOAD_X);
+        let unrevoked = own.issue(WORKLOAD_X);
         let past = SystemTime::now() - Duration::from_secs(60);
         let mut crls = [own.crl(&[&unrevoked], past), own.crl(&[&revoked], in_one_hour())];
         if reversed {
@@ -223,7 +244,8 @@ async fn ignores_superseded_crl() {
 
 #[tokio::test]
 async fn older_crl_does_not_supersede_expired_one() {
-    let (own, partner) = (Ca::new("own"), Ca::new("partner"));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
     let revoked = own.issue(WORKLOAD_X);
     let now = SystemTime::now();
     let minute = Duration::from_secs(60);
@@ -253,8 +275,11 @@ fn crl_warnings_take_linear_time() {
 
 #[tokio::test]
 async fn fails_closed_after_crl_grace_period() {
-    let (own, partner) = (Ca::new("own"), Ca::new("partner"));
-    let (revoked, valid, late) = (own.issue(WORKLOAD_X), own.issue(WORKLOAD_X), own.issue(WORKLOAD_X));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
+    let revoked = own.issue(WORKLOAD_X);
+    let valid = own.issue(WORKLOAD_X);
+    let late = own.issue(WORKLOAD_X);
     let crl = own.crl(&[&revoked], SystemTime::now() - Duration::from_secs(60));
     let within_grace = || with_crls(&own, &partner, std::slice::from_ref(&crl), DAY);
     assert_eq!(authenticate(&own, within_grace(), revoked).await, Err(HandshakeError::PeerRevoked));
@@ -279,7 +304,9 @@ fn malformed_crl_fails_whole_set() {
 
 #[test]
 fn reverifies_issuer_outside_leaf_validity() {
-    let (own, partner, other) = (Ca::new("own"), Ca::new("partner"), Ca::new("other"));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
+    let other = Ca::new("other");
     let cas = [("other-ca", &other), ("partner-ca", &partner)];
     let now = SystemTime::now();
     let hour = Duration::from_secs(3600);
@@ -299,7 +326,8 @@ fn reverifies_issuer_outside_leaf_validity() {
 
 #[test]
 fn reverifies_peer_on_trust_change() {
-    let (own, partner) = (Ca::new("own"), Ca::new("partner"));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
     let trust = Arc::new(TrustCell::from_pointee(bundles(&own, &[("partner-ca", &partner)])));
     let verifier = PeerVerifier::new(Arc::clone(&trust));
     let leaf = partner.issue(PARTNER);

@@ -80,7 +80,8 @@ async fn rejects_leaf_outside_validity_period() {
 
 #[tokio::test]
 async fn rejects_expired_root() {
-    let (own, partner) = (Ca::new("own"), Ca::with("partner", expired));
+    let own = Ca::new("own");
+    let partner = Ca::with("partner", expired);
     let fresh = partner.issue(PARTNER);
     assert_eq!(rejection_for(&own, &partner, Some(fresh)).await, HandshakeError::PeerExpired);
 }
@@ -248,7 +249,9 @@ async fn identifies_local_workload() {
 
 #[tokio::test]
 async fn identifies_partner_with_its_ca() {
-    let (own, partner, other) = (Ca::new("own"), Ca::new("partner"), Ca::new("other"));
+    let own = Ca::new("own");
+    let partner = Ca::new("partner");
+    let other = Ca::new("other");
     let trust = trust(&own, &[("another-ca", &other), ("partner-ca", &partner)]);
     let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
     for _attempt in 0..2 {
@@ -278,7 +281,8 @@ async fn applies_new_roots_to_next_handshake() {
 
 #[tokio::test]
 async fn presents_rotated_svid() {
-    let (old, new) = (Ca::new("old"), Ca::new("new"));
+    let old = Ca::new("old");
+    let new = Ca::new("new");
     let trust = trust(&old, &[]);
     let server = MtlsServer::new(old.cell(SERVICE_A), &trust);
     let cell = old.cell(WORKLOAD_X);
@@ -307,7 +311,8 @@ async fn disables_session_resumption() {
 
 #[tokio::test]
 async fn verifies_external_host_ca_and_name() {
-    let (web, other) = (Ca::new("stub web CA"), Ca::new("other"));
+    let web = Ca::new("stub web CA");
+    let other = Ca::new("other");
     let issue = |ca: &Ca, name| ca.issue_with(WORKLOAD_X, |p| p.subject_alt_names = vec![dns(name)]);
     let custom = ExternalRoots::Custom(web.roots());
     let valid = handshake_external(&custom, issue(&web, "api.stripe.com")).await;

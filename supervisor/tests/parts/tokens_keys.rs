@@ -35,7 +35,8 @@ impl JwksServer {
         let port = listener.local_addr().unwrap().port();
         let request_times = Arc::<Mutex<Vec<Instant>>>::default();
         let handler: Arc<Mutex<Handler>> = Arc::new(Mutex::new(Box::new(handler)));
-        let (log, current_handler) = (Arc::clone(&request_times), Arc::clone(&handler));
+        let log = Arc::clone(&request_times);
+        let current_handler = Arc::clone(&handler);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 log.lock().unwrap().push(Instant::now());
@@ -167,7 +168,8 @@ fn rejects_oversized_slow_or_invalid_jwks() {
 
 #[test]
 fn rate_limits_fetches_for_unknown_keys() {
-    let (key, unknown) = (IssuerKey::ec("k1"), IssuerKey::ec("k2"));
+    let key = IssuerKey::ec("k1");
+    let unknown = IssuerKey::ec("k2");
     let server = JwksServer::start(serve_keys(&[&key]));
     let fixture = Fixture::start("127.0.0.1", server.port, &loopback_guard());
     wait_until("the initial keys", || fixture.verify(&key).is_none());
@@ -186,7 +188,8 @@ fn rate_limits_fetches_for_unknown_keys() {
 
 #[test]
 fn refetches_keys_on_unknown_kid() {
-    let (old, new) = (IssuerKey::ec("k1"), IssuerKey::ec("k2"));
+    let old = IssuerKey::ec("k1");
+    let new = IssuerKey::ec("k2");
     let server = JwksServer::start(serve_keys(&[&old]));
     let fixture = Fixture::start("127.0.0.1", server.port, &loopback_guard());
     wait_until("the initial keys", || fixture.verify(&old).is_none());
@@ -199,7 +202,8 @@ fn refetches_keys_on_unknown_kid() {
 fn uses_cached_keys_until_max_age() {
     let key = IssuerKey::ec("k1");
     let server = JwksServer::start(serve_keys(&[&key]));
-    let (refresh, max_age) = (Duration::from_millis(250), Duration::from_secs(10));
+    let refresh = Duration::from_millis(250);
+    let max_age = Duration::from_secs(10);
     let fixture = Fixture::with_timing("127.0.0.1", server.port, &loopback_guard(), refresh, max_age);
     wait_until("the initial keys", || fixture.verify(&key).is_none());
     server.set_handler(|stream| respond(stream, "500 Internal Server Error", "", "sorry"));
@@ -218,7 +222,8 @@ fn verifies_jwks_server_certificate() {
     let leaf = LeafCert::issued_by(&ca, |params| {
         params.subject_alt_names = vec![rcgen::SanType::IpAddress([127, 0, 0, 1].into())]
     });
-    let (config, body) = (leaf.server_config(&[]), json!({"keys": [key.jwk()]}).to_string());
+    let config = leaf.server_config(&[]);
+    let body = json!({"keys": [key.jwk()]}).to_string();
     let server = JwksServer::start(move |stream| {
         let connection = rustls::ServerConnection::new(Arc::clone(&config)).unwrap();
         let mut tls = rustls::StreamOwned::new(connection, stream);
@@ -226,7 +231,8 @@ fn verifies_jwks_server_certificate() {
         let _ = write!(tls, "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     });
     let dir = tempfile::tempdir().unwrap();
-    let (correct_ca, wrong_ca) = (dir.path().join("ca.pem"), dir.path().join("other.pem"));
+    let correct_ca = dir.path().join("ca.pem");
+    let wrong_ca = dir.path().join("other.pem");
     std::fs::write(&correct_ca, ca.certificate_pem()).unwrap();
     let other = DevCa::generate().unwrap();
     std::fs::write(&wrong_ca, other.certificate_pem()).unwrap();

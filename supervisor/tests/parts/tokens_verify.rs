@@ -51,7 +51,8 @@ impl Fixture {
 
     /// Applies `modify` to a valid token, signs it and returns the verification error.
     fn rejection_for(&self, modify: impl FnOnce(&mut Header, &mut Value)) -> TokenError {
-        let (mut header, mut claims) = (self.key.header(), valid_claims());
+        let mut header = self.key.header();
+        let mut claims = valid_claims();
         modify(&mut header, &mut claims);
         self.verify(&sign(&header, &claims, &self.key)).expect_err("token must be rejected")
     }
@@ -199,7 +200,8 @@ fn validates_exp_and_nbf() {
     }
     // Within the configured leeway of 30 seconds.
     let mut skewed = valid_claims();
-    (skewed["exp"], skewed["nbf"]) = ((now() - 2).into(), (now() + 2).into());
+    skewed["exp"] = (now() - 2).into();
+    skewed["nbf"] = (now() + 2).into();
     assert!(fixture.verify_claims(&skewed).is_ok());
 }
 
@@ -245,7 +247,8 @@ fn spiffe_bundle(keys: &[(&IssuerKey, &str)]) -> String {
 
 /// Returns issuers that trust a local SPIFFE bundle, along with its `jwt-svid` and `x509-svid` keys.
 fn svid_issuers() -> (TokenIssuers, IssuerKey, IssuerKey) {
-    let (jwt, x509) = (IssuerKey::ec("jwt"), IssuerKey::ec("x509"));
+    let jwt = IssuerKey::ec("jwt");
+    let x509 = IssuerKey::ec("x509");
     let dir = tempfile::tempdir().unwrap();
     let bundle = spiffe_bundle(&[(&jwt, "jwt-svid"), (&x509, "x509-svid")]);
     std::fs::write(dir.path().join("bundle.json"), bundle).unwrap();
@@ -298,7 +301,8 @@ fn reloads_jwt_svid_bundle() {
     let components = ComponentRegistry::new(issuers.iter().map(|issuer| Arc::clone(issuer) as _).collect());
     let warnings = || components.warnings(SystemTime::now());
     let _runtime = spawn_on_new_runtime(Arc::clone(&components).watch());
-    let (first, second) = (IssuerKey::ec("first"), IssuerKey::ec("second"));
+    let first = IssuerKey::ec("first");
+    let second = IssuerKey::ec("second");
     let verify_error = |key: &IssuerKey| issuers.verify(&sign(&key.header(), &svid_claims(), key), &service_a()).err();
     assert_eq!((verify_error(&first), warnings()), (Some(TokenError::Issuer), vec![]), "the bundle is optional");
     write_bundle(&spiffe_bundle(&[(&first, "jwt-svid")]));

@@ -74,7 +74,8 @@ impl GuestHandler {
 
     /// Serves the newest authenticated connection until `incoming` is closed.
     pub(super) async fn run(self: Arc<Self>, mut incoming: mpsc::Receiver<GuestSocket>) {
-        let (mut handshakes, mut session) = (JoinSet::new(), JoinSet::new());
+        let mut handshakes = JoinSet::new();
+        let mut session = JoinSet::new();
         let mut connection_id = 0;
         loop {
             tokio::select! {
@@ -104,7 +105,8 @@ impl GuestHandler {
 
     fn span(&self, connection_id: u64) -> Span {
         let tenant = self.endpoint.app.tenant.as_str();
-        let (workload, pod_uid) = (&self.endpoint.app.workload, self.endpoint.pod_uid.as_str());
+        let workload = &self.endpoint.app.workload;
+        let pod_uid = self.endpoint.pod_uid.as_str();
         tracing::debug_span!("connection", connection_id, workload = workload.to_string(), tenant, pod_uid)
     }
 
@@ -148,7 +150,8 @@ impl GuestHandler {
         responses: mpsc::Sender<SyscallResponse>,
     ) -> io::Result<()> {
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-        let (mut message, mut held) = (Vec::new(), JoinSet::new());
+        let mut message = Vec::new();
+        let mut held = JoinSet::new();
         responses.send(LOADER_SUPPORTED).await.map_err(|_| io::ErrorKind::BrokenPipe)?;
         loop {
             let mut header = [0; HEADER_LEN];

@@ -216,7 +216,8 @@ impl GuestRegistry {
     /// Binds the socket of a hybrid vsock guest. Returns `None` for `AF_VSOCK` guests, which share one listener.
     fn bind_listener(&self, endpoint: &Endpoint) -> Result<Option<HybridListener>, ListenError> {
         let guests = &self.config.guests;
-        let (workload, pod) = (endpoint.app.workload.clone(), endpoint.pod_uid.as_str());
+        let workload = endpoint.app.workload.clone();
+        let pod = endpoint.pod_uid.as_str();
         match &endpoint.guest.backend {
             Backend::Vsock { .. } if guests.vsock => Ok(None),
             Backend::Vsock { .. } => Err(ListenError::VsockDisabled(workload)),

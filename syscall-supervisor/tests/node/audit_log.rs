@@ -19,7 +19,8 @@ fn long_exec(index: usize) -> ExecTarget {
 fn rotates_and_prunes_in_sandbox() {
     let audit = "rotate_bytes = 1048576\nretain_bytes = 2097152";
     let node = TestNode::allowing_getpid(NodeOptions { audit, ..NodeOptions::default() });
-    let (mut guest, log) = (node.connect_guest(POD_A), node.path("syscalls.jsonl"));
+    let mut guest = node.connect_guest(POD_A);
+    let log = node.path("syscalls.jsonl");
     for index in 0..2000 {
         assert_eq!(guest.exec(long_exec(index)), 0);
     }

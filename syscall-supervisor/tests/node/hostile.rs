@@ -53,10 +53,13 @@ fn rejects_peer_with_wrong_uid() {
 fn serves_neighbour_during_syscall_flood() {
     let node = TestNode::new(NodeOptions { audit: "bytes_per_hour = 65536", ..NodeOptions::default() });
     node.approve("b", 1, &["getpid"]);
-    let (stop, responses, started) = (AtomicBool::new(false), AtomicU64::new(0), Instant::now());
+    let stop = AtomicBool::new(false);
+    let responses = AtomicU64::new(0);
+    let started = Instant::now();
     let mut latencies = std::thread::scope(|scope| {
         scope.spawn(|| flood(&node, &stop, &responses));
-        let (mut guest, mut latencies) = (node.connect_guest(POD_B), Vec::new());
+        let mut guest = node.connect_guest(POD_B);
+        let mut latencies = Vec::new();
         // Exceed the flooder's burst allowance, and take enough samples that a loaded machine cannot skew the
         // percentile.
         while (responses.load(Ordering::Relaxed) < 15_000 || latencies.len() < 100) && started.elapsed() < FLOOD_TIMEOUT
@@ -81,9 +84,11 @@ fn serves_neighbour_during_syscall_flood() {
 
 /// Sends `execve` requests for distinct paths, pipelined in batches of 100.
 fn flood(node: &TestNode, stop: &AtomicBool, responses: &AtomicU64) {
-    let (mut guest, started) = (node.connect_guest(POD_A), Instant::now());
+    let mut guest = node.connect_guest(POD_A);
+    let started = Instant::now();
     while !stop.load(Ordering::Relaxed) && started.elapsed() < FLOOD_TIMEOUT {
-        let (mut requests, before) = (Vec::new(), responses.load(Ordering::Relaxed));
+        let mut requests = Vec::new();
+        let before = responses.load(Ordering::Relaxed);
         for index in 0..100 {
             let path = format!("/tmp/{before}-{index}").into_bytes();
             let target = ExecTarget { files: vec![ExecFile { path, sha256: None }], ..ExecTarget::default() };

@@ -234,7 +234,8 @@ fn lists_and_replays_denials() {
     let denials = node.admin_json("denials", &[]);
     let find_denial =
         |call: &str| denials["denials"].as_array().unwrap().iter().find(|denial| denial["call"] == call).cloned();
-    let (syslog, execve) = (find_denial("syslog").unwrap(), find_denial("execve").unwrap());
+    let syslog = find_denial("syslog").unwrap();
+    let execve = find_denial("execve").unwrap();
     assert_eq!((&syslog["count"], &execve["program"]), (&Value::from(2), &Value::from("/bin/sh")));
     let table = node.admin_text("denials");
     let selector_args = format!("--workload a --image {} --from", test_node::image("a"));
@@ -296,7 +297,8 @@ fn warns_without_landlock() {
 
 #[test]
 fn records_one_pod_beyond_log_budget() {
-    let (recording, audit) = ("dir = \"recordings\"", "bytes_per_hour = 65536");
+    let recording = "dir = \"recordings\"";
+    let audit = "bytes_per_hour = 65536";
     let node = TestNode::new(NodeOptions { recording, audit, ..NodeOptions::default() });
     node.record_pod_b();
     node.wait_until_reported("workload b is being recorded");

@@ -20,7 +20,8 @@ fn fixed_seed() -> anyhow::Result<()> {
 #[test]
 #[ignore = "long: takes minutes"]
 fn random_seed() -> anyhow::Result<()> {
-    let (seconds, seed) = (std::env::var("NOVA_CHAOS_SECONDS"), std::env::var("NOVA_CHAOS_SEED"));
+    let seconds = std::env::var("NOVA_CHAOS_SECONDS");
+    let seed = std::env::var("NOVA_CHAOS_SEED");
     run(seconds.as_deref().unwrap_or("180"), seed.as_deref().ok())
 }
 

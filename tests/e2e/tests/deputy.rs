@@ -70,7 +70,8 @@ struct Fixture {
 
 fn run_attacks(dir: &Path) -> anyhow::Result<()> {
     let fixture = Fixture::new(dir)?;
-    let (provisioned, plain) = (fixture.provisioner.dir(&fixture.provisioned), fixture.provisioner.dir(&fixture.plain));
+    let provisioned = fixture.provisioner.dir(&fixture.provisioned);
+    let plain = fixture.provisioner.dir(&fixture.plain);
     let reached_all_victims = |tally: &Tally| tally.victims.iter().all(|count| *count > 0);
     let baseline = attack("by path, plain directory", &plain, &by_path, |tally| {
         reached_all_victims(tally) || tally.attempts() > MAX_ATTEMPTS
@@ -176,8 +177,8 @@ fn listen(path: &Path, id: u8) -> anyhow::Result<()> {
 }
 
 fn start_broker(path: &Path, root: PathBuf) -> anyhow::Result<()> {
-    let (socket, broker) =
-        (BrokerSocket::bind(path, None)?, Arc::new(Broker::new(root, vec![0], ClientIds::DANGEROUS_ROOT)));
+    let socket = BrokerSocket::bind(path, None)?;
+    let broker = Arc::new(Broker::new(root, vec![0], ClientIds::DANGEROUS_ROOT));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::spawn(move || runtime.block_on(serve(&socket, broker)));
     Ok(())
@@ -220,17 +221,20 @@ fn attack(
     connect: &dyn Fn(&Path) -> anyhow::Result<ConnectOutcome>,
     is_done: impl Fn(&Tally) -> bool,
 ) -> anyhow::Result<Tally> {
-    let (socket, stop) = (dir.join(SOCKET), AtomicBool::new(false));
+    let socket = dir.join(SOCKET);
+    let stop = AtomicBool::new(false);
     let (tally, swaps) = std::thread::scope(|scope| {
         let attacker = scope.spawn(|| swap_socket(dir, &stop));
         let tally = connect_until(&socket, connect, is_done);
         stop.store(true, Ordering::Relaxed);
         (tally, attacker.join())
     });
-    let (tally, swaps) = (tally?, swaps.map_err(|_| anyhow::anyhow!("attacker thread panicked"))??);
+    let tally = tally?;
+    let swaps = swaps.map_err(|_| anyhow::anyhow!("attacker thread panicked"))??;
     let reached = VICTIMS.iter().zip(tally.victims).filter(|(_, count)| *count > 0);
     let reached: Vec<String> = reached.map(|(victim, count)| format!("{victim} {count}")).collect();
-    let (attempts, Tally { own, refused, .. }) = (tally.attempts(), &tally);
+    let attempts = tally.attempts();
+    let Tally { own, refused, .. } = &tally;
     println!(
         "{scenario}: {attempts} connections during {swaps} swaps, app {own}, rejected {refused}, victims {reached:?}"
     );
@@ -253,7 +257,8 @@ fn connect_until(
 /// Swaps the socket with each symlink until `stop` is set. `RENAME_EXCHANGE` is atomic, so the socket path always
 /// exists. The real socket is back in place on return.
 fn swap_socket(dir: &Path, stop: &AtomicBool) -> anyhow::Result<usize> {
-    let (socket, mut swaps) = (dir.join(SOCKET), 0);
+    let socket = dir.join(SOCKET);
+    let mut swaps = 0;
     let links: Vec<PathBuf> = (0..VICTIMS.len()).map(|victim| link_path(dir, victim)).collect();
     while !stop.load(Ordering::Relaxed) {
         for link in links.iter().flat_map(|link| [link, link]) {

@@ -104,12 +104,15 @@ fn own_agent_guide_runs() {
 
 #[test]
 fn cookbook_verdicts_hold() {
-    let (page, dir) = (read("docs/guides/cookbook.md"), tempfile::tempdir().unwrap());
+    let page = read("docs/guides/cookbook.md");
+    let dir = tempfile::tempdir().unwrap();
     let shell = |script: &str| {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-ec", script]).env("PATH", programs()).current_dir(dir.path()).output().unwrap()
     };
-    let (files, verdicts, commands) = (code_blocks(&page, "yaml"), code_blocks(&page, "text"), commands(&page));
+    let files = code_blocks(&page, "yaml");
+    let verdicts = code_blocks(&page, "text");
+    let commands = commands(&page);
     assert!(verdicts.len() >= 10 && files.len() == verdicts.len() + 1, "a recipe lacks its rules or verdicts");
     std::fs::write(dir.path().join("endpoints.yaml"), &files[0]).unwrap();
     let lint = "nova-policy lint --rules rules.yaml --workloads endpoints.yaml";
@@ -170,7 +173,8 @@ fn standalone_readme_matches_script() {
 
 #[test]
 fn documented_commands_exist() {
-    let (mut errors, mut checked) = (Vec::new(), 0);
+    let mut errors = Vec::new();
+    let mut checked = 0;
     for (path, text) in markdown_files() {
         for line in commands(&text) {
             checked += usize::from(line.starts_with("nova-"));
@@ -251,7 +255,8 @@ fn documents_endpoint_and_bundle_reasons() {
 
 #[test]
 fn markdown_links_resolve() {
-    let (mut errors, mut checked) = (Vec::new(), 0);
+    let mut errors = Vec::new();
+    let mut checked = 0;
     for (path, text) in markdown_files() {
         for link in relative_links(&text) {
             let (file, anchor) = link.split_once('#').unwrap_or((&link, ""));
@@ -398,7 +403,8 @@ fn write_help(program: &str, subcommand: &[&str], page: &mut String) {
     let output = help(program, subcommand);
     assert!(output.status.success(), "{output:?}");
     let text = String::from_utf8(output.stdout).unwrap();
-    let (level, name) = ("#".repeat(subcommand.len() + 1), [&[program], subcommand].concat().join(" "));
+    let level = "#".repeat(subcommand.len() + 1);
+    let name = [&[program], subcommand].concat().join(" ");
     let lines: Vec<&str> = text.lines().map(str::trim_end).filter(|line| !line.is_empty()).collect();
     *page += &format!("\n{level} {name}\n\n```text\n{}\n```\n", lines.join("\n"));
     let listed = text.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
@@ -412,10 +418,12 @@ fn write_help(program: &str, subcommand: &[&str], page: &mut String) {
 
 /// Returns the text of every Markdown file in the workspace, by relative path.
 fn markdown_files() -> BTreeMap<String, String> {
-    let (mut files, mut pending) = (BTreeMap::new(), vec![root().to_owned()]);
+    let mut files = BTreeMap::new();
+    let mut pending = vec![root().to_owned()];
     while let Some(dir) = pending.pop() {
         for entry in std::fs::read_dir(dir).unwrap().map(Result::unwrap) {
-            let (path, name) = (entry.path(), entry.file_name().into_string().unwrap());
+            let path = entry.path();
+            let name = entry.file_name().into_string().unwrap();
             if entry.file_type().unwrap().is_dir() && !name.starts_with('.') && name != "target" {
                 pending.push(path);
             } else if path.extension().is_some_and(|extension| extension == "md") {
@@ -429,7 +437,8 @@ fn markdown_files() -> BTreeMap<String, String> {
 
 /// Returns the contents of the fenced code blocks in `language`.
 fn code_blocks(markdown: &str, language: &str) -> Vec<String> {
-    let (mut events, mut blocks) = (Parser::new(markdown), Vec::new());
+    let mut events = Parser::new(markdown);
+    let mut blocks = Vec::new();
     while let Some(event) = events.next() {
         if matches!(event, Event::Start(Tag::CodeBlock(CodeBlockKind::Fenced(info))) if &*info == language) {
             blocks.push(text_until(&mut events, TagEnd::CodeBlock));
@@ -459,7 +468,8 @@ fn relative_links(markdown: &str) -> impl Iterator<Item = String> {
 
 /// Returns the anchors that mdBook and GitHub generate for the headings.
 fn anchors(markdown: &str) -> BTreeSet<String> {
-    let (mut events, mut anchors) = (Parser::new(markdown), BTreeSet::new());
+    let mut events = Parser::new(markdown);
+    let mut anchors = BTreeSet::new();
     while let Some(event) = events.next() {
         if let Event::Start(Tag::Heading { level, .. }) = event {
             let title = text_until(&mut events, TagEnd::Heading(level)).to_lowercase().replace(' ', "-");

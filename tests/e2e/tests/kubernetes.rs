@@ -102,7 +102,8 @@ fn survives_reboot(node: &mut Cluster) -> anyhow::Result<()> {
 
 fn reports_missing_plugin(node: &mut Cluster) -> anyhow::Result<()> {
     node.delete_pod("second")?;
-    let (plugin, moved) = (node.path("/opt/cni/bin/host-local"), node.path("/opt/cni/host-local"));
+    let plugin = node.path("/opt/cni/bin/host-local");
+    let moved = node.path("/opt/cni/host-local");
     std::fs::rename(&plugin, &moved)?;
     node.create_pod("third", pod())?;
     let event = node.wait_event("third", "FailedCreatePodSandBox");

@@ -165,7 +165,8 @@ fn reports_endpoints_missing_from_peer() {
 #[test]
 fn keeps_sole_holder_of_guest_or_credential() {
     for (lacks_a, extra) in [(&[][..], "guest"), (&["credential:new"], "credential:db")] {
-        let (node, lacks_b) = (TestNode::new(), [lacks_a, &[extra]].concat());
+        let node = TestNode::new();
+        let lacks_b = [lacks_a, &[extra]].concat();
         node.set_lacks("a", lacks_a);
         node.set_lacks("b", &lacks_b);
         let new = node.write_stub("new", "");
@@ -272,7 +273,9 @@ fn script_defaults_match_systemd_unit() {
     // The new binary checks this directory while the instance may be down.
     assert!(unit.contains("\nRuntimeDirectoryPreserve=yes\n"), "{unit}");
     let key = |name: &str| unit.lines().find_map(|line| line.strip_prefix(name)).unwrap();
-    let (user, group, network) = (key("User="), key("Group="), key("NetworkNamespacePath=/run/netns/"));
+    let user = key("User=");
+    let group = key("Group=");
+    let network = key("NetworkNamespacePath=/run/netns/");
     let within = format!("ip netns exec {network} setpriv --reuid={user} --regid={group} --init-groups");
     assert_eq!(default("within"), within, "the config check must run as the service user");
 }

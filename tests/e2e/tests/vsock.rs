@@ -52,7 +52,8 @@ const CHECKS: &[&str] = &[
 #[test]
 #[ignore = "microvm: needs root and QEMU"]
 fn guest_link_in_vm() -> anyhow::Result<()> {
-    let (stage, dir) = (Artifacts::from_env()?, tempfile::tempdir()?);
+    let stage = Artifacts::from_env()?;
+    let dir = tempfile::tempdir()?;
     let initrd = dir.path().join("initrd.cpio");
     build_image(&stage, &initrd);
     // Under emulation, this machine type has no reference clock for TSC calibration.

@@ -13,7 +13,8 @@ fuzz_target!(|data: &[u8]| {
 
 fn run(input: &[u8], chunk_size: usize) -> (usize, Option<RejectReason>) {
     let mut gate = Gate::requests(MessageLimits::default());
-    let (mut buffered, mut released) = (Vec::new(), 0);
+    let mut buffered = Vec::new();
+    let mut released = 0;
     for chunk in input.chunks(chunk_size) {
         buffered.extend_from_slice(chunk);
         let progress = gate.feed(&buffered);

@@ -21,7 +21,8 @@ fn gate(request_kind: RequestKind) -> Gate {
 
 fn run(request_kind: RequestKind, input: &[u8], chunk_size: usize) -> (usize, Option<RejectReason>) {
     let mut gate = gate(request_kind);
-    let (mut buffered, mut released) = (Vec::new(), 0);
+    let mut buffered = Vec::new();
+    let mut released = 0;
     for chunk in input.chunks(chunk_size) {
         buffered.extend_from_slice(chunk);
         let progress = gate.feed(&buffered);

@@ -18,7 +18,8 @@ fuzz_target!(|data: &[u8]| {
     assert!(request.keys().all(|name| !is_reserved(name)));
     set_identity(&mut request, &identity, &identity);
     assert!([XFCC, XFF].iter().all(|name| request.get_all(name).iter().eq([&identity])));
-    let (mut response, mut trailers) = (headers.clone(), headers);
+    let mut response = headers.clone();
+    let mut trailers = headers;
     strip_response_headers(&mut response);
     assert!(response.keys().all(|name| !normalize(name).starts_with("x-nova-") && normalize(name) != XFCC.as_str()));
     strip_trailers(&mut trailers);

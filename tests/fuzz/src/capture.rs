@@ -16,10 +16,13 @@ const WORKLOAD: Ipv4Addr = Ipv4Addr::new(10, 64, 3, 11);
 const LISTENER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(192, 0, 0, 8), 15_006);
 
 pub fn check(mut data: &[u8]) {
-    let (mut table, mut admitted) = (NatTable::new(LISTENER), HashSet::new());
-    let (mut names, mut now) = (NameTable::default(), Instant::now());
+    let mut table = NatTable::new(LISTENER);
+    let mut admitted = HashSet::new();
+    let mut names = NameTable::default();
+    let mut now = Instant::now();
     while let Some((bytes, rest)) = data.split_first().and_then(|(len, rest)| rest.split_at_checked((*len).into())) {
-        (data, now) = (rest, now + Duration::from_secs(3));
+        data = rest;
+        now = now + Duration::from_secs(3);
         table.expire(now);
         match packet::parse(bytes, WORKLOAD) {
             Ok(Packet::Tcp(segment)) => check_tcp(&mut table, &mut admitted, bytes, &segment, now),
@@ -45,7 +48,8 @@ fn check_tcp(
             let Ok(Packet::Tcp(rewritten)) = packet::parse(&bytes, WORKLOAD) else { unreachable!("{bytes:?}") };
             assert_eq!(Segment { addresses: segment.addresses, ..rewritten }, *segment);
             assert_eq!(bytes[38..], original[38..]);
-            let (before, after) = (segment.addresses, rewritten.addresses);
+            let before = segment.addresses;
+            let after = rewritten.addresses;
             assert!(admitted.contains(&if before.source == LISTENER { before.destination } else { after.source }));
         }
         // The sequence number selects the decision.

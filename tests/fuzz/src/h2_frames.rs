@@ -37,7 +37,10 @@ pub fn check(data: &[u8]) {
     let outcome = run(peer, steps, usize::MAX);
     assert_eq!(run(peer, steps, usize::from(first >> 1).max(1)), outcome);
 
-    let (mut pings, mut settings, mut opened, mut ended) = (0, 0, BTreeSet::new(), BTreeSet::new());
+    let mut pings = 0;
+    let mut settings = 0;
+    let mut opened = BTreeSet::new();
+    let mut ended = BTreeSet::new();
     let mut payloads = frames(&outcome.sent).filter(|frame| matches!(frame.kind, DATA | HEADERS)).count();
     for frame in frames(&outcome.received) {
         let has_flag = frame.flags & FIRST_FLAG != 0;
@@ -63,7 +66,8 @@ pub fn check(data: &[u8]) {
 /// Runs the steps until the first flood, on a fixed clock.
 fn run(peer: PeerRole, mut steps: &[u8], read_size: usize) -> Outcome {
     let now = Instant::now();
-    let (mut limiter, mut outcome) = (FrameTracker::new(peer, now), Outcome::default());
+    let mut limiter = FrameTracker::new(peer, now);
+    let mut outcome = Outcome::default();
     match peer {
         PeerRole::Client => assert_eq!(limiter.on_received(&[0; PREFACE_LEN], now), Ok(())),
         PeerRole::Server => limiter.on_sent(&[0; PREFACE_LEN]),

@@ -85,7 +85,8 @@ fn server_names(mut stream: &[u8], count: usize) -> Vec<String> {
         let payload = read_vector(&mut stream, 2);
         handshake.extend(if *kind == HANDSHAKE { payload } else { &[] });
     }
-    let (mut messages, mut names) = (&handshake[..], Vec::new());
+    let mut messages = &handshake[..];
+    let mut names = Vec::new();
     for _ in 0..count {
         let [1, rest @ ..] = messages else { break };
         messages = rest;

@@ -92,7 +92,8 @@ impl Block {
 
     /// Returns the positions of a string's first length byte and of its contents.
     fn string(&mut self) -> Option<(usize, Range<usize>)> {
-        let (first, length) = (self.pos, self.integer(7)?);
+        let first = self.pos;
+        let length = self.integer(7)?;
         let contents = self.pos..self.pos + length;
         self.pos = contents.end;
         (contents.end <= self.bytes.len()).then_some((first, contents))

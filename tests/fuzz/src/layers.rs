@@ -35,14 +35,16 @@ fn layer_from_text(text: &[u8]) -> Vec<u8> {
 
 #[expect(clippy::unwrap_used, reason = "a panic reports the finding")]
 fn check_layers(layers: impl IntoIterator<Item = Vec<u8>>) {
-    let (mut tree, mut output) = (Tree::with_limit(1 << 20), Vec::new());
+    let mut tree = Tree::with_limit(1 << 20);
+    let mut output = Vec::new();
     let applied = layers.into_iter().try_for_each(|layer| tree.apply(Cursor::new(layer)));
     if applied.and_then(|()| tree.write(&mut output)).is_err() {
         return;
     }
     let mut kinds = HashMap::from([(PathBuf::new(), EntryType::Directory)]);
     for entry in Archive::new(output.as_slice()).entries().unwrap().map(Result::unwrap) {
-        let (path, kind) = (entry.path().unwrap().into_owned(), entry.header().entry_type());
+        let path = entry.path().unwrap().into_owned();
+        let kind = entry.header().entry_type();
         assert!(path.components().all(|component| matches!(component, Component::Normal(_))), "{path:?}");
         assert!(kinds[path.parent().unwrap()].is_dir(), "{path:?}");
         assert!(!kind.is_block_special() && !kind.is_character_special());

@@ -229,12 +229,14 @@ impl ReplayAgent {
     pub fn start_at(socket: PathBuf, body: Vec<u8>) -> Self {
         let _result = std::fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket).unwrap();
-        let (calls, body) = (Arc::<AtomicUsize>::default(), Bytes::from(body));
+        let calls = Arc::<AtomicUsize>::default();
+        let body = Bytes::from(body);
         let counter = Arc::clone(&calls);
         let server = tokio::spawn(async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                let (body, calls) = (body.clone(), Arc::clone(&counter));
+                let body = body.clone();
+                let calls = Arc::clone(&counter);
                 let service = hyper::service::service_fn(move |_: hyper::Request<hyper::body::Incoming>| {
                     calls.fetch_add(1, Ordering::Relaxed);
                     let response = hyper::Response::builder().header("content-type", "application/grpc");

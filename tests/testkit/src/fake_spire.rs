@@ -92,7 +92,8 @@ impl FakeSpireAgent {
     /// Starts listening again, keeping the configured responses.
     pub fn resume(&self) {
         let (stop, stopped) = oneshot::channel();
-        let (state, socket) = (Arc::clone(&self.state), self.socket.clone());
+        let state = Arc::clone(&self.state);
+        let socket = self.socket.clone();
         let (ready_tx, ready_rx) = std::sync::mpsc::channel();
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -66,7 +66,9 @@ impl SupervisorControl for FileAgent {
         request: Request<Streaming<SupervisorAck>>,
     ) -> Result<Response<Self::SyncEndpointsStream>, Status> {
         let (updates, outgoing) = mpsc::channel(1);
-        let (endpoints, live, mut acks) = (self.endpoints.clone(), self.live.clone(), request.into_inner());
+        let endpoints = self.endpoints.clone();
+        let live = self.live.clone();
+        let mut acks = request.into_inner();
         live.send_modify(|count| *count += 1);
         let mut live_rx = live.subscribe();
         tokio::spawn(async move {
@@ -99,7 +101,8 @@ fn read_endpoints(dir: &Path) -> Vec<Endpoint> {
 /// Converts an entry of `endpoints.yaml` to its protobuf form.
 fn endpoint(entry: &Value) -> Endpoint {
     let text = |key: &str| entry[key].as_str().unwrap().to_owned();
-    let (workload, pod) = (text("workload_id"), text("pod_uid"));
+    let workload = text("workload_id");
+    let pod = text("pod_uid");
     let hybrid = HybridVsock {
         file: "v.sock".to_owned(),
         vmm_uid: nix::unistd::getuid().as_raw(),

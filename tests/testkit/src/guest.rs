@@ -60,7 +60,9 @@ impl FakeGuest {
         let app = Arc::<AppLog>::default();
         let handler: Shared<Handler> = Arc::new(Mutex::new(Arc::new(serve_ok)));
         let stalled = Arc::<AtomicBool>::default();
-        let (shared_app, shared_handler, stall) = (Arc::clone(&app), Arc::clone(&handler), Arc::clone(&stalled));
+        let shared_app = Arc::clone(&app);
+        let shared_handler = Arc::clone(&handler);
+        let stall = Arc::clone(&stalled);
         let blocked_pids = Shared::<Vec<u32>>::default();
         let blocked = Arc::clone(&blocked_pids);
         std::thread::spawn(move || {
@@ -77,7 +79,8 @@ impl FakeGuest {
                 }
                 // A guest that resumes resets the connections it left pending.
                 held.clear();
-                let (app, handler) = (Arc::clone(&shared_app), Arc::clone(&shared_handler));
+                let app = Arc::clone(&shared_app);
+                let handler = Arc::clone(&shared_handler);
                 std::thread::spawn(move || {
                     if let Ok(Some(link)) = accept_link(stream) {
                         let handler = Arc::clone(&handler.lock().unwrap());

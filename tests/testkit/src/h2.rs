@@ -178,7 +178,8 @@ impl<S: Read + Write> H2Conn<S> {
             let mut payload = vec![0; length];
             self.io.read_exact(&mut payload)?;
             let stream = u32::from_be_bytes([header[5], header[6], header[7], header[8]]) & 0x7fff_ffff;
-            let (kind, flags) = (header[3], header[4]);
+            let kind = header[3];
+            let flags = header[4];
             match kind {
                 SETTINGS | PING if flags & ACK == 0 => {
                     let ack_payload = if kind == PING { payload.as_slice() } else { &[] };

@@ -125,15 +125,19 @@ fn read_string(rest: &mut &[u8]) -> String {
 
 fn decode_huffman(bytes: &[u8]) -> String {
     let mut text = Vec::new();
-    let (mut code, mut length) = (0u32, 0);
+    let mut code = 0u32;
+    let mut length = 0;
     for bit in bytes.iter().flat_map(|byte| (0..8).rev().map(move |shift| u32::from(byte >> shift & 1))) {
-        (code, length) = (code << 1 | bit, length + 1);
+        code = code << 1 | bit;
+        length = length + 1;
         if let Some(index) = HUFFMAN.iter().position(|entry| *entry == (code, length)) {
             text.push(b' ' + u8::try_from(index).unwrap());
-            (code, length) = (0, 0);
+            code = 0;
+            length = 0;
         } else if let Some((_, byte)) = HUFFMAN_NON_ASCII.iter().find(|(entry, _)| *entry == (code, length)) {
             text.push(*byte);
-            (code, length) = (0, 0);
+            code = 0;
+            length = 0;
         }
     }
     String::from_utf8_lossy(&text).into_owned()

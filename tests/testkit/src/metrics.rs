@@ -40,7 +40,8 @@ pub fn assert_documented(heading: &str, exported: &str) {
         rows.map(|row| row.split('|').skip(1).take(3).map(str::trim).collect::<Vec<_>>().join(" ")).collect();
     let describe = |family: &str| {
         let mut lines = family.lines();
-        let (name_and_type, sample) = (lines.next().unwrap(), lines.next().unwrap());
+        let name_and_type = lines.next().unwrap();
+        let sample = lines.next().unwrap();
         let pairs = sample.split(['{', ',']).filter_map(|pair| pair.split_once('='));
         let labels: Vec<_> = pairs.map(|(label, _)| label).filter(|label| *label != "le").collect();
         format!("{name_and_type} {}", labels.join(", "))

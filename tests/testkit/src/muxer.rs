@@ -43,7 +43,8 @@ fn forward(mut outer: UnixStream, inner: &Path) -> io::Result<()> {
     assert_eq!(read_until(&mut outer, "\n")?, "CONNECT 15080\n");
     let mut inner = UnixStream::connect(inner)?;
     outer.write_all(b"OK 15080\n")?;
-    let (mut from, mut to) = (outer.try_clone()?, inner.try_clone()?);
+    let mut from = outer.try_clone()?;
+    let mut to = inner.try_clone()?;
     let upload = std::thread::spawn(move || copy_and_shutdown(&mut from, &mut to));
     copy_and_shutdown(&mut inner, &mut outer);
     upload.join().map_err(|_| io::Error::other("copy thread panicked"))

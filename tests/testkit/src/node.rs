@@ -99,7 +99,8 @@ impl Node {
     pub fn restart(&mut self) {
         self.kill();
         let (child, pid) = spawn_supervisor(self.dir.path(), &self.net, &self.options, &self.ca, 0);
-        (self.child, self.pid) = (Mutex::new(child), pid);
+        self.child = Mutex::new(child);
+        self.pid = pid;
         self.wait_serving(&["service-a", "b"]);
         wait_until("x can make outbound calls", || self.stage("x").is_some_and(|stage| stage != "waiting"));
     }
@@ -180,7 +181,8 @@ impl Node {
     /// Like [`Self::publish`], but lets `modify` change the compiled data before signing.
     pub fn publish_modified(&self, rules: &str, modify: impl Fn(&mut NodeData)) {
         let serial = self.next_serial();
-        let (mut data, options) = (self.compile(rules), self.signer.options(serial, 3600));
+        let mut data = self.compile(rules);
+        let options = self.signer.options(serial, 3600);
         modify(&mut data);
         self.write_bundle(&publish::build_bundle(&data, &options).unwrap());
         self.wait_active(serial);

@@ -264,7 +264,9 @@ fn render_base_config(net: &str, options: &NodeOptions, ca_fd: i32) -> String {
             format!("\"{name}\" = [{}]", list.join(", "))
         })
         .collect();
-    let (policy, audit, resolver) = (options.policy, options.audit, options.resolver.replace("NET", net));
+    let policy = options.policy;
+    let audit = options.audit;
+    let resolver = options.resolver.replace("NET", net);
     let is_complete = options.identity.starts_with("source");
     let dev = if is_complete { String::new() } else { format!("source = \"dev\"\nca_fd = {ca_fd}\n") };
     let identity = format!("{dev}{}", options.identity);
@@ -276,7 +278,9 @@ fn render_base_config(net: &str, options: &NodeOptions, ca_fd: i32) -> String {
             format!("control = \"novalet.sock\"\nnovalet_uid = {}", nix::unistd::getuid())
         }
     };
-    let (mode, workers, routes) = (options.mode, options.workers, &options.routes);
+    let mode = options.mode;
+    let workers = options.workers;
+    let routes = &options.routes;
     let lab = if options.lab { "[lab]\nallow_destinations = [\"127.0.0.0/8\"]\n" } else { "" };
     format!(
         "[node]\nid = \"node-1\"\nmode = \"{mode}\"\nworkers = {workers}\n{node}[endpoints]\n{source}\n\

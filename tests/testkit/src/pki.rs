@@ -210,7 +210,8 @@ pub fn uri(id: &str) -> SanType {
 }
 
 pub fn set_validity(params: &mut CertificateParams, not_before: SystemTime, not_after: SystemTime) {
-    (params.not_before, params.not_after) = (not_before.into(), not_after.into());
+    params.not_before = not_before.into();
+    params.not_after = not_after.into();
 }
 
 pub fn expired(params: &mut CertificateParams) {

@@ -108,7 +108,8 @@ pub fn run_with_input(input: Stdio, dir: &Path, command: &mut Command) -> Proces
 
 /// Like [`run_with_input`], but keeps the command's proxy environment variables.
 pub fn run_with_env(input: Stdio, dir: &Path, command: &mut Command) -> ProcessOutput {
-    let (stdout_path, stderr_path) = (dir.join("client.out"), dir.join("client.err"));
+    let stdout_path = dir.join("client.out");
+    let stderr_path = dir.join("client.err");
     command.stdout(File::create(&stdout_path).unwrap()).stderr(File::create(&stderr_path).unwrap());
     let spawned = command.stdin(input).spawn();
     let mut child = KillOnDrop(spawned.unwrap_or_else(|error| panic!("{command:?}: {error}")));

@@ -61,7 +61,8 @@ impl Spire {
 
     /// Returns the body of the supervisor's `[identity]` section.
     pub fn identity_config(&self) -> String {
-        let (domain, socket) = (&self.trust_domain, self.file("private/admin.sock"));
+        let domain = &self.trust_domain;
+        let socket = self.file("private/admin.sock");
         let uid = nix::unistd::geteuid();
         format!(
             "source = \"spire\"\ntrust_domain = \"{domain}\"\nsocket = \"{}\"\nagent_uid = {uid}\n",
@@ -142,7 +143,9 @@ impl Spire {
 
     /// Creates or updates the entry `name`, which issues SVIDs for `path` to workloads that match `selector`.
     fn register(&self, verb: &str, name: &str, (path, selector): (&str, &str), ttl: u32, extra_args: &[&str]) {
-        let (parent, id, ttl) = (self.id(NODE_PATH), self.id(path), ttl.to_string());
+        let parent = self.id(NODE_PATH);
+        let id = self.id(path);
+        let ttl = ttl.to_string();
         let entry = ["entry", verb, "-entryID", name, "-parentID", &parent, "-spiffeID", &id];
         self.cli(&[&entry[..], &["-selector", selector, "-x509SVIDTTL", &ttl], extra_args].concat());
     }

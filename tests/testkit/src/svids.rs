@@ -46,7 +46,8 @@ pub fn write_pair(dir: &Path, workload: &str, issued: &IssuedCertificate) {
 
 /// Atomically replaces a file, or an empty directory of the same name.
 pub fn write_file(dir: &Path, name: &str, bytes: &[u8]) {
-    let (file, temp) = (dir.join("svids").join(name), dir.join(format!("svids/{name}.new")));
+    let file = dir.join("svids").join(name);
+    let temp = dir.join(format!("svids/{name}.new"));
     fs::write(&temp, bytes).unwrap();
     fs::set_permissions(&temp, fs::Permissions::from_mode(0o600)).unwrap();
     if file.is_dir() {

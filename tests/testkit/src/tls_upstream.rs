@@ -59,7 +59,9 @@ pub struct UpstreamConn {
 
 impl UpstreamConn {
     pub fn record(&self, head: String) {
-        let (connection, peer_ip, alpn) = (self.id, self.peer_ip.clone(), self.alpn.clone());
+        let connection = self.id;
+        let peer_ip = self.peer_ip.clone();
+        let alpn = self.alpn.clone();
         self.log.0.lock().unwrap().push(RecordedRequest { connection, peer_ip, alpn, head });
     }
 
@@ -83,10 +85,13 @@ impl TlsUpstream {
         config: Arc<ServerConfig>,
         serve: impl Fn(&UpstreamConn, TlsServer) + Send + Sync + 'static,
     ) -> Self {
-        let (log, payload_bytes) = (RequestLog::default(), Arc::<AtomicUsize>::default());
+        let log = RequestLog::default();
+        let payload_bytes = Arc::<AtomicUsize>::default();
         let config: Shared<Arc<ServerConfig>> = Arc::new(Mutex::new(config));
         let next_id = AtomicUsize::new(0);
-        let (shared_log, counter, current) = (log.clone(), Arc::clone(&payload_bytes), Arc::clone(&config));
+        let shared_log = log.clone();
+        let counter = Arc::clone(&payload_bytes);
+        let current = Arc::clone(&config);
         let upstream = Upstream::start(address, move |tcp| {
             let config = Arc::clone(&current.lock().unwrap());
             let peer_ip = tcp.peer_addr().map(|peer| peer.ip().to_string()).unwrap_or_default();
@@ -100,7 +105,8 @@ impl TlsUpstream {
                 }
             }
             let alpn = tls.conn.alpn_protocol().map(|name| String::from_utf8_lossy(name).into_owned());
-            let (id, log) = (next_id.fetch_add(1, Ordering::SeqCst), shared_log.clone());
+            let id = next_id.fetch_add(1, Ordering::SeqCst);
+            let log = shared_log.clone();
             serve(&UpstreamConn { id, peer_ip, alpn: alpn.unwrap_or_default(), log }, tls);
         });
         Self { upstream, log, config, payload_bytes }

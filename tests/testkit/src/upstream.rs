@@ -25,7 +25,9 @@ impl Upstream {
         let address = listener.local_addr().unwrap().to_string();
         let accepted = Arc::<AtomicUsize>::default();
         let peers: Shared<Vec<String>> = Arc::default();
-        let (count, peer_log, serve) = (Arc::clone(&accepted), Arc::clone(&peers), Arc::new(serve));
+        let count = Arc::clone(&accepted);
+        let peer_log = Arc::clone(&peers);
+        let serve = Arc::new(serve);
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 if let Ok(peer) = stream.peer_addr() {

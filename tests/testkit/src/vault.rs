@@ -46,7 +46,8 @@ impl Vault {
             fs::write(path_of("tls.key"), issued.key_pem().as_bytes()).unwrap();
             // The cluster address defaults to the next port, which another test may be using.
             let cluster = address.replace("127.0.0.1", "127.0.0.2");
-            let (certificate, key) = (path_of("tls.crt"), path_of("tls.key"));
+            let certificate = path_of("tls.crt");
+            let key = path_of("tls.key");
             listeners.push(json!({"tcp": {
                 "address": address, "cluster_address": cluster, "tls_cert_file": certificate, "tls_key_file": key,
             }}));
@@ -84,7 +85,8 @@ impl Vault {
     fn initialize(&mut self) {
         let keys = self.admin_request("PUT", "sys/init", json!({"secret_shares": 1, "secret_threshold": 1}));
         let text = |value: &Value| value.as_str().unwrap().to_owned();
-        (self.root_token, self.unseal_key) = (text(&keys["root_token"]), text(&keys["keys"][0]));
+        self.root_token = text(&keys["root_token"]);
+        self.unseal_key = text(&keys["keys"][0]);
         self.unseal();
         let log = json!({"type": "file", "options": {"file_path": self.dir.path().join("audit.log")}});
         self.admin_request("PUT", "sys/audit/file", log);
@@ -104,8 +106,10 @@ impl Vault {
 
     /// Returns a `[credentials]` section that uses this Vault with a short refresh interval.
     pub fn config_section(&self, extra: &str) -> String {
-        let (socket, token) = (self.socket(), self.token_file());
-        let (socket, token) = (socket.display(), token.display());
+        let socket = self.socket();
+        let token = self.token_file();
+        let socket = socket.display();
+        let token = token.display();
         format!("[credentials]\nvault = \"unix://{socket}\"\ntoken_file = \"{token}\"\nrefresh = \"300ms\"\n{extra}\n")
     }
 
@@ -156,7 +160,8 @@ impl Vault {
     fn request(&self, method: &str, path: &str, body: &Value) -> HttpResponse {
         let mut stream = UnixStream::connect(self.socket()).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let (body, root_token) = (body.to_string(), &self.root_token);
+        let body = body.to_string();
+        let root_token = &self.root_token;
         let token = if root_token.is_empty() { String::new() } else { format!("X-Vault-Token: {root_token}\r\n") };
         let length = body.len();
         let head = format!("{method} /v1/{path} HTTP/1.1\r\nHost: localhost\r\n{token}Content-Length: {length}\r\n");

@@ -74,7 +74,8 @@ pub(crate) fn package(profile: &str, should_build: bool, output: &Path) -> anyho
     }
     let programs = report::step("stripping the programs", || strip(&layout::programs(profile)?, &work))?;
     let inventory = report::step("listing third-party code", Inventory::read)?;
-    let (sbom, notices) = (output.join(format!("{NAME}-{VERSION}.cdx.json")), inventory.notices()?);
+    let sbom = output.join(format!("{NAME}-{VERSION}.cdx.json"));
+    let notices = inventory.notices()?;
     report::step("writing the SBOM", || inventory.write_sbom(&work.join("sbom"), &sbom))?;
     let install = |root: &Path, prefix: &str| {
         layout::install(&programs, root, Path::new(prefix))?;

@@ -142,7 +142,8 @@ mod tests {
 
     fn report(statuses: &[Status]) -> Report {
         let check = |&status| CheckResult { what: "check".into(), tests: Vec::new(), status, detail: "a\nb".into() };
-        let (checks, not_run) = (statuses.iter().map(check).collect(), vec!["Exploits: none.".to_owned()]);
+        let checks = statuses.iter().map(check).collect();
+        let not_run = vec!["Exploits: none.".to_owned()];
         let item = ItemResult { number: 1, title: "VM".into(), claim: "Holds.".into(), checks, not_run };
         Report { environment: Environment::default(), items: vec![item], cost: None }
     }

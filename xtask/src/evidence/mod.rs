@@ -38,7 +38,8 @@ impl Args {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let (items, environment) = (claims::items()?, environment()?);
+    let items = claims::items()?;
+    let environment = environment()?;
     let checks = (1..).zip(&items).flat_map(|(number, item)| item.checks.iter().map(move |check| (number, check)));
     let selected = checks.filter(|(number, check)| args.exclusion(*number, check).is_none());
     let outcomes = test::run_matching(selected.flat_map(|(_, check)| check.tests.clone()).collect())?;
@@ -85,7 +86,9 @@ fn judge(filters: &[String], outcomes: &[(String, Outcome)]) -> (Status, String)
     if let Some(filter) = filters.iter().find(|filter| !outcomes.iter().any(|(name, _)| name.contains(*filter))) {
         return (Status::Failed, format!("no test matches `{filter}`"));
     }
-    let (mut passed, mut failed, mut skipped) = (0, Vec::new(), Vec::new());
+    let mut passed = 0;
+    let mut failed = Vec::new();
+    let mut skipped = Vec::new();
     for (name, outcome) in outcomes.iter().filter(|(name, _)| filters.iter().any(|filter| name.contains(filter))) {
         match outcome {
             Outcome::Passed => passed += 1,

@@ -42,7 +42,8 @@ fn list_tests(binary: &Path, package: &Path, default_group: &str) -> anyhow::Res
         let text = report::quiet(Command::new(binary).args(["--list", "--format", "terse"]).args(args))?;
         Ok(text.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
     };
-    let (all, ignored) = (list(&[])?, list(&["--ignored"])?);
+    let all = list(&[])?;
+    let ignored = list(&["--ignored"])?;
     // Stable libtest prints ignore reasons only in a run, so start one in which every test is skipped or ignored.
     let skips = all.iter().filter(|name| !ignored.contains(name)).flat_map(|name| ["--skip", name]);
     let reasons = report::quiet(Command::new(binary).arg("--exact").args(skips))?;

@@ -78,7 +78,8 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
 /// Builds as `--ci` does, runs the tests of any tier that match `filter`, and returns their outcomes by name.
 pub(crate) fn run_matching(filter: Vec<String>) -> anyhow::Result<Vec<(String, Outcome)>> {
-    let (cargo_args, mut summary) = (&["--workspace", lint::WASM], Summary::default());
+    let cargo_args = &["--workspace", lint::WASM];
+    let mut summary = Summary::default();
     let all = summary.phase("build", |_| list::build(cargo_args))?;
     check_claims(&all)?;
     if filter.is_empty() {
@@ -108,7 +109,8 @@ fn check_claims(all: &[Test]) -> anyhow::Result<()> {
 }
 
 fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
-    let (tier, unfiltered) = (args.tier(), args.group.is_empty() && args.filter.is_empty());
+    let tier = args.tier();
+    let unfiltered = args.group.is_empty() && args.filter.is_empty();
     if unfiltered && tier >= Tier::Ci {
         summary.phase("lints", |summary| lint::CHECKS.iter().for_each(|(name, check)| summary.check(name, check())));
     }

@@ -104,7 +104,8 @@ impl Runner<'_> {
         command.current_dir(package).env("CARGO_MANIFEST_DIR", package).envs(self.env.clone());
         eprintln!("     Running {}", binary.strip_prefix(paths::root()).unwrap_or(binary).display());
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn()?;
-        let (mut last_line, mut failures) = (String::new(), Vec::new());
+        let mut last_line = String::new();
+        let mut failures = Vec::new();
         for line in BufReader::new(child.stdout.take().context("no stdout")?).split(b'\n') {
             let line = String::from_utf8_lossy(&line?).into_owned();
             eprintln!("{line}");

@@ -118,7 +118,9 @@ fn restore() {
 
 impl Top {
     fn open(home: &Home) -> anyhow::Result<Self> {
-        let (logs, mut model, now) = (log::open_all(home)?, Model::default(), now_ms() / 1000);
+        let logs = log::open_all(home)?;
+        let mut model = Model::default();
+        let now = now_ms() / 1000;
         model.track(Workload::list(home)?.iter().map(|workload| workload.pod_uid.as_str()), now);
         for log in &logs {
             let mut older = 0;
@@ -139,7 +141,9 @@ impl Top {
     }
 
     fn refresh(&mut self, home: &Home) -> anyhow::Result<()> {
-        let (workloads, status, now) = (Workload::list(home)?, node::status(home).ok(), now_ms() / 1000);
+        let workloads = Workload::list(home)?;
+        let status = node::status(home).ok();
+        let now = now_ms() / 1000;
         self.model.track(workloads.iter().map(|workload| workload.pod_uid.as_str()), now);
         log::open_added(home, &mut self.logs);
         for log in &mut self.logs {

@@ -116,7 +116,8 @@ impl Model {
             *durations.entry(*duration).or_default() += count;
         }
         let percentile = |percent: u64| {
-            let (rank, mut seen) = ((durations.values().sum::<u64>() * percent).div_ceil(100), 0);
+            let rank = (durations.values().sum::<u64>() * percent).div_ceil(100);
+            let mut seen = 0;
             durations.iter().find_map(|(duration, count)| {
                 seen += count;
                 (seen >= rank).then_some(*duration)

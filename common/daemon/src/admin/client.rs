@@ -77,7 +77,8 @@ impl AdminClient {
         if self.json {
             return self.print(results, |response| Ok(response.to_string()));
         }
-        let (mut merged, mut up) = (crate::metrics::MetricsSnapshot::default(), Vec::new());
+        let mut merged = crate::metrics::MetricsSnapshot::default();
+        let mut up = Vec::new();
         for response in &results.responses {
             match serde::Deserialize::deserialize(&response.value) {
                 Ok(snapshot) => {

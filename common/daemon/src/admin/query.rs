@@ -38,7 +38,8 @@ impl QueryResults {
     pub(super) fn collect(sockets: &[PathBuf], request: &impl Serialize) -> Result<Self, CliError> {
         let mut encoded = serde_json::to_vec(request).map_err(|error| CliError::BadInput(error.to_string()))?;
         encoded.push(b'\n');
-        let (encoded, is_single) = (encoded.as_slice(), sockets.len() == 1);
+        let encoded = encoded.as_slice();
+        let is_single = sockets.len() == 1;
         let outcomes: Vec<Result<InstanceResponse, CliError>> = thread::scope(|scope| {
             // Spawn all threads before joining any, so that a hung instance does not delay the others.
             let threads: Vec<_> =

@@ -348,7 +348,9 @@ enum Segment<'a> {
 
 /// Splits all bytes of `reader` into parts, and calls `visit` with each one and its first line number.
 fn scan(mut reader: impl BufRead, mut visit: impl FnMut(u64, Segment<'_>)) -> io::Result<()> {
-    let (mut chunk, mut number, mut is_line_start) = (Vec::new(), 0, true);
+    let mut chunk = Vec::new();
+    let mut number = 0;
+    let mut is_line_start = true;
     let mut gap: Option<(u64, Sha256)> = None;
     while reader.by_ref().take(MAX_LINE_LEN as u64).read_until(b'\n', &mut chunk)? > 0 {
         number += u64::from(is_line_start);
@@ -450,7 +452,8 @@ mod tests {
     #[test]
     fn verifies_compressed_rotation() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, compressed) = (dir.path().join("audit.jsonl"), dir.path().join("audit.jsonl.2.gz"));
+        let path = dir.path().join("audit.jsonl");
+        let compressed = dir.path().join("audit.jsonl.2.gz");
         write(&path, b"{\"a\":1}\n{\"a\":2}\n");
         let text = fs::read_to_string(&path).unwrap();
         let (first, second) = text.split_at(text.find('\n').unwrap() + 1);
@@ -499,7 +502,8 @@ mod tests {
         let text = fs::read_to_string(&path).unwrap();
         let lines: Vec<&str> = text.lines().collect();
         let padding = " ".repeat(MAX_LINE_LEN);
-        let (before, after) = (format!("{padding}{}", lines[1]), format!("{}{padding}", lines[1]));
+        let before = format!("{padding}{}", lines[1]);
+        let after = format!("{}{padding}", lines[1]);
         for extra in ["", "{\"a\":", "{\"a\":9}", &format!("{} ", lines[0]), &before, &after, "\u{1f}\u{8b}"] {
             for index in 0..=lines.len() {
                 let changed = [&lines[..index], &[extra], &lines[index..]].concat();
@@ -536,8 +540,10 @@ mod tests {
     #[test]
     fn later_records_cannot_cover_bytes_before_known_line() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, forged) = (dir.path().join("audit.jsonl"), b"{\"forged\":1}\n");
-        let (mut chain, mut log) = (Chain([1; 32]), forged.to_vec());
+        let path = dir.path().join("audit.jsonl");
+        let forged = b"{\"forged\":1}\n";
+        let mut chain = Chain([1; 32]);
+        let mut log = forged.to_vec();
         chain.cover(hash(b"a torn line that was removed\n"), &mut log);
         let known = hex::encode(chain.0);
         chain.cover(hash(forged), &mut log);
@@ -550,7 +556,8 @@ mod tests {
     #[test]
     fn restart_covers_torn_lines_across_rotation() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, rotated) = (dir.path().join("audit.jsonl"), dir.path().join("audit.jsonl.1"));
+        let path = dir.path().join("audit.jsonl");
+        let rotated = dir.path().join("audit.jsonl.1");
         write(&rotated, b"{\"a\":1}\n");
         tear(&rotated, b"{\"a\":2");
         tear(&path, b"{\"kind");

@@ -317,7 +317,8 @@ mod tests {
     #[test]
     fn reopens_moved_or_removed_log() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, moved) = (dir.path().join("audit.jsonl"), dir.path().join("audit.1"));
+        let path = dir.path().join("audit.jsonl");
+        let moved = dir.path().join("audit.1");
         let mut output = LogFile::open(&path).unwrap();
         append(&mut output, b"{1}\n");
         fs::rename(&path, &moved).unwrap();

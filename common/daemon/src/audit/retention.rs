@@ -70,7 +70,8 @@ impl LogLimits {
 
     /// Returns the files to delete, oldest first, with their records. A file is never deleted before an older one.
     pub(super) fn expired(&self, path: &Path, now: SystemTime) -> io::Result<Vec<(PathBuf, FileRecord)>> {
-        let (mut files, mut expired) = (Vec::new(), Vec::new());
+        let mut files = Vec::new();
+        let mut expired = Vec::new();
         if self.retain_bytes.is_some() || self.retain_age.is_some() {
             for (_, file) in own_rotations(path)? {
                 let metadata = unless_missing(fs::symlink_metadata(&file))?.filter(fs::Metadata::is_file);
@@ -79,7 +80,8 @@ impl LogLimits {
         }
         let mut total: u64 = files.iter().map(|(_, metadata)| metadata.len()).sum();
         for (path, metadata) in files {
-            let (size, age) = (metadata.len(), age(metadata.modified()?, now));
+            let size = metadata.len();
+            let age = age(metadata.modified()?, now);
             let reason = if self.retain_bytes.is_some_and(|limit| total > limit) {
                 "retain_bytes"
             } else if self.retain_age.is_some_and(|limit| age >= limit) {
@@ -88,7 +90,8 @@ impl LogLimits {
                 break;
             };
             total -= size;
-            let (file, last_hash) = (file_name(&path), last_hash(&path)?);
+            let file = file_name(&path);
+            let last_hash = last_hash(&path)?;
             expired.push((path, FileRecord::Deleted { time: timestamp(now), file, size, last_hash, reason }));
         }
         Ok(expired)
@@ -197,7 +200,8 @@ mod tests {
     #[test]
     fn records_deletions_and_spares_other_files() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, other) = (dir.path().join("audit"), dir.path().join("audit-b"));
+        let path = dir.path().join("audit");
+        let other = dir.path().join("audit-b");
         write(&other, ROTATE, 3);
         write(&path, ROTATE, 5);
         let oldest = rotations(&path).pop().unwrap();
@@ -218,7 +222,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit");
         write(&path, ROTATE, 3);
-        let (files, long_ago) = (rotations(&path), SystemTime::now() - 3 * DAY);
+        let files = rotations(&path);
+        let long_ago = SystemTime::now() - 3 * DAY;
         for index in [0, 2] {
             File::open(&files[index]).unwrap().set_modified(long_ago).unwrap();
         }

@@ -90,7 +90,8 @@ pub(super) fn rename(path: &Path, now: SystemTime) -> io::Result<PathBuf> {
 
 /// Returns the time of the first record that has one, or `None` if the file is empty or unreadable.
 pub(super) fn first_record_time(path: &Path) -> Option<SystemTime> {
-    let (file, mut head) = (files::open(path).ok()?, Vec::new());
+    let file = files::open(path).ok()?;
+    let mut head = Vec::new();
     match decompress(&file).ok()? {
         Some(contents) => contents.take(HEAD_LEN).read_to_end(&mut head).ok()?,
         None => file.take(HEAD_LEN).read_to_end(&mut head).ok()?,

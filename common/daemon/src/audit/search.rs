@@ -64,8 +64,10 @@ fn find_in_file(path: &Path, (name, value): (&str, &str), deadline: Instant) -> 
     let file = files::open(path)?;
     let Some(contents) = decompress(&file)? else { return find_newest(file, (name, value), BLOCK_SIZE, deadline) };
     // A gzip stream can only be read forwards.
-    let (finder, mut reader) = (Finder::new(value), BufReader::new(contents));
-    let (mut line, mut outcome) = (Vec::new(), SearchOutcome::NotFound);
+    let finder = Finder::new(value);
+    let mut reader = BufReader::new(contents);
+    let mut line = Vec::new();
+    let mut outcome = SearchOutcome::NotFound;
     while next_line(&mut reader, &mut line)? {
         if Instant::now() >= deadline {
             return Ok(SearchOutcome::TimedOut);
@@ -252,7 +254,8 @@ mod tests {
             tail.for_each_line(|line| lines.push(String::from_utf8_lossy(line).into_owned())).unwrap();
             lines
         };
-        let (whole, truncated) = (LogTail::open(file.path(), 1000), LogTail::open(file.path(), 10));
+        let whole = LogTail::open(file.path(), 1000);
+        let truncated = LogTail::open(file.path(), 10);
         writeln!(file, "fourth").unwrap();
         assert_eq!(lines(whole.unwrap()), ["first\n", "second\n", "third\n"]);
         assert_eq!(lines(truncated.unwrap()), ["third\n"]);

@@ -59,7 +59,8 @@ pub(super) fn run(mut log: LogFile, description: LogDescription, receiver: &Rece
 /// Coalesces queued batches so that a flood of small messages needs few writes. Stops at a flush request and returns
 /// its reply channel.
 fn coalesce(log: &mut LogFile, first: WriterMessage, receiver: &Receiver<WriterMessage>) -> Option<SyncSender<u64>> {
-    let (mut message, mut batch_len) = (first, 0);
+    let mut message = first;
+    let mut batch_len = 0;
     loop {
         match message {
             WriterMessage::Flush(reply) => return Some(reply),

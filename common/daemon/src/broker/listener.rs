@@ -25,7 +25,8 @@ where
     A: Future<Output = ()> + Send + 'static,
 {
     let mut tasks = JoinSet::new();
-    let (mut current, mut previous): (Option<(u64, AbortHandle)>, Option<AbortHandle>) = (None, None);
+    let mut current: Option<(u64, AbortHandle)> = None;
+    let mut previous: Option<AbortHandle> = None;
     let mut is_failing = false;
     loop {
         // The previous listener has had one interval to drain its backlog.
@@ -42,7 +43,9 @@ where
             }
             Err(error) if !is_failing => {
                 is_failing = true;
-                let (pod, file, error) = (request.pod.as_str(), request.file.as_str(), format_error_chain(&error));
+                let pod = request.pod.as_str();
+                let file = request.file.as_str();
+                let error = format_error_chain(&error);
                 tracing::warn!(pod, file, error, "failed to get the app's egress socket from the broker; retrying");
             }
             Err(_) => {}

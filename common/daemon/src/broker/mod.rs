@@ -65,7 +65,8 @@ async fn exchange(socket: &Path, request: &BrokerRequest) -> io::Result<Result<O
     // A non-blocking Unix socket connects immediately or fails.
     connect(&broker, &SocketAddrUnix::new(socket)?)?;
     let broker = Socket::from(broker);
-    let (server_uid, own_uid) = (peer::uid(&broker)?, nix::unistd::geteuid().as_raw());
+    let server_uid = peer::uid(&broker)?;
+    let own_uid = nix::unistd::geteuid().as_raw();
     if server_uid != 0 && server_uid != own_uid {
         let message = format!("{} is served by uid {server_uid}, not by root; remove that socket", socket.display());
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));

@@ -63,7 +63,8 @@ async fn handshake(path: PathBuf, vmm_uid: Option<u32>, port: u32, first: FirstS
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
     stream.write_all(hybrid_connect(port).as_bytes()).await?;
-    let (mut line, mut len) = ([0; MAX_HYBRID_LINE_LEN + 1], 0);
+    let mut line = [0; MAX_HYBRID_LINE_LEN + 1];
+    let mut len = 0;
     while !line[..len].contains(&b'\n') {
         if len == line.len() {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "muxer response line is too long"));
@@ -174,13 +175,15 @@ mod tests {
     #[tokio::test]
     async fn writes_only_to_the_vmm_user() {
         let dir = tempfile::tempdir().unwrap();
-        let (socket, link) = (dir.path().join("other.sock"), dir.path().join("v.sock"));
+        let socket = dir.path().join("other.sock");
+        let link = dir.path().join("v.sock");
         let listener = UnixListener::bind(&socket).unwrap();
         std::os::unix::fs::symlink(&socket, &link).unwrap();
         let own_uid = nix::unistd::geteuid().as_raw();
         for (vmm_uid, expected) in [(own_uid + 1, ""), (own_uid, "CONNECT 15080\n")] {
             let serve = async {
-                let (mut stream, mut received) = (listener.accept().await.unwrap().0, String::new());
+                let mut stream = listener.accept().await.unwrap().0;
+                let mut received = String::new();
                 stream.shutdown().await.unwrap();
                 stream.read_to_string(&mut received).await.unwrap();
                 received

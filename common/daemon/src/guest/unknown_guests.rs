@@ -60,7 +60,8 @@ mod tests {
 
     #[test]
     fn rate_limits_logs_but_counts_all() {
-        let (guests, now) = (UnknownGuests::default(), Instant::now());
+        let guests = UnknownGuests::default();
+        let now = Instant::now();
         let logged =
             [(7, now), (7, now), (8, now), (7, now + LOG_INTERVAL)].map(|(cid, time)| guests.should_log(cid, time));
         assert_eq!(logged, [true, false, true, true]);

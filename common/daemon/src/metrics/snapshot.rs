@@ -47,7 +47,8 @@ impl MetricsSnapshot {
 
     /// Adds a histogram. `name` must end in `_seconds`.
     pub fn histogram(&mut self, name: &str, help: &str, labels: Labels<'_>, buckets: &Buckets, histogram: &Histogram) {
-        let (sum, count) = (histogram.sum.as_secs_f64(), histogram.count());
+        let sum = histogram.sum.as_secs_f64();
+        let count = histogram.count();
         self.add(name, help, labels, Value::Histogram { sum, count, buckets: histogram.finite_buckets(buckets) });
     }
 

@@ -19,7 +19,8 @@ fn sandbox() -> Sandbox {
 
 /// Confines a thread, runs `change` outside it, and then runs `work` inside.
 fn confined<T: Send>(sandbox: Sandbox, change: impl FnOnce(), work: impl FnOnce(Confinement) -> T + Send) -> T {
-    let ((entered, has_entered), (changed, has_changed)) = (mpsc::channel(), mpsc::channel());
+    let (entered, has_entered) = mpsc::channel();
+    let (changed, has_changed) = mpsc::channel();
     thread::scope(|scope| {
         let inside = scope.spawn(move || {
             let confinement = sandbox.confine_thread().unwrap();

@@ -27,7 +27,8 @@ impl SecretBytes {
     pub fn new(bytes: &[u8]) -> io::Result<Self> {
         // The kernel rounds this length up to whole pages in each call.
         let mapped_len = bytes.len().max(1);
-        let (protection, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        let protection = libc::PROT_READ | libc::PROT_WRITE;
+        let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
         // SAFETY: an anonymous private mapping at a kernel-chosen address does not affect existing memory.
         let pages = unsafe { libc::mmap(std::ptr::null_mut(), mapped_len, protection, flags, -1, 0) };
         if pages == libc::MAP_FAILED {

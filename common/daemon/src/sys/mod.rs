@@ -45,7 +45,9 @@ pub fn is_resource_exhausted(error: &io::Error) -> bool {
 pub(crate) fn set_vsock_buffer_size(socket: &OwnedFd, bytes: u64) -> io::Result<()> {
     /// From `linux/vm_sockets.h`. The option level is `AF_VSOCK`.
     const SO_VM_SOCKETS_BUFFER_SIZE: libc::c_int = 0;
-    let (fd, value, length) = (socket.as_raw_fd(), &raw const bytes, size_of::<u64>() as libc::socklen_t);
+    let fd = socket.as_raw_fd();
+    let value = &raw const bytes;
+    let length = size_of::<u64>() as libc::socklen_t;
     // SAFETY: the pointer refers to a `u64` that outlives the call, and the length is its size.
     let result = unsafe { libc::setsockopt(fd, libc::AF_VSOCK, SO_VM_SOCKETS_BUFFER_SIZE, value.cast(), length) };
     nix::errno::Errno::result(result).map(drop).map_err(io::Error::from)

@@ -28,7 +28,8 @@ pub struct TcpInfo {
 pub fn tcp_info(socket: BorrowedFd<'_>) -> io::Result<TcpInfo> {
     // SAFETY: the struct consists of integers, for which zero is valid.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
-    let (fd, mut length) = (socket.as_raw_fd(), size_of::<libc::tcp_info>() as libc::socklen_t);
+    let fd = socket.as_raw_fd();
+    let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
     // SAFETY: the kernel writes at most `length` bytes, the size of a local that outlives the call.
     let result =
         unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut length) };

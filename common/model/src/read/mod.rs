@@ -35,7 +35,8 @@ pub(crate) fn table(reader: &mut Reader<'_>, root: &Node, table: &mut Table) {
         let mut row_report = Report::default();
         let mut row = Reader { file: reader.file, subject: subject(node), report: &mut row_report };
         let (spec, malformed) = deserialize(&mut row, node, "the endpoint");
-        let (mut checker, mut conflicts) = (Checker::default(), Checker::default());
+        let mut checker = Checker::default();
+        let mut conflicts = Checker::default();
         let mut placement = validator.check(&mut checker, spec, node.position);
         report(&mut row, node, &malformed, SpecError(checker.errors));
         let is_valid = row.report.is_empty() && domain != Some(None);

@@ -18,7 +18,8 @@ fn health(protocol: &str, health: &str) -> (HealthCheck, HealthPlan) {
 #[test]
 fn parses_health_settings() {
     let all = "{http_path: /live, interval_ms: 500, timeout_ms: 100, unhealthy_after: 5}";
-    let (interval, timeout) = (Duration::from_millis(500), Duration::from_millis(100));
+    let interval = Duration::from_millis(500);
+    let timeout = Duration::from_millis(100);
     let expected = (HealthCheck::Http("/live".to_owned()), HealthPlan { interval, timeout, unhealthy_after: 5 });
     assert_eq!(health("http", all), expected);
     assert_eq!(health("grpc", "{grpc: true}"), (HealthCheck::Grpc, HealthPlan::default()));

@@ -99,7 +99,8 @@ impl Validator {
             0 => format!("pod {}", placement.endpoint.pod_uid),
             line => format!("line {line}"),
         };
-        let (endpoint, node) = (&placement.endpoint, placement.node.as_deref().unwrap_or("this node"));
+        let endpoint = &placement.endpoint;
+        let node = placement.node.as_deref().unwrap_or("this node");
         let cid = match placement.backend {
             Some(Backend::Vsock { cid }) => Some(format!("{cid} on {node}")),
             _ => None,

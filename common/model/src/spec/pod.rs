@@ -87,7 +87,8 @@ fn workload(c: &mut Checker, spec: &PodSpec, trust_domain: &str) -> Option<Workl
     let tenant = c.parse("tenant", &spec.tenant, "use a name like team-a", TenantId::new);
     c.entries("labels", &spec.labels, MAX_TEXT_LEN, check_label);
     c.parse("trust_domain", trust_domain, "use a name like prod.example", parse_trust_domain)?;
-    let (id, tenant) = (id?, tenant?);
+    let id = id?;
+    let tenant = tenant?;
     let spiffe_id = spiffe_id(trust_domain, &tenant, &id).ok()?;
     if let Some(given) = spec.spiffe_id.as_ref().filter(|given| *given != spiffe_id.as_str()) {
         let message = if given.starts_with(&format!("spiffe://{trust_domain}/")) {

@@ -48,7 +48,8 @@ pub(super) fn references() -> anyhow::Result<String> {
 impl Release {
     /// Opens and hashes the `nova-*` files in `dir`.
     pub(super) fn open(dir: &Path) -> anyhow::Result<Self> {
-        let (mut hasher, mut binaries) = (Sha256::new(), Vec::new());
+        let mut hasher = Sha256::new();
+        let mut binaries = Vec::new();
         for path in fs::list(dir)? {
             let name = path.strip_prefix(dir)?.to_string_lossy().into_owned();
             if name.starts_with("nova-") {
@@ -76,7 +77,8 @@ impl Release {
     fn copy_to(&self, dir: &Path) -> io::Result<()> {
         std::fs::create_dir(dir)?;
         for (name, source) in &self.binaries {
-            let (mut source, mut copy) = (source, File::create(dir.join(name))?);
+            let mut source = source;
+            let mut copy = File::create(dir.join(name))?;
             source.rewind()?;
             io::copy(&mut source, &mut copy)?;
             copy.set_permissions(Permissions::from_mode(0o755))?;

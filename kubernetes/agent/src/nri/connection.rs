@@ -26,7 +26,9 @@ where
 {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(&registration().encode()).await?;
-    let (mut decoder, mut buffer, mut calls) = (Decoder::default(), vec![0; READ_BUFFER_LEN], FuturesUnordered::new());
+    let mut decoder = Decoder::default();
+    let mut buffer = vec![0; READ_BUFFER_LEN];
+    let mut calls = FuturesUnordered::new();
     loop {
         let count = tokio::select! {
             count = stream.read(&mut buffer) => count?,
@@ -82,7 +84,8 @@ mod tests {
     async fn pending_request_does_not_block_others() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("nri.sock");
-        let (listener, release) = (UnixListener::bind(&socket).unwrap(), &Notify::new());
+        let listener = UnixListener::bind(&socket).unwrap();
+        let release = &Notify::new();
         let plugin = serve(&socket, |request| async move {
             if request.method == "slow" {
                 release.notified().await;
@@ -92,8 +95,9 @@ mod tests {
             Ok(vec![1])
         });
         let runtime = async {
-            let (mut stream, mut decoder, mut frames) =
-                (listener.accept().await.unwrap().0, Decoder::default(), Vec::new());
+            let mut stream = listener.accept().await.unwrap().0;
+            let mut decoder = Decoder::default();
+            let mut frames = Vec::new();
             for (id, method) in [(1, "slow"), (3, "fast")] {
                 let message = Request { method: method.into(), ..Request::default() }.encode_to_vec();
                 stream.write_all(&Frame { channel: Channel::Plugin, stream: id, message }.encode()).await.unwrap();

@@ -157,7 +157,8 @@ impl Plugin {
     async fn handle(&self, request: api::Request) -> Result<Vec<u8>, RequestError> {
         // The margin covers the delivery of the request and the response on a busy node.
         let timeout = Duration::from_nanos(request.timeout_nano.unsigned_abs());
-        let (deadline, payload) = (Instant::now() + (timeout * 3 / 4).min(MAX_WAIT), &*request.payload);
+        let deadline = Instant::now() + (timeout * 3 / 4).min(MAX_WAIT);
+        let payload = &*request.payload;
         Ok(match request.method.as_str() {
             "Configure" => {
                 api::ConfigureResponse { events: EVENTS.iter().map(|event| 1 << (event - 1)).sum() }.encode_to_vec()
@@ -222,12 +223,14 @@ impl Plugin {
         if !is_nova_class(&pod.runtime_handler) {
             return Ok(Vec::new());
         }
-        let (sandbox, container) = (self.admit(pod)?, Message::decode(&**container)?);
+        let sandbox = self.admit(pod)?;
+        let container = Message::decode(&**container)?;
         container::admit(&container)?;
         let ip = sandbox.ip;
         self.publish(&pod.uid, sandbox);
         let status = self.wait_until_running(pod, deadline).await?;
-        let (export_dir, bin_dir) = (status.private_dir.join(EXPORT_DIR), bin_dir()?);
+        let export_dir = status.private_dir.join(EXPORT_DIR);
+        let bin_dir = bin_dir()?;
         let mut adjust = container::adjust(&container, ip, &export_dir, &bin_dir);
         if let Some(ticket) = confine::ticket((&self.context, &self.agent), &pod.uid, &container, deadline).await? {
             confine::adjust(&container, &ticket, &mut adjust);

@@ -49,7 +49,8 @@ fn microvm_serves_as_kata_pod() {
     let dir = temp_dir.path();
     ip("link set lo up");
     ip(&format!("address add {POD_IP} dev lo"));
-    let (vm, _helpers) = (boot_vm(dir), start_supervisor(dir));
+    let vm = boot_vm(dir);
+    let _helpers = start_supervisor(dir);
     let (config_tx, config) = watch::channel(node_config(&[]));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -63,7 +64,8 @@ fn microvm_serves_as_kata_pod() {
 }
 
 async fn run_pod(plugin: &Plugin, dir: &Path, vmm_pid: u32, config: &watch::Sender<Arc<NodeConfigSpec>>) {
-    let (pod, host_pod) = (sandbox(dir, "one", vmm_pid), api::PodSandbox::default());
+    let pod = sandbox(dir, "one", vmm_pid);
+    let host_pod = api::PodSandbox::default();
     assert_eq!(create_container(plugin, &host_pod).await.unwrap(), api::ContainerAdjustment::default());
     let event = api::StateChangeEvent { event: api::RUN_POD_SANDBOX, pod: pod.clone() };
     call(plugin, "StateChange", event).await.unwrap();
@@ -82,7 +84,8 @@ async fn run_pod(plugin: &Plugin, dir: &Path, vmm_pid: u32, config: &watch::Send
         let mut response = String::new();
         stream.read_to_string(&mut response).map(|_| response)
     });
-    let (response, audit) = (response.await.unwrap().unwrap(), dir.join("audit.jsonl"));
+    let response = response.await.unwrap().unwrap();
+    let audit = dir.join("audit.jsonl");
     assert!(response.contains("(198.1"), "the name did not resolve to a synthetic address: {response}");
     wait_until("the call is audited", || fs::read_to_string(&audit).unwrap().contains("denied.example.com"));
     assert_eq!(plugin.check_running(UID, "one").unwrap().generation, 1);
@@ -108,7 +111,8 @@ async fn create_container(plugin: &Plugin, pod: &api::PodSandbox) -> Result<api:
         ..api::Mount::default()
     };
     let container = api::Container { mounts: vec![sysfs], ..api::Container::default() }.encode_to_vec();
-    let (request, deadline) = (api::CreateContainerRequest { pod: pod.clone(), container }, Instant::now() + TIMEOUT);
+    let request = api::CreateContainerRequest { pod: pod.clone(), container };
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match call(plugin, "CreateContainer", request.clone()).await {
             Err(RequestError::NotReady(_)) if Instant::now() < deadline => {}
@@ -118,7 +122,8 @@ async fn create_container(plugin: &Plugin, pod: &api::PodSandbox) -> Result<api:
 }
 
 async fn call(plugin: &Plugin, method: &str, request: impl Message) -> Result<Vec<u8>, RequestError> {
-    let (method, payload) = (method.to_owned(), request.encode_to_vec());
+    let method = method.to_owned();
+    let payload = request.encode_to_vec();
     plugin.handle(api::Request { service: String::new(), method, payload, timeout_nano: 2_000_000_000 }).await
 }
 
@@ -207,7 +212,9 @@ fn boot_vm(dir: &Path) -> [KillOnDrop; 2] {
     let stage = std::env::var("NOVA_STAGE").expect("run this test with `cargo xtask test --ci`");
     let stage: Value = serde_json::from_str(&stage).unwrap();
     let tool = |name: &str| PathBuf::from(stage[name].as_str().unwrap());
-    let (bin_dir, modules, busybox) = (profile_dir(), tool("modules"), nova_testkit::programs::installed("busybox"));
+    let bin_dir = profile_dir();
+    let modules = tool("modules");
+    let busybox = nova_testkit::programs::installed("busybox");
     let image = ImageSpec { bin_dir, busybox, modules, machine: Machine::Q35, ..ImageSpec::default() };
     let image = image.build(&dir.join("initrd")).unwrap();
     let mut script = nova_images::cpio::Archive::default();

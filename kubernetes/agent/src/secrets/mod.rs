@@ -63,7 +63,9 @@ impl Secrets {
         tasks: &mut JoinSet<Infallible>,
     ) -> anyhow::Result<Self> {
         let Options { node, namespace, trust_domain, spire_socket, .. } = context.options.clone();
-        let (dir, supervisor_uid, spire) = (paths::SECRETS.into(), paths::SUPERVISOR_UID, spire_socket);
+        let dir = paths::SECRETS.into();
+        let supervisor_uid = paths::SUPERVISOR_UID;
+        let spire = spire_socket;
         let secrets = Self::open(SecretsConfig { dir, node, namespace, trust_domain, supervisor_uid, spire })?;
         context.status.send_modify(|status| status.sealing_key = Some(secrets.sealing_key.public_key()));
         tasks.spawn(secrets.clone().run(context.client.clone(), context.config.clone()));
@@ -118,14 +120,16 @@ impl Secrets {
 
     /// Writes the credentials of the node's pods, starts to obtain their SVIDs, and removes all others.
     fn apply(&self, spec: &NodeConfigSpec) {
-        let (layout, mut keep) = (&self.svids.layout, BTreeSet::new());
+        let layout = &self.svids.layout;
+        let mut keep = BTreeSet::new();
         let pods: Vec<_> = spec.pods.iter().filter_map(|(uid, pod)| Some((uid, pod, Holder::new(pod)?))).collect();
         let listed =
             pods.iter().flat_map(|(_, pod, holder)| pod.endpoint.credentials.iter().map(move |name| (holder, name)));
         for (holder, name) in listed.filter(|(_, name)| nova_model::is_plain_name(name)).collect::<BTreeSet<_>>() {
             let Some(sealed) = spec.credentials.get(name) else { continue };
             let context = SealContext { node: &self.config.node, namespace: holder.workload.tenant.as_str(), name };
-            let (path, value) = (layout.credential(holder, name), context.open(&self.sealing_key, &sealed.data));
+            let path = layout.credential(holder, name);
+            let value = context.open(&self.sealing_key, &sealed.data);
             let value = value.context("it is sealed to another key, as after a reboot");
             match value.and_then(|value| layout.write_secret(holder, &path, &value)) {
                 Ok(()) => drop(keep.insert(path)),

@@ -53,7 +53,8 @@ pub(super) struct Validity {
 impl Svids {
     /// Keeps an SVID for each holder, and removes all others.
     pub(super) async fn run(&self, api: &Api<CertificateSigningRequest>) -> Infallible {
-        let (mut pods, mut tasks) = (self.pods.subscribe(), FuturesUnordered::new());
+        let mut pods = self.pods.subscribe();
+        let mut tasks = FuturesUnordered::new();
         let mut running = BTreeMap::<Holder, AbortHandle>::new();
         pods.mark_changed();
         loop {
@@ -83,7 +84,8 @@ impl Svids {
         let path = self.layout.svid(holder);
         let leaf = CertificateDer::from_pem_file(&path).ok()?;
         let (_, parsed) = x509_parser::parse_x509_certificate(&leaf).ok()?;
-        let (written, not_after) = (modified(&path)?, SystemTime::from(parsed.validity().not_after.to_datetime()));
+        let written = modified(&path)?;
+        let not_after = SystemTime::from(parsed.validity().not_after.to_datetime());
         // 40% to 50% of the lifetime. The last byte of the signature is random, and stable across restarts.
         let share = 0.4 + 0.1 * f64::from(*leaf.last()?) / 255.0;
         let midpoint = written + not_after.duration_since(written).unwrap_or_default().mul_f64(share);
@@ -93,8 +95,8 @@ impl Svids {
     }
 
     async fn maintain(&self, api: &Api<CertificateSigningRequest>, holder: Holder) -> Infallible {
-        let (mut backoff, mut written) =
-            (Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL), self.written.subscribe());
+        let mut backoff = Backoff::new(MIN_RETRY_INTERVAL, MAX_RETRY_INTERVAL);
+        let mut written = self.written.subscribe();
         loop {
             while let Some(due) = self.validity(&holder).map(|validity| Deadline::at(validity.renew_at)) {
                 tokio::select! {

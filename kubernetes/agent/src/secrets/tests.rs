@@ -24,8 +24,10 @@ fn tmpfs() -> tempfile::TempDir {
 /// Returns one pod that lists `key`, and a value that is sealed for the namespace `shop`.
 fn spec(secrets: &Secrets, tenant: &str, isolation: &str) -> NodeConfigSpec {
     let mut pod = NodePod::default();
-    (pod.endpoint.tenant, pod.endpoint.workload_id) = (tenant.to_owned(), "web".to_owned());
-    (pod.endpoint.credentials, pod.endpoint.isolation) = (vec!["key".to_owned()], Some(isolation.to_owned()));
+    pod.endpoint.tenant = tenant.to_owned();
+    pod.endpoint.workload_id = "web".to_owned();
+    pod.endpoint.credentials = vec!["key".to_owned()];
+    pod.endpoint.isolation = Some(isolation.to_owned());
     let data =
         SealContext { node: "n1", namespace: "shop", name: "key" }.seal(&secrets.sealing_key.public_key(), b"s3cret");
     let credentials = [("key".to_owned(), SealedCredential { data: data.unwrap(), ..Default::default() })].into();
@@ -40,7 +42,8 @@ fn is_empty(dir: &Path) -> bool {
 fn credential_survives_restart_and_leaves_with_pod() {
     let dir = tmpfs();
     let spec = spec(&open(dir.path()), "shop", "shared");
-    let (secrets, file) = (open(dir.path()), dir.path().join("credentials/shop/key"));
+    let secrets = open(dir.path());
+    let file = dir.path().join("credentials/shop/key");
     assert!(secrets.check(&spec.pods["uid"]).unwrap_err().contains("kubectl describe credential key"));
     secrets.apply(&spec);
     secrets.check(&spec.pods["uid"]).unwrap();
@@ -70,9 +73,11 @@ fn other_namespace_cannot_open_credential() {
 fn renews_before_half_life_or_after_new_roots() {
     let dir = tmpfs();
     let secrets = open(dir.path());
-    let (svids, holder) = (&secrets.svids, Holder { workload: "shop/web".parse().unwrap(), is_dedicated: false });
-    let (now, key, mut params) =
-        (SystemTime::now(), rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+    let svids = &secrets.svids;
+    let holder = Holder { workload: "shop/web".parse().unwrap(), is_dedicated: false };
+    let now = SystemTime::now();
+    let key = rcgen::KeyPair::generate().unwrap();
+    let mut params = rcgen::CertificateParams::default();
     params.not_after = (now + Duration::from_secs(1000)).into();
     let pem = key.serialize_pem() + &params.self_signed(&key).unwrap().pem();
     let write = |path: &Path, text: &str, time| {

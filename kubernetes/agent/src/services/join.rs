@@ -59,7 +59,8 @@ struct Address {
 impl Join {
     pub(super) fn apply_service(&mut self, event: Event<Service>) {
         self.services.apply(event, &mut self.changed, |service| {
-            let (name, spec) = (service.name_any(), service.spec?);
+            let name = service.name_any();
+            let spec = service.spec?;
             let cluster_ips = spec.cluster_ips.into_iter().flatten().filter(|ip| ip != "None").collect();
             let external_name = spec.external_name.filter(|_| spec.type_.as_deref() == Some("ExternalName"));
             let has_selector = spec.selector.is_some_and(|selector| !selector.is_empty());

@@ -51,7 +51,8 @@ pub(crate) fn spawn(context: &Context, table: &Arc<EndpointTable>, tasks: &mut J
 }
 
 async fn publish_services(mut context: Context, table: Arc<EndpointTable>) -> Infallible {
-    let (mut services, mut slices) = (pin!(watch_all(&context.client)), pin!(watch_all(&context.client)));
+    let mut services = pin!(watch_all(&context.client));
+    let mut slices = pin!(watch_all(&context.client));
     let mut join = Join::default();
     context.config.mark_changed();
     loop {

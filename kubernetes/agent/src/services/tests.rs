@@ -53,7 +53,8 @@ fn changes(join: &mut Join) -> Vec<String> {
 #[test]
 fn uses_terminating_pods_only_without_ready_ones() {
     let mut join = synced("10.96.0.5", vec![backend("web", None)]);
-    let (terminating, starting) = (json!({"ready": false, "serving": true}), json!({"ready": false}));
+    let terminating = json!({"ready": false, "serving": true});
+    let starting = json!({"ready": false});
     join.apply_slice(Event::Apply(slice("web", &[(1, terminating.clone()), (2, starting)])));
     assert_eq!(changes(&mut join), ["shop/web web 10.0.0.1"]);
     join.apply_slice(Event::Apply(slice("web", &[(1, terminating), (2, json!({}))])));

@@ -122,7 +122,8 @@ mod tests {
     #[test]
     fn every_reachable_supervisor_must_serve() {
         let serving = || view("SERVING", "", &[]);
-        let (stopping, unreached) = (view("DRAINING_NOW", "shutdown", &[]), view("SERVING", "", &["guest"]));
+        let stopping = view("DRAINING_NOW", "shutdown", &[]);
+        let unreached = view("SERVING", "", &["guest"]);
         for other in [serving(), stopping.clone(), unreached.clone()] {
             assert_eq!(check_views(&[serving(), other]), Ok(()));
         }

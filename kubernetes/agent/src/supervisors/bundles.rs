@@ -78,8 +78,8 @@ fn write(agent: &Agent, workload: Option<&WorkloadKey>, bundle: &[u8]) -> anyhow
     if !files::write(&paths::bundle(name.as_deref()), bundle, 0o644, None)? {
         return Ok(());
     }
-    let (dedicated, processes) =
-        (workload.map(ToString::to_string).unwrap_or_default(), agent.node().supervisors.status());
+    let dedicated = workload.map(ToString::to_string).unwrap_or_default();
+    let processes = agent.node().supervisors.status();
     // SIGHUP would kill a supervisor that has not yet installed its handler. One that has connected has.
     for (key, _) in agent.node().table.slots().iter().filter(|(key, info)| key.dedicated == dedicated && info.live) {
         let name = name.clone().unwrap_or_else(|| shared_name(key.slot));

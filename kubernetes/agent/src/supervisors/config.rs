@@ -111,7 +111,8 @@ mod tests {
         let matches = Options::augment_args(clap::Command::new("run")).get_matches_from(args);
         let options = Options::from_arg_matches(&matches).unwrap();
         let dns = ClusterDns { servers: Vec::new(), domain: "cluster.local".to_owned() };
-        let (shared, dedicated) = (shared(&options, &dns, 1, "b"), dedicated(&options, &dns));
+        let shared = shared(&options, &dns, 1, "b");
+        let dedicated = dedicated(&options, &dns);
         for table in [&shared, &dedicated] {
             assert_eq!((&table["node"]["workers"], &table["node"]["id"]), (&3.into(), &"node-1".into()));
         }

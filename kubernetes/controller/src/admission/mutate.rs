@@ -171,7 +171,8 @@ mod tests {
         });
         assert_eq!(mutated(&container), container);
         container["image"] = format!("app:1@sha256:{}", "a".repeat(64)).into();
-        let (after, confined) = (mutated(&container), |command| exec(&format!("{} {command}", SHIM_PREFIX.join(" "))));
+        let after = mutated(&container);
+        let confined = |command| exec(&format!("{} {command}", SHIM_PREFIX.join(" ")));
         assert_eq!(after["startupProbe"], confined("/.nova/bin/nova-probe/../../../bin/sh"));
         assert_eq!(after["livenessProbe"], container["livenessProbe"]);
         container["readinessProbe"] = json!({"tcpSocket": {"host": "db", "port": 1}});

@@ -141,14 +141,15 @@ pub(crate) fn shorten(text: &str) -> String {
     if text.len() <= MAX_TEXT_LEN {
         return text.to_owned();
     }
-    let (head, tail) =
-        (text.floor_char_boundary(MAX_TEXT_LEN / 2), text.ceil_char_boundary(text.len() - MAX_TEXT_LEN / 2));
+    let head = text.floor_char_boundary(MAX_TEXT_LEN / 2);
+    let tail = text.ceil_char_boundary(text.len() - MAX_TEXT_LEN / 2);
     format!("{}...{}", &text[..head], &text[tail..])
 }
 
 /// Enforces [`MAX_VALUES`] and [`MAX_STRING_LEN`] for all fields at once, before the parser allocates anything.
 fn check_size(body: &[u8]) -> Result<(), ReviewError> {
-    let (mut values, mut string_start) = (0, None);
+    let mut values = 0;
+    let mut string_start = None;
     let mut bytes = body.iter().enumerate();
     while let Some((offset, byte)) = bytes.next() {
         match (byte, string_start) {
@@ -178,7 +179,8 @@ impl Verdict {
             response["status"] = json!({"code": 403, "reason": "Forbidden", "message": rejection.message});
         }
         if let Some(patch) = &self.patch {
-            (response["patchType"], response["patch"]) = ("JSONPatch".into(), STANDARD.encode(patch).into());
+            response["patchType"] = "JSONPatch".into();
+            response["patch"] = STANDARD.encode(patch).into();
         }
         json!({"apiVersion": API_VERSION, "kind": "AdmissionReview", "response": response})
     }

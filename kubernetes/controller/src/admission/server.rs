@@ -173,7 +173,8 @@ impl Webhook {
             let is_small = body.size_hint().upper().is_some_and(|length| length <= SMALL_REVIEW_SIZE);
             let _permit = if is_small { None } else { Some(self.large_review_permits.acquire().await) };
             // Not `collect`, which keeps every chunk and its read buffer: a client may send chunks of one byte.
-            let (mut body, mut bytes) = (Limited::new(body, MAX_REVIEW_SIZE), Vec::new());
+            let mut body = Limited::new(body, MAX_REVIEW_SIZE);
+            let mut bytes = Vec::new();
             while let Some(frame) = body.frame().await {
                 bytes.extend_from_slice(&frame.map_err(|error| error.to_string())?.into_data().unwrap_or_default());
             }

@@ -33,7 +33,8 @@ impl PolicyTable {
         let mut by_service = BTreeMap::<String, BTreeMap<&str, &str>>::new();
         let mut warnings = BTreeSet::new();
         for policy in policies {
-            let (namespace, name) = (&policy.metadata.namespace, policy.metadata.name.as_str());
+            let namespace = &policy.metadata.namespace;
+            let name = policy.metadata.name.as_str();
             match policy.validate() {
                 Ok(delivery) => {
                     let service = format!("{namespace}/{}", delivery.service);

@@ -37,7 +37,8 @@ pub async fn write_policies(PoliciesOptions { file }: PoliciesOptions) -> anyhow
     let writer = reflector::store::Writer::new(resource);
     let store = writer.as_reader();
     let mut events = pin!(watcher::watcher(api, watcher::Config::default()).default_backoff().reflect(writer));
-    let (mut written, mut logged) = (None, BTreeSet::new());
+    let mut written = None;
+    let mut logged = BTreeSet::new();
     while let Some(event) = events.next().await {
         let (objects, mut warnings) = match event {
             Ok(Event::Init | Event::InitApply(_)) => continue,
@@ -58,7 +59,8 @@ pub async fn write_policies(PoliciesOptions { file }: PoliciesOptions) -> anyhow
             match parse(&object) {
                 Ok(policy) => policies.push(policy),
                 Err(error) => {
-                    let (namespace, name) = (object.namespace().unwrap_or_default(), object.name_any());
+                    let namespace = object.namespace().unwrap_or_default();
+                    let name = object.name_any();
                     warnings.insert(format!("{KIND} {namespace}/{name} is ignored because it is malformed: {error}"));
                 }
             }

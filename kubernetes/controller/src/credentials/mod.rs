@@ -196,7 +196,8 @@ fn read(
         Some(Reading::Unreachable { cause, since, last }) => {
             // The status carries the start of the outage across failovers.
             let recorded = object.status.as_ref().and_then(|status| status.unreachable_since.clone());
-            let (since, cause) = (recorded.unwrap_or(Time(*since)), format!("Vault is unavailable: {cause}"));
+            let since = recorded.unwrap_or(Time(*since));
+            let cause = format!("Vault is unavailable: {cause}");
             let value = match last {
                 _ if now.saturating_sub(since.0.as_second().unsigned_abs()) >= vault.max_stale.as_secs() => {
                     Value::Missing(format!("the last value has expired: {cause}"))

@@ -38,7 +38,8 @@ impl StoredSecret {
 
     /// Converts the `data` member of a KV version 2 response. Version numbers restart if a secret is created again.
     pub(super) fn from_vault(mut data: Value) -> Self {
-        let (version, created) = (&data["metadata"]["version"], data["metadata"]["created_time"].as_str());
+        let version = &data["metadata"]["version"];
+        let created = data["metadata"]["created_time"].as_str();
         let version = format!("{version}@{}", created.unwrap_or_default());
         let members = data.get_mut("data").and_then(Value::as_object_mut).map(std::mem::take);
         let fields = members.into_iter().flatten().filter_map(|member| match member {

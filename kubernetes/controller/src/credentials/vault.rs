@@ -91,7 +91,8 @@ impl Vault {
     pub(crate) fn new(options: VaultOptions) -> Result<Option<Self>, kube::Error> {
         let Some(address) = options.vault_address.clone() else { return Ok(None) };
         let mut config = kube::Config::new(address);
-        (config.root_cert_file, config.default_retry) = (options.vault_ca_file.clone(), false);
+        config.root_cert_file = options.vault_ca_file.clone();
+        config.default_retry = false;
         // The file replaces these roots, so the system's need not be loaded.
         config.root_cert = options.vault_ca_file.as_ref().map(|_| Vec::new());
         let http = config.try_into()?;
@@ -115,7 +116,8 @@ impl Vault {
 
     /// Polls Vault, and notifies `changed` after each round.
     pub(crate) async fn run(&self, changed: &Notify) -> Infallible {
-        let (mut paths, mut token) = (self.paths.subscribe(), None);
+        let mut paths = self.paths.subscribe();
+        let mut token = None;
         loop {
             let wanted = paths.borrow_and_update().clone();
             // Also without paths, because a token expires unless it is renewed.

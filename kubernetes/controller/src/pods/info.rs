@@ -38,7 +38,8 @@ pub(crate) struct ContainerInfo {
 impl PodInfo {
     /// Returns `None` for a mirror pod, which any kubelet can create in any namespace.
     pub(crate) fn trim(Pod { metadata, spec, .. }: Pod) -> Option<Self> {
-        let (spec, mut annotations) = (spec?, metadata.annotations.unwrap_or_default());
+        let spec = spec?;
+        let mut annotations = metadata.annotations.unwrap_or_default();
         if annotations.contains_key(MIRROR_ANNOTATION) {
             return None;
         }

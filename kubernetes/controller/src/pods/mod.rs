@@ -70,7 +70,9 @@ impl NamespacePods {
         trust_domain: &str,
         previous: &Self,
     ) -> Self {
-        let (mut members, mut rejected, mut variants) = (Vec::new(), Vec::new(), BTreeMap::new());
+        let mut members = Vec::new();
+        let mut rejected = Vec::new();
+        let mut variants = BTreeMap::new();
         let pods: Vec<_> = pods.collect();
         for &pod in pods.iter().filter(|pod| pod.is_nova() && !pod.node.is_empty()) {
             match Member::new(pod, services, trust_domain, &mut variants) {

@@ -87,11 +87,12 @@ impl NamespaceGate {
             Some(approvers) => self.review_signed(&proposal, &approvers, last, &mut verdicts),
             None => self.0.review(&proposal, &port_table(&[]), Approvals::NotRequired),
         };
-        let (mut policies, stored) = (BTreeMap::new(), self.encode());
+        let mut policies = BTreeMap::new();
+        let stored = self.encode();
         for (file, source) in &sources.policies {
             let warnings = stored.is_none().then(|| UNSTORED_WARNING.to_owned()).into_iter();
-            let (errors, warnings) =
-                (errors.remove(file).unwrap_or_default(), warnings.chain(source.warnings.clone()).collect());
+            let errors = errors.remove(file).unwrap_or_default();
+            let warnings = warnings.chain(source.warnings.clone()).collect();
             policies.insert(file.clone(), Findings { errors, warnings, ..Findings::default() });
         }
         for rule in &review.rules.rules {
@@ -139,11 +140,13 @@ impl NamespaceGate {
         last: &Reviewed,
         verdicts: &mut BTreeMap<String, Result<String, String>>,
     ) -> review::Review {
-        let (table, signer) = (port_table(approvers.variants), BundleSigner::Key(approvers.signer));
+        let table = port_table(approvers.variants);
+        let signer = BundleSigner::Key(approvers.signer);
         let signed = |approvals| Approvals::Signed { approvals, approvers: approvers.keys, signer };
         let review = self.0.review(proposal, &table, signed(&[]));
         let held: HashMap<&str, &Held> = review.held.iter().map(|held| (held.object.as_str(), held)).collect();
-        let (mut valid, mut budget) = (Vec::new(), MAX_SIGNATURES);
+        let mut valid = Vec::new();
+        let mut budget = MAX_SIGNATURES;
         let mut approvals = approvers.approvals.to_vec();
         approvals.sort_by_key(|approval| std::cmp::Reverse(approval.creation_timestamp()));
         for object in approvals {

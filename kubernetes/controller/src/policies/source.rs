@@ -90,7 +90,8 @@ fn rules_file(
     if let Some(key) = policy.spec.unknown.keys().next() {
         return Err(format!("unknown field spec.{key}; check its spelling and indentation"));
     }
-    let (name, namespace) = (policy.name_any(), policy.namespace().unwrap_or_default());
+    let name = policy.name_any();
+    let namespace = policy.namespace().unwrap_or_default();
     let mut lines = Vec::new();
     for (index, rule) in policy.spec.rules.iter().enumerate() {
         let invalid = |cause: &str| format!("spec.rules[{index}]: {cause}");
@@ -132,7 +133,8 @@ fn translate_side(side: &mut Map<String, Value>) -> Result<(), &'static str> {
     }
     let mut selects_pods = false;
     if let Some(Value::String(workload)) = side.get_mut("workload") {
-        (*workload, selects_pods) = (names::workload_id(workload), true);
+        *workload = names::workload_id(workload);
+        selects_pods = true;
     }
     if let Some(Value::Object(labels)) = side.get_mut("labels") {
         let text = |value: Value| value.as_str().map(label_text).map_or(value, Value::from);

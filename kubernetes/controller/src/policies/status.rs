@@ -39,7 +39,8 @@ impl Warnings {
         }
         let mut warnings = Self::default();
         for rule in rules {
-            let (id, own) = (&rule.entry.id, warnings.0.entry(rule.file.to_string()).or_default());
+            let id = &rule.entry.id;
+            let own = warnings.0.entry(rule.file.to_string()).or_default();
             let half = halves.get(&(rule.caller_tenant(), rule.callee_tenant()));
             // The compiler's problems name the peer's workloads, which only a namespace that it admits may learn.
             if peer_namespace(rule).is_none() || half.is_some() {
@@ -72,9 +73,11 @@ pub(crate) fn policy_update(
     warnings: &Warnings,
     outages: &[String],
 ) -> (&'static str, Option<Write>) {
-    let (file, none, unset) = (file_name(policy), Findings::default(), PolicyStatus::default());
-    let (findings, previous) =
-        (reviewed.policies.get(&file).unwrap_or(&none), policy.status.as_ref().unwrap_or(&unset));
+    let file = file_name(policy);
+    let none = Findings::default();
+    let unset = PolicyStatus::default();
+    let findings = reviewed.policies.get(&file).unwrap_or(&none);
+    let previous = policy.status.as_ref().unwrap_or(&unset);
     let warnings = outages.iter().chain(&findings.warnings).chain(warnings.0.get(&file).into_iter().flatten());
     let warnings: Vec<_> = warnings.take(MAX_MESSAGES).map(|text| shorten(text)).collect();
     let (state, message) = match (findings.errors.first(), findings.held.first(), warnings.first()) {
@@ -112,7 +115,9 @@ pub(crate) fn approval_update(approval: &Approval, reviewed: &Reviewed, profiles
         None => ("Unused", "no such change is held in this namespace".to_owned()),
     };
     let ready = ready_condition(&approval.metadata, &previous.conditions, state == "Accepted", (state, &message));
-    let (state, message, conditions) = (state.to_owned(), ready.message.clone(), vec![ready.clone()]);
+    let state = state.to_owned();
+    let message = ready.message.clone();
+    let conditions = vec![ready.clone()];
     let status = ApprovalStatus { state, message, observed_generation: generation, conditions };
     (status != previous).then(|| Write::status(approval, &status, &ready, &previous.conditions))
 }
@@ -135,7 +140,8 @@ fn held_changes(held: &[Held]) -> Vec<Value> {
 }
 
 fn approval_commands(policy: &Policy) -> Vec<String> {
-    let (namespace, name) = (policy.namespace().unwrap_or_default(), policy.name_any());
+    let namespace = policy.namespace().unwrap_or_default();
+    let name = policy.name_any();
     vec![
         format!("kubectl -n {namespace} get policies.nova.io {name} -o jsonpath='{{.status}}' > held.json"),
         "nova-policy approve --held held.json --key \"$KEY\" --key-id \"$KEY_ID\" --kubernetes -o approval.json".into(),

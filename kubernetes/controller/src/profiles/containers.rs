@@ -78,7 +78,8 @@ fn confine(
     is_required: bool,
     previous: Option<&BTreeMap<String, Confinement>>,
 ) -> Confinement {
-    let (name, image) = (&container.name, container.image.clone());
+    let name = &container.name;
+    let image = container.image.clone();
     let last = previous.and_then(|previous| previous.get(name));
     let confined = profile.and_then(signed).is_some() || last.is_some_and(|last| last.confined);
     let obstacle = find_obstacle(container, profile);

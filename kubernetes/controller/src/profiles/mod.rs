@@ -43,10 +43,13 @@ impl ProfileReviews {
         now_ms: u64,
         writes: &mut Vec<Write>,
     ) -> Verdicts {
-        let (index, warnings) = (ProfileIndex::new(&cluster.profiles), published_warnings(cluster));
-        let (mut last, mut verdicts) = (std::mem::take(&mut self.0), Verdicts::new());
+        let index = ProfileIndex::new(&cluster.profiles);
+        let warnings = published_warnings(cluster);
+        let mut last = std::mem::take(&mut self.0);
+        let mut verdicts = Verdicts::new();
         for ((namespace, _), profile) in cluster.profiles.iter() {
-            let (uid, spec) = (profile.uid().unwrap_or_default(), &profile.spec);
+            let uid = profile.uid().unwrap_or_default();
+            let spec = &profile.spec;
             let oldest = index.get(namespace, &spec.service_account, &spec.image).unwrap_or(profile);
             let approvals: Vec<_> = in_namespace(&cluster.approvals, namespace).collect();
             let inputs = [input(profile), input(oldest)].into_iter().chain(approvals.iter().copied().map(input));

@@ -51,7 +51,8 @@ impl Reviewer<'_> {
                 format!("SyscallProfile {} has the same ServiceAccount and image; delete one", oldest.name_any()),
             )
         };
-        (review.status.state, review.status.message) = (state.to_owned(), message);
+        review.status.state = state.to_owned();
+        review.status.message = message;
         review
     }
 
@@ -92,7 +93,8 @@ impl Reviewer<'_> {
         next: &Profile,
         verdicts: &mut Verdicts,
     ) -> Option<Held> {
-        let (approvers, held) = (self.approvers?, describe_change(object, live, next)?);
+        let approvers = self.approvers?;
+        let held = describe_change(object, live, next)?;
         let mut approvals = self.approvals.to_vec();
         approvals.sort_by_key(|approval| std::cmp::Reverse(approval.creation_timestamp()));
         let names_object = |change: &&SignedChange| change.object == held.object;

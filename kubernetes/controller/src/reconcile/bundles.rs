@@ -66,15 +66,16 @@ impl<'a> BundleSigner<'a> {
         // A renewal that is too far ahead was planned by a wrong clock.
         let is_fresh = (now + 1..=now + LIFETIME).contains(&live.signing.renew_at);
         if is_fresh && live.signing.digest == hex::encode(self.digest(contents, live)) {
-            (spec.bundle, spec.dedicated_bundles) = (live.bundle.clone(), live.dedicated_bundles.clone());
+            spec.bundle = live.bundle.clone();
+            spec.dedicated_bundles = live.dedicated_bundles.clone();
             spec.signing = live.signing.clone();
             return Ok(0);
         }
         // The previous serial covers for a clock that is behind that of the previous leader.
         let serial = self.now_ms.max(if live.signing.serial < MAX_SERIAL / 2 { live.signing.serial + 1 } else { 0 });
         let Signer { key, key_id, lifetime, engine } = self.signer;
-        let (options, mut excluded) =
-            (PublishOptions { key, key_id, serial, now, expires_in: lifetime }, BTreeMap::new());
+        let options = PublishOptions { key, key_id, serial, now, expires_in: lifetime };
+        let mut excluded = BTreeMap::new();
         let mut build = |data: &NodeData| {
             let (bundle, omitted) = build_isolated_bundle(data, engine, &options)?;
             excluded.extend(omitted);

@@ -58,8 +58,8 @@ impl NamespaceState {
     }
 
     pub(super) fn translate_pods(&mut self, cluster: &Cluster, settings: &Settings) -> Arc<NamespacePods> {
-        let (pods, services) =
-            (|| in_namespace(&cluster.pods, &self.name), || in_namespace(&cluster.services, &self.name));
+        let pods = || in_namespace(&cluster.pods, &self.name);
+        let services = || in_namespace(&cluster.services, &self.name);
         Arc::clone(self.pods.update(pods().map(input).chain(services().map(input)).collect(), |last| {
             let services: Vec<_> = services().map(Arc::as_ref).collect();
             Arc::new(NamespacePods::new(pods(), &services, &settings.trust_domain, last))
@@ -89,8 +89,10 @@ impl NamespaceState {
             reuse(last, Sources::new(&policies, definitions, &expand))
         });
 
-        let (approvals, variants) = (in_namespace(&cluster.approvals, &self.name), &self.pods.value.variants);
-        let (approvals, mut inputs): (Vec<_>, _) = (approvals.collect(), vec![input(sources)]);
+        let approvals = in_namespace(&cluster.approvals, &self.name);
+        let variants = &self.pods.value.variants;
+        let approvals: Vec<_> = approvals.collect();
+        let mut inputs = vec![input(sources)];
         let approvers = settings.approvers.as_ref().map(|approvers| {
             inputs.extend(approvals.iter().copied().map(input).chain([input(variants)]));
             Approvers { keys: approvers, signer: &keys.signing, approvals: &approvals, variants }
@@ -104,7 +106,8 @@ impl NamespaceState {
 
     /// Returns the write that persists the gate. A namespace that never had a Policy needs none.
     pub(super) fn store_gate(&self, cluster: &Cluster) -> Option<Write> {
-        let (live, gate) = (by_name(&cluster.policy_states, &self.name), &self.reviewed.value.stored);
+        let live = by_name(&cluster.policy_states, &self.name);
+        let gate = &self.reviewed.value.stored;
         let has_policies = || in_namespace(&cluster.policies, &self.name).next().is_some();
         let services = self.pods.value.services.to_stored();
         live.map_or_else(has_policies, |live| live.spec.gate != *gate || live.spec.services != services)
@@ -119,7 +122,8 @@ impl NamespaceState {
 
     /// Compiles the rules against the namespace's own pods and the variants of its peers.
     pub(super) fn compile(&mut self, workloads: &Workloads, settings: &Settings) {
-        let (pods, rules) = (&self.pods.value, &self.reviewed.value.rules);
+        let pods = &self.pods.value;
+        let rules = &self.reviewed.value.rules;
         let peers = || self.peers.value.iter().filter_map(|name| workloads.get(name));
         let inputs = peers().chain([pods]).map(input).chain([input(&self.reviewed.value)]).collect();
         self.callable.update(inputs, |_| Arc::new(service::callable(&self.name, &rules.rules, workloads)));
@@ -164,7 +168,8 @@ impl NamespaceState {
         profile_verdicts: &Verdicts,
         writes: &mut Vec<Write>,
     ) -> Vec<&'static str> {
-        let (reviewed, compiled) = (&self.reviewed.value, &self.compiled.value);
+        let reviewed = &self.reviewed.value;
+        let compiled = &self.compiled.value;
         let peers = || self.peers.value.iter().filter_map(|name| reviews.get(name));
         let inputs: Vec<Input> = peers().map(input).chain([input(compiled)]).collect();
         let warnings = self.warnings.update(inputs, |_| {

@@ -48,7 +48,8 @@ impl World {
 
     /// Reconciles, and returns the nodes whose NodeConfig changed.
     fn reconcile(&mut self) -> Vec<String> {
-        let (plan, mut nodes) = (self.reconciler.reconcile(&self.cluster, self.now_ms), Vec::new());
+        let plan = self.reconciler.reconcile(&self.cluster, self.now_ms);
+        let mut nodes = Vec::new();
         for write in plan.gates.into_iter().chain(plan.nodes) {
             match write {
                 Write::PolicyState(state) => put(&mut self.cluster.policy_states, "", &state.name_any(), *state),
@@ -220,8 +221,8 @@ fn credential_is_sealed_for_bound_workloads_only() {
     let mut world = shop();
     world.pod("thief", json!({"metadata": {"namespace": "bank"}, "spec": {"serviceAccountName": "web"}}));
     world.reconcile();
-    let (key, mut config) =
-        (SealingKey::generate().unwrap(), by_name(&world.cluster.node_configs, "n1").unwrap().clone());
+    let key = SealingKey::generate().unwrap();
+    let mut config = by_name(&world.cluster.node_configs, "n1").unwrap().clone();
     config.status = Some(NodeConfigStatus { sealing_key: Some(key.public_key()), ..Default::default() });
     put(&mut world.cluster.node_configs, "", "n1", config);
     let secret = json!({"metadata": {"resourceVersion": "1"}, "data": {"value": "czNjcmV0"}});

@@ -39,7 +39,8 @@ fn validates_target_and_socket() {
     }
     let bad_format = "expected <volume>/<file>, such as uds/app.sock";
     let bad_length = format!("{bad_format}, with 3 to 64 characters");
-    let (too_long, much_too_long) = (format!("uds/{}", "f".repeat(55)), format!("{}/f", "v".repeat(63)));
+    let too_long = format!("uds/{}", "f".repeat(55));
+    let much_too_long = format!("{}/f", "v".repeat(63));
     for (socket, message) in [
         ("", bad_length.as_str()),
         ("/a", bad_length.as_str()),

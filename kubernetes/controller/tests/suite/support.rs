@@ -34,7 +34,8 @@ pub(crate) fn admission_command() -> Command {
 /// Writes a new self-signed certificate for 127.0.0.1 and its key to `dir`, and returns both paths.
 pub(crate) fn write_certificate(dir: &Path) -> (PathBuf, PathBuf) {
     let pair = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
-    let (certificate, key) = (dir.join("tls.crt"), dir.join("tls.key"));
+    let certificate = dir.join("tls.crt");
+    let key = dir.join("tls.key");
     fs::write(&certificate, pair.cert.pem()).unwrap();
     fs::write(&key, pair.signing_key.serialize_pem()).unwrap();
     (certificate, key)

@@ -16,7 +16,8 @@ pub fn format_status(status: &NodeStatus) -> String {
     table.set_header(["pod", "workload", "address", "gen", "phase"]);
     let mut lines = Vec::new();
     for PodSummary { status: pod, acks } in &status.pods {
-        let (uid, workload) = (&pod.pod_uid, format!("{}.{}", pod.workload, pod.tenant));
+        let uid = &pod.pod_uid;
+        let workload = format!("{}.{}", pod.workload, pod.tenant);
         let phase = format!("{:?}", pod.phase).to_lowercase();
         table.add_row([uid, &workload, &pod.workload_ip, &pod.generation.to_string(), &phase]);
         if !pod.reason.is_empty() {

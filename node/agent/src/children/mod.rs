@@ -123,8 +123,8 @@ impl ChildRegistry {
             // generation, and in seconds it still fits the file formats.
             record.generation = now_ms() / 1000;
         }
-        let (markers, users) =
-            (ProcessMarkers::new(run_dir), UidAllocator::new(options.vmm_users, std::env::current_exe()?));
+        let markers = ProcessMarkers::new(run_dir);
+        let users = UidAllocator::new(options.vmm_users, std::env::current_exe()?);
         Ok((Self { outlive_agent: options.keep, markers, pods, users, cids: CidAllocator::default() }, previous))
     }
 

@@ -70,7 +70,9 @@ impl ProcessMarkers {
 
 pub(super) fn parse_marker(marker: &Path) -> Option<ProcessRecord> {
     let mut fields = marker.file_name()?.to_str()?.splitn(3, ' ');
-    let (name, pid, started) = (fields.next()?.to_owned(), fields.next()?.parse().ok()?, fields.next()?.to_owned());
+    let name = fields.next()?.to_owned();
+    let pid = fields.next()?.parse().ok()?;
+    let started = fields.next()?.to_owned();
     Some(ProcessRecord { name, pid, started, log: PathBuf::new() })
 }
 

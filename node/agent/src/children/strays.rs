@@ -57,7 +57,8 @@ mod tests {
             (child, process, marker)
         };
         let has_exited = |child: &mut Child| child.try_wait().unwrap().is_some();
-        let ((mut recorded, process, recorded_marker), (mut stray, _, stray_marker)) = (start(), start());
+        let (mut recorded, process, recorded_marker) = start();
+        let (mut stray, _, stray_marker) = start();
         markers.stop_strays(std::slice::from_ref(&process)).await;
         assert!(has_exited(&mut stray) && !has_exited(&mut recorded));
         assert!(recorded_marker.exists() && !stray_marker.exists());

@@ -86,7 +86,8 @@ impl VmOptions {
             VsockKind::Device => VsockBackend::Device(self.vhost_device_vsock()?),
             VsockKind::Kernel => VsockBackend::Kernel,
         };
-        let (qemu, kernel) = (self.qemu.clone(), self.kernel()?);
+        let qemu = self.qemu.clone();
+        let kernel = self.kernel()?;
         Ok(MicrovmOptions { self_exe, qemu, vsock, kernel, machine: self.machine, accel: self.accel })
     }
 

@@ -45,6 +45,7 @@ pub(super) fn for_removal(key: &EndpointKey) -> DelayedStatus {
 }
 
 fn status(pod_uid: &str, generation: u64, phase: Phase, reason: &str) -> EndpointStatus {
-    let (pod_uid, reason) = (pod_uid.to_owned(), reason.to_owned());
+    let pod_uid = pod_uid.to_owned();
+    let reason = reason.to_owned();
     EndpointStatus { pod_uid, generation, phase: phase as i32, reason, ..EndpointStatus::default() }
 }

@@ -122,7 +122,8 @@ struct LogFile {
 impl LogFile {
     /// Reads the next complete records.
     fn read(&mut self) -> io::Result<Vec<LogChunk>> {
-        let (mut buffer, mut chunks) = (Vec::new(), Vec::new());
+        let mut buffer = Vec::new();
+        let mut chunks = Vec::new();
         self.file.seek(SeekFrom::Start(self.offset))?;
         (&self.file).take(READ_LEN).read_to_end(&mut buffer)?;
         let mut rest = &buffer[..];
@@ -168,7 +169,8 @@ mod tests {
     #[test]
     fn follows_rotations() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut writer, mut reader) = (LogWriter::new(dir.path()), LogReader::new(dir.path()));
+        let mut writer = LogWriter::new(dir.path());
+        let mut reader = LogReader::new(dir.path());
         // No file, then no rotation, two rotations and one rotation between reads.
         for times in [0..0, 0..2, 2..2 * PER_FILE + 1, 2 * PER_FILE + 1..3 * PER_FILE + 1] {
             append_large(&mut writer, times.clone());

@@ -43,7 +43,8 @@ impl ContainerStatus {
     /// Replaces the status atomically. On a full disk it overwrites the file instead, which needs no new block. An exit
     /// is synced, so that a finished job does not run again after a power failure.
     pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
-        let (path, mut text) = (dir.join(Self::FILE), serde_json::to_vec(self)?);
+        let path = dir.join(Self::FILE);
+        let mut text = serde_json::to_vec(self)?;
         let replace = || {
             let mut file = tempfile::NamedTempFile::new_in(dir)?;
             file.write_all(&text)?;

@@ -28,7 +28,8 @@ impl Fixture {
     fn start(wait_for_attach: bool) -> Self {
         let root = tempfile::tempdir().unwrap();
         // Longer than `sun_path`.
-        let (dir, path) = (root.path().join("d".repeat(120)), root.path().join("monitor.json"));
+        let dir = root.path().join("d".repeat(120));
+        let path = root.path().join("monitor.json");
         std::fs::create_dir(&dir).unwrap();
         std::fs::create_dir(root.path().join("pod")).unwrap();
         let guest = address(root.path());

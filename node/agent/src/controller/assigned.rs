@@ -200,7 +200,8 @@ mod tests {
     #[test]
     fn rejects_pod_without_required_supervisor() {
         let mut assigned = AssignmentState::default();
-        let (mut dedicated, mut supervised) = (pod("a", 1), pod("b", 2));
+        let mut dedicated = pod("a", 1);
+        let mut supervised = pod("b", 2);
         dedicated.spec.as_mut().unwrap().isolation = "dedicated".into();
         supervised.spec.as_mut().unwrap().image_digest = format!("sha256:{}", "1".repeat(64));
         assigned.apply(snapshot(vec![dedicated, supervised])).unwrap();

@@ -186,7 +186,8 @@ impl ControllerClient {
         let diagnostics =
             rejected.iter().map(|rejected| format!("{}: {}", rejected.pod_uid, rejected.message)).collect();
         self.agent.set_diagnostics(diagnostics);
-        (self.rejected, self.missing) = (rejected, missing);
+        self.rejected = rejected;
+        self.missing = missing;
         if std::mem::take(&mut self.has_new_assignments)
             && let Some(revision) = self.assigned.revision()
         {

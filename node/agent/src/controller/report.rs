@@ -56,7 +56,8 @@ fn info_message(pod: &PodStatus) -> String {
 /// Merges rejected assignments into `reports`. An existing pod keeps its state, and any other is reported as failed.
 pub(super) fn add_rejected(reports: &mut Vec<PodReport>, rejected: &[RejectedPod]) {
     for RejectedPod { pod_uid, failure, message } in rejected {
-        let (reason, message) = (failure.as_str().to_owned(), message.clone());
+        let reason = failure.as_str().to_owned();
+        let message = message.clone();
         match reports.iter_mut().find(|report| report.pod_uid == *pod_uid) {
             Some(report) => (report.reason, report.message) = (reason, message),
             None => {
@@ -257,7 +258,9 @@ mod tests {
 
     #[test]
     fn tracks_start_timeout_per_generation() {
-        let (mut tracker, start, start_timeout) = (ReportTracker::default(), Instant::now(), Duration::from_secs(10));
+        let mut tracker = ReportTracker::default();
+        let start = Instant::now();
+        let start_timeout = Duration::from_secs(10);
         let mut pod = pod(Phase::Pending);
         assert!(!tracker.is_late(&pod, start, start_timeout));
         assert!(tracker.is_late(&pod, start + start_timeout, start_timeout));

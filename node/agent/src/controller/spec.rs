@@ -22,7 +22,8 @@ pub(super) fn check(
             tracing::warn!(policy = policy.name, %error, "ignoring invalid socket policy from the controller");
         }
     }
-    let (mut valid, mut invalid) = (Vec::new(), Vec::new());
+    let mut valid = Vec::new();
+    let mut invalid = Vec::new();
     for pod in pods {
         match Placement::new(&mut validator, pod_spec(pod.clone())) {
             Ok(placement) => valid.push(placement),
@@ -51,7 +52,8 @@ fn pod_spec(pod: PodAssignment) -> PodSpec {
         uds_socket,
         volumes,
     } = spec.unwrap_or_default();
-    let (image, memory_mib) = (present(image), present(memory_mib.into()));
+    let image = present(image);
+    let memory_mib = present(memory_mib.into());
     let dependency =
         |Dependency { host, port, guest_ip }| DependencySpec { host, port: port.into(), guest_ip: present(guest_ip) };
     PodSpec {
@@ -87,7 +89,8 @@ fn pod_spec(pod: PodAssignment) -> PodSpec {
 /// equal the port.
 fn port_spec(Port { name, port, target_port, mode, protocol, target_unix }: Port) -> PortSpec {
     let target_port = (target_port != 0 || target_unix.is_empty()).then_some(target_port.into());
-    let (target_unix, protocol) = (present(target_unix), present(protocol));
+    let target_unix = present(target_unix);
+    let protocol = present(protocol);
     PortSpec { name, port: port.into(), target_port, target_unix, mode, protocol, ..PortSpec::default() }
 }
 
@@ -238,7 +241,8 @@ mod tests {
         explicit.spec.as_mut().unwrap().uds_socket = "uds/own.sock".into();
         assert_eq!(requested(&explicit), Some((String::new(), "uds/own.sock".to_owned())));
         for port in &mut sent.spec.as_mut().unwrap().ports {
-            (port.target_port, port.target_unix) = (0, "app.sock".into());
+            port.target_port = 0;
+            port.target_unix = "app.sock".into();
         }
         assert_eq!(requested(&sent), Some((String::new(), "uds/app.sock".to_owned())));
     }

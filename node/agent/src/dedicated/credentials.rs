@@ -38,7 +38,8 @@ impl CredentialService {
             Some(path) => self.read(path),
             None => {
                 if self.log_throttle.should_log() {
-                    let (workload, path) = (&self.workload, truncate_for_log(path));
+                    let workload = &self.workload;
+                    let path = truncate_for_log(path);
                     tracing::warn!(workload, %method, path, "denied a dedicated supervisor's request for a credential outside its workload");
                 }
                 Err((StatusCode::FORBIDDEN, "permission denied: no pod of this workload lists it"))

@@ -76,7 +76,9 @@ impl IdentityProxy {
 
     /// Resolves when any of `pods` no longer belongs to this workload on this node.
     fn revoked(&self, pods: Vec<String>) -> impl Future<Output = ()> + Send + use<> {
-        let (table, workload, mut changes) = (Arc::clone(&self.table), self.workload.clone(), self.table.changes());
+        let table = Arc::clone(&self.table);
+        let workload = self.workload.clone();
+        let mut changes = self.table.changes();
         async move {
             let has_all = |workload_pods: &[String]| pods.iter().all(|pod| workload_pods.contains(pod));
             while has_all(&pods_of(&table, &workload)) && changes.changed().await.is_ok() {}

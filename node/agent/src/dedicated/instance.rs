@@ -43,7 +43,8 @@ impl DedicatedInstance {
         shared_uids: &[u32],
         shared_gid: Option<u32>,
     ) -> Result<(), InstanceError> {
-        let (mut uids, mut gids) = (BTreeSet::from_iter(shared_uids), BTreeSet::from_iter(&shared_gid));
+        let mut uids = BTreeSet::from_iter(shared_uids);
+        let mut gids = BTreeSet::from_iter(&shared_gid);
         for (index, Self { workload, uid, gid, .. }) in instances.iter().enumerate() {
             if let Some(other) = instances[..index].iter().find(|other| other.workload.name.overlaps(&workload.name)) {
                 return Err(InstanceError::Overlap(other.workload.name.clone(), workload.name.clone()));

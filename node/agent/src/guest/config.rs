@@ -187,7 +187,9 @@ impl GuestConfig {
 
     /// Replaces the bare app with a container.
     pub(crate) fn with_container(self, container: ContainerConfig) -> Self {
-        let (command, env, container) = (Vec::new(), BTreeMap::new(), Some(container));
+        let command = Vec::new();
+        let env = BTreeMap::new();
+        let container = Some(container);
         Self { command, env, container, app_uid: None, capture: true, proxy_port: CONTAINER_PROXY_PORT, ..self }
     }
 }

@@ -82,7 +82,8 @@ mod tests {
         let [socket, hidden, console] = ["v.sock", "hidden", "serial.log"].map(|name| dir.path().join(name));
         fs::write(&hidden, "")?;
         fs::write(&console, "nova-init: relay[ 2.1] kernel message\n ready\n")?;
-        let (gate, start) = (SocketGate { socket, hidden, console }, tokio::time::Instant::now());
+        let gate = SocketGate { socket, hidden, console };
+        let start = tokio::time::Instant::now();
         tokio::time::timeout(READY_TIMEOUT * 2, gate.wait_and_open()).await??;
         assert!(gate.socket.exists() && start.elapsed() >= READY_TIMEOUT);
         Ok(())

@@ -108,7 +108,8 @@ impl KataGuests {
     }
 
     fn guest(&self, guest: ServiceGuest) -> Guest {
-        let (kata, sandbox) = (self.clone(), guest.id.clone());
+        let kata = self.clone();
+        let sandbox = guest.id.clone();
         let monitor = |stop| async move { kata.watch(&sandbox, stop).await };
         // The agent owns no process here. The guest ends when its shim does.
         let machine = ManagedProcess::with_monitor("sandbox", 0, Path::new("the container runtime's log"), monitor);

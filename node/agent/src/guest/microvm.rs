@@ -170,7 +170,9 @@ impl Microvm {
         let image = self.image.clone();
         let (base, _lock) = match boot.container {
             Some(container) => {
-                let (crun, dir, lock) = (container.crun.clone(), container.cache_dir.clone(), self.lean.lock().await);
+                let crun = container.crun.clone();
+                let dir = container.cache_dir.clone();
+                let lock = self.lean.lock().await;
                 (off_thread(move || Ok(image.build_lean(&crun, &dir)?)).await?, Some(lock))
             }
             None => {
@@ -190,7 +192,8 @@ impl Microvm {
 
     /// Starts virtiofsd for each of the container's shares, and describes them and its disks to QEMU.
     async fn storage(&self, boot: &BootSpec<'_>) -> Result<Storage, GuestError> {
-        let (mut storage, bus) = (Storage::default(), self.bus());
+        let mut storage = Storage::default();
+        let bus = self.bus();
         let devices = boot.container.map_or(&[][..], |container| &container.devices);
         if devices.len() >= MAX_DEVICES {
             // The vsock device, the image and the writable layer take three slots.
@@ -202,7 +205,8 @@ impl Microvm {
             match &device.source {
                 DeviceSource::Disk { path, read_only } => {
                     // QEMU's default cache mode passes the guest's flushes to the host's disk.
-                    let (set, mode) = (storage.disks.len(), if *read_only { "read-only=on" } else { "discard=unmap" });
+                    let set = storage.disks.len();
+                    let mode = if *read_only { "read-only=on" } else { "discard=unmap" };
                     let file = format!("driver=file,node-name={name},filename=/dev/fdset/{set},{mode}");
                     let disk = format!("virtio-blk-{bus},drive={name},serial={name},werror=report");
                     storage.args.extend(["-blockdev".into(), file, "-device".into(), disk]);

@@ -210,7 +210,8 @@ impl BootSpec<'_> {
 
     /// Starts one of the guest's processes, with an empty log.
     fn launch(&self, name: &str, self_exe: &Path, launch: Launch, log: &str) -> Result<ManagedProcess, GuestError> {
-        let (pods, pod_uid) = (&self.children.pods, self.placement.pod_uid());
+        let pods = &self.children.pods;
+        let pod_uid = self.placement.pod_uid();
         let launch = if self.children.outlive_agent { launch.detached() } else { launch };
         let persist = |process: ProcessRecord| pods.update(pod_uid, |pod| pod.processes.push(process));
         let log = self.dirs.private.join(log);
@@ -322,7 +323,8 @@ impl GuestRuntime {
 impl Guest {
     /// Adopts the surviving processes of a guest. The second value describes a process that has exited, if any.
     fn adopt(processes: &[ProcessRecord]) -> (Self, Option<GuestError>) {
-        let (mut children, mut missing) = (Vec::new(), None);
+        let mut children = Vec::new();
+        let mut missing = None;
         // Helpers were started before the guest and must stop after it.
         for process in processes.iter().rev() {
             match ManagedProcess::adopt(process, ADOPTED_GRACE_PERIOD) {

@@ -58,7 +58,8 @@ impl Outcome {
 /// Returns the exit code or the fatal error at the end of a console log. The app can forge both, but only for itself.
 fn parse_console(text: &str) -> Option<Result<u8, &str>> {
     let mut lines = text.lines().rev().filter_map(|line| Some(line.split_once(INIT_PREFIX)?.1.trim_end()));
-    let (last, earlier) = (lines.next(), lines.take(3).find(|line| line.contains(ABORT_LINE)));
+    let last = lines.next();
+    let earlier = lines.take(3).find(|line| line.contains(ABORT_LINE));
     if let Some(code) = last.and_then(|line| line.strip_prefix(EXIT_LINE)?.parse().ok()) {
         return Some(earlier.map_or(Ok(code), Err));
     }
@@ -72,7 +73,8 @@ pub(super) fn last_line(log: &Path) -> Option<String> {
 }
 
 fn tail(path: &Path) -> io::Result<String> {
-    let (mut file, mut bytes) = (File::open(path)?, Vec::new());
+    let mut file = File::open(path)?;
+    let mut bytes = Vec::new();
     file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(TAIL_BYTES)))?;
     file.take(TAIL_BYTES).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())

@@ -151,7 +151,9 @@ fn has_separate_users() -> bool {
 fn has_uids(map: &str) -> bool {
     let range = |line: &str| {
         let mut numbers = line.split_whitespace().map(|number| number.parse::<u64>().ok());
-        let (first, _host_first, count) = (numbers.next()??, numbers.next()??, numbers.next()??);
+        let first = numbers.next()??;
+        let _host_first = numbers.next()??;
+        let count = numbers.next()??;
         Some(first..first.saturating_add(count))
     };
     [RELAY_UID, APP_UID].map(u64::from).iter().all(|uid| map.lines().filter_map(range).any(|range| range.contains(uid)))

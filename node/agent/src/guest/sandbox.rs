@@ -37,13 +37,15 @@ pub(super) async fn start_runc(
     netns: &Path,
     cgroup: &Path,
 ) -> Result<Guest, GuestError> {
-    let (private, socket) = (&boot.dirs.private, boot.dirs.shared.join(&boot.placement.socket_file));
+    let private = &boot.dirs.private;
+    let socket = boot.dirs.shared.join(&boot.placement.socket_file);
     let link = private.join("link");
     create_link_dir(&link)?;
     let mux = programs.mux(&socket, &link, boot.ports).no_symlinks_in(&boot.dirs.shared).in_cgroup(cgroup);
     let mux = boot.launch("muxer", &programs.self_exe, mux, "mux.log")?;
 
-    let (guest_link, config_socket) = (format!("{GUEST_RUN}/link"), format!("guest_{CONFIG_PORT}"));
+    let guest_link = format!("{GUEST_RUN}/link");
+    let config_socket = format!("guest_{CONFIG_PORT}");
     let command = [format!("{GUEST_RUN}/bin/nova-init"), format!("--config=unix:{guest_link}/{config_socket}")];
     let trust = private.join(EXPORT_DIR).join("trust");
     let mounts = [("bin", programs.bin_dir.clone()), ("link", link.clone()), ("trust", trust)];

@@ -29,7 +29,8 @@ pub(crate) fn is_relay_ready(console: &Path) -> io::Result<bool> {
 /// Starts a task that bounds the disk space of the log. If `must_boot` is set, it ends when the boot times out, and so
 /// ends the guest.
 pub(super) fn watch(console: &Path, must_boot: bool) -> ManagedProcess {
-    let (path, mut deadline) = (console.to_owned(), must_boot.then(|| Instant::now() + BOOT_TIMEOUT));
+    let path = console.to_owned();
+    let mut deadline = must_boot.then(|| Instant::now() + BOOT_TIMEOUT);
     ManagedProcess::with_monitor("boot", 0, console, |mut stop| async move {
         loop {
             tokio::select! {

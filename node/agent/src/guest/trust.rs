@@ -52,8 +52,8 @@ impl TrustMirror {
     }
 
     async fn fetch(&self) -> io::Result<String> {
-        let (mut stream, mut header) =
-            (nova_daemon::guest::connect(&self.guest.port(EXPORT_PORT)).await?, [0; HEADER_LEN]);
+        let mut stream = nova_daemon::guest::connect(&self.guest.port(EXPORT_PORT)).await?;
+        let mut header = [0; HEADER_LEN];
         stream.read_exact(&mut header).await?;
         let mut pem = vec![0; parse_header(header).map_err(io::Error::other)?];
         stream.read_exact(&mut pem).await?;

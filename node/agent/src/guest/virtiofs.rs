@@ -36,7 +36,8 @@ pub(super) async fn serve(
 ) -> Result<(ManagedProcess, PathBuf), GuestError> {
     let program = find_program("virtiofsd", boot.container.and_then(|container| container.virtiofsd.as_deref()))?;
     // Not in the VMM's directory, where a previous VMM may have planted symlinks.
-    let (socket, view) = (boot.dirs.private.join(format!("{tag}.sock")), boot.dirs.private.join(tag));
+    let socket = boot.dirs.private.join(format!("{tag}.sock"));
+    let view = boot.dirs.private.join(tag);
     let _ = fs::remove_file(&socket);
     fs::create_dir_all(&view).map_err(io_error("create", &view))?;
     let mut command = vec![

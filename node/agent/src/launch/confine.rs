@@ -48,7 +48,8 @@ fn install_filter(build: fn(Arch) -> Vec<u8>) -> anyhow::Result<()> {
 }
 
 fn become_user(user: u32) -> nix::Result<()> {
-    let (uid, gid) = (Uid::from_raw(user), Gid::from_raw(user));
+    let uid = Uid::from_raw(user);
+    let gid = Gid::from_raw(user);
     // Join the group that owns `/dev/kvm`, unless that is root's group.
     let kvm = fs::metadata(KVM_DEVICE).ok().map(|device| device.gid()).filter(|group| *group != 0).map(Gid::from_raw);
     setgroups(kvm.as_slice())?;

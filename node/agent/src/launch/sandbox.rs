@@ -71,13 +71,16 @@ mod tests {
     #[test]
     fn finds_pod_cgroup_in_v1_and_v2() {
         let dir = tempfile::tempdir().unwrap();
-        let (root, pod) = (dir.path(), Path::new("/kubepods.slice/kubepods-pod1.slice"));
+        let root = dir.path();
+        let pod = Path::new("/kubepods.slice/kubepods-pod1.slice");
         let create = |hierarchy: &str| {
             let group = root.join(hierarchy).join(pod.strip_prefix("/").unwrap());
             fs::create_dir_all(&group).unwrap();
             group
         };
-        let (memory, _cpuset, unified) = (create("memory"), create("cpuset"), create(""));
+        let memory = create("memory");
+        let _cpuset = create("cpuset");
+        let unified = create("");
         fs::create_dir(root.join("rdma")).unwrap();
         assert_eq!(find_cgroups(root, pod), [memory]);
         fs::write(root.join("cgroup.controllers"), "").unwrap();

@@ -60,7 +60,8 @@ pub struct Share {
 impl Share {
     /// Returns the private directory or kernel file system that contains the source, if any.
     pub(crate) fn forbidden_ancestor(&self) -> io::Result<Option<PathBuf>> {
-        let (source, mounts) = (self.source.canonicalize()?, MountTable::read()?);
+        let source = self.source.canonicalize()?;
+        let mounts = MountTable::read()?;
         let mut hidden = private_paths(&self.private, &mounts).into_iter().chain(kernel_paths(&mounts));
         Ok(hidden.find(|path| source.starts_with(path)))
     }

@@ -46,7 +46,8 @@ pub(crate) fn read_tsc() -> Option<u64> {
 /// Sets `MOUNT_ATTR_*` flags on all mounts of a tree.
 pub(super) fn set_mount_attributes(tree: BorrowedFd<'_>, attr_set: u64) -> io::Result<()> {
     let attributes = libc::mount_attr { attr_set, attr_clr: 0, propagation: 0, userns_fd: 0 };
-    let (flags, size) = (libc::AT_EMPTY_PATH | libc::AT_RECURSIVE, size_of_val(&attributes));
+    let flags = libc::AT_EMPTY_PATH | libc::AT_RECURSIVE;
+    let size = size_of_val(&attributes);
     // SAFETY: the path is NUL-terminated, and `attributes` has `size` bytes and outlives the call, which only reads both.
     let result = unsafe {
         libc::syscall(libc::SYS_mount_setattr, tree.as_raw_fd(), c"".as_ptr(), flags, ptr::from_ref(&attributes), size)

@@ -67,7 +67,8 @@ pub fn kill_user_processes(user: u32) -> anyhow::Result<()> {
     caps.effective.remove(CapabilitySet::KILL);
     caps.permitted.remove(CapabilitySet::KILL);
     set_capabilities(None, caps).context("cannot drop CAP_KILL")?;
-    let (root, uid) = (Uid::from_raw(0), Uid::from_raw(user));
+    let root = Uid::from_raw(0);
+    let uid = Uid::from_raw(user);
     setresuid(uid, uid, root).with_context(|| format!("cannot switch to user {user}: run nova-agent as root"))?;
     // The kernel signals all processes atomically with respect to fork. Finding none is not an error.
     let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);

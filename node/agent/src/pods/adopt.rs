@@ -55,7 +55,9 @@ impl Node {
         let pod_processes = records.values().flat_map(|record| record.processes.iter().cloned());
         let known: Vec<ProcessRecord> = pod_processes.chain(self.supervisors.orphan_processes()).collect();
         self.children.markers.stop_strays(&known).await;
-        let (mut pods, mut adopted, mut cleanups) = (Vec::new(), Vec::new(), Vec::new());
+        let mut pods = Vec::new();
+        let mut adopted = Vec::new();
+        let mut cleanups = Vec::new();
         for (pod_uid, record) in records {
             self.restore_generation(&pod_uid, record.generation);
             let desired = DesiredState::from_record(&pod_uid, record.placed.as_ref());
@@ -138,7 +140,8 @@ impl Node {
 
     fn adopt(&self, adopted: AdoptedGuest) {
         let AdoptedGuest { placement, guest, generation, token, published_state, .. } = &adopted;
-        let (pod_uid, generation) = (placement.pod_uid().to_owned(), *generation);
+        let pod_uid = placement.pod_uid().to_owned();
+        let generation = *generation;
         let backend = self.backend(placement);
         if let Some(syscalls) = &self.syscalls {
             syscalls.register_adopted(placement, generation, &token.0, &backend);

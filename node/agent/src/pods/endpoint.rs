@@ -54,7 +54,8 @@ fn wire_backend(backend: &Backend) -> WireBackend {
         Backend::Vsock { cid } => WireBackend::VsockCid(*cid),
         Backend::Uds { file } => WireBackend::Uds(UdsCarrier { file: file.as_str().to_owned() }),
         Backend::Hybrid { file, vmm_uid, half_close } => {
-            let (uid, gid) = (geteuid().as_raw(), getegid().as_raw());
+            let uid = geteuid().as_raw();
+            let gid = getegid().as_raw();
             WireBackend::Hybrid(HybridVsock {
                 file: file.clone(),
                 vmm_uid: vmm_uid.unwrap_or(uid),

@@ -286,7 +286,8 @@ impl Pods {
                 Some(handle) => self.set_desired(handle, |desired| {
                     // A pod stopped by the operator stays stopped until its placement changes. For an image, only a
                     // change that would reboot it counts, since others accompany changes to policy.
-                    let (current, next) = (&desired.placement, &placement);
+                    let current = &desired.placement;
+                    let next = &placement;
                     let is_changed = match next.guest.image {
                         Some(_) => {
                             current.needs_restart(next) || current.endpoint.generation < next.endpoint.generation

@@ -83,7 +83,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [private_dir, foreign] = ["a/own", "others"].map(|name| dir.path().join(name));
         hand_over(&private_dir, USERS[0], USERS[0]).unwrap();
-        let (log, store) = (private_dir.join("audit.jsonl"), private_dir.join("store"));
+        let log = private_dir.join("audit.jsonl");
+        let store = private_dir.join("store");
         fs::write(&log, "").and_then(|()| lchown(&log, Some(USERS[0]), None)).unwrap();
         fs::write(&foreign, "").and_then(|()| fs::hard_link(&foreign, private_dir.join("name"))).unwrap();
         symlink(&foreign, private_dir.join("link")).unwrap();

@@ -93,7 +93,8 @@ impl ManagedSupervisor {
         let (stop, stopped) = watch::channel(false);
         let (status, status_rx) = watch::channel(SupervisorStatus { name, dedicated, ..SupervisorStatus::default() });
         let dedicated_network = network.as_ref().map(|(_, dedicated_network)| *dedicated_network);
-        let (launcher, replace) = (Arc::clone(launcher), Arc::new(Notify::new()));
+        let launcher = Arc::clone(launcher);
+        let replace = Arc::new(Notify::new());
         let monitor = SupervisorMonitor { launcher, config, dedicated_network, user, status };
         let task = tokio::spawn(monitor.run(orphan, stopped, Arc::clone(&replace)));
         Self { stop, replace, status: status_rx, task, network }

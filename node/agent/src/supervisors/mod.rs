@@ -90,7 +90,8 @@ impl Supervisors {
         }
         let syscalls = syscalls.map(|config| (SYSCALL_SUPERVISOR.to_owned(), config));
         let configs = (0..).map(shared_name).zip(shared).chain(syscalls).collect();
-        let (launcher, orphans) = (Arc::new(launcher), Mutex::new(orphans));
+        let launcher = Arc::new(launcher);
+        let orphans = Mutex::new(orphans);
         Self { launcher, configs, shared: Mutex::default(), dedicated, orphans }
     }
 

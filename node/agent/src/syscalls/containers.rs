@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn rejects_profile_selection_without_effect() {
-        let (containers, single) = (pod(", container_profiles: true"), pod(&image("1")));
+        let containers = pod(", container_profiles: true");
+        let single = pod(&image("1"));
         for (is_supervised, is_external) in [(true, true), (true, false), (false, true)] {
             let is_accepted = |pod| check_selection(pod, is_supervised, is_external).is_ok();
             assert_eq!(is_accepted(&containers), is_supervised && is_external);

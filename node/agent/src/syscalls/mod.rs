@@ -241,7 +241,8 @@ fn endpoint_entry(placement: &Placement, generation: u64, token: &[u8; 16], back
 /// Returns the owner of an existing file, if only root can have created it. This identifies a syscall supervisor that
 /// gets its user from the service manager rather than from its configuration.
 fn assigned_owner(path: &Path) -> Option<(u32, u32)> {
-    let (dir, file) = (parent_dir(path).metadata().ok()?, path.symlink_metadata().ok()?);
+    let dir = parent_dir(path).metadata().ok()?;
+    let file = path.symlink_metadata().ok()?;
     (dir.uid() == 0 && dir.mode() & 0o022 == 0).then(|| (file.uid(), file.gid()))
 }
 
@@ -310,8 +311,9 @@ mod tests {
             "nova": {"programs": [], "execute": ["/bin"]},
         });
         let profile = Profile::parse(profile.to_string().as_bytes()).unwrap();
-        let ((owner, owners), (security, security_keys), (release, keys)) =
-            (key("owner"), key("security"), key("release"));
+        let (owner, owners) = key("owner");
+        let (security, security_keys) = key("security");
+        let (release, keys) = key("release");
         let approvals = [(Role::Owner, &owner, "owner"), (Role::Security, &security, "security")]
             .map(|(role, key, id)| nova_profile::approve(&profile, role, key, id).unwrap());
         let approvers = ApproverKeys { owners: &owners, security: &security_keys };

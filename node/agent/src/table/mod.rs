@@ -137,7 +137,8 @@ impl EndpointTable {
         let mut inner = lock(&self.inner);
         let changed = replicas.iter().filter(|(workload, ips)| inner.replicas.get(workload) != Some(ips));
         let removed = inner.replicas.keys().filter(|workload| !replicas.contains_key(workload));
-        let (upsert, remove) = (changed.map(to_replicas).collect(), removed.map(ToString::to_string).collect());
+        let upsert = changed.map(to_replicas).collect();
+        let remove = removed.map(ToString::to_string).collect();
         let update = proto::ReplicaUpdate { upsert, remove };
         if update == proto::ReplicaUpdate::default() {
             return;
@@ -274,7 +275,8 @@ impl Inner {
     fn snapshot(&self, key: &SlotKey) -> EndpointUpdate {
         // An older supervisor ignores the unknown field.
         let replicas = self.replicas.iter().map(to_replicas).collect();
-        let (services, node_addresses) = (self.services.as_ref().map(Services::to_update), self.node_addresses.clone());
+        let services = self.services.as_ref().map(Services::to_update);
+        let node_addresses = self.node_addresses.clone();
         self.update(Op::Snapshot(Snapshot { endpoints: self.visible_to(key), replicas, services, node_addresses }), key)
     }
 

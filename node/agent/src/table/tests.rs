@@ -3,7 +3,8 @@
 use super::*;
 
 fn endpoint(pod: &str, generation: u64) -> Endpoint {
-    let (pod_uid, workload_id) = (pod.into(), pod.into());
+    let pod_uid = pod.into();
+    let workload_id = pod.into();
     Endpoint { pod_uid, generation, workload_id, isolation: "shared".into(), ..Endpoint::default() }
 }
 

@@ -29,7 +29,9 @@ impl ClientIds {
     ///
     /// `work` keeps `CAP_DAC_OVERRIDE`, which the peer cannot see, so the mode of the app's socket does not matter.
     pub(crate) fn run<T>(self, work: impl FnOnce() -> T) -> Result<T> {
-        let (uid, gid, caps) = (geteuid(), getegid(), capabilities(None)?);
+        let uid = geteuid();
+        let gid = getegid();
+        let caps = capabilities(None)?;
         if (uid.as_raw(), gid.as_raw()) == (self.uid, self.gid) {
             return Ok(work());
         }

@@ -19,7 +19,9 @@ fn loaded_bytes(program: &File) -> u64 {
         program.read_exact_at(&mut bytes[..length], offset).unwrap();
         u64::from_le_bytes(bytes)
     };
-    let (table, size, count) = (read_int(32, 8), read_int(54, 2), read_int(56, 2));
+    let table = read_int(32, 8);
+    let size = read_int(54, 2);
+    let count = read_int(56, 2);
     let segments = (0..count).map(|segment| table + segment * size);
     segments.filter(|segment| read_int(*segment, 4) == 1).map(|segment| read_int(segment + 32, 8)).sum()
 }

@@ -94,7 +94,8 @@ fn raises_fd_limit() {
 #[tokio::test]
 async fn serves_whenever_discoverable() {
     let mut node = TestNode::stopped();
-    let (csi_socket, registration) = (node.csi_socket(), node.registration_socket());
+    let csi_socket = node.csi_socket();
+    let registration = node.registration_socket();
     node.spawn();
     wait_until("driver is discoverable", || {
         let discoverable = registration.exists();

@@ -37,7 +37,8 @@ fn mount_foreign(fs_type: &str, path: &Path) {
 #[ignore = "root: needs root"]
 async fn mounts_bounded_nosymfollow_tmpfs() {
     let node = TestNode::with_mounts();
-    let (dir, target) = (node.pod_dir(POD_A), node.target(POD_A, "uds"));
+    let dir = node.pod_dir(POD_A);
+    let target = node.target(POD_A, "uds");
     node.node_client().await.node_publish_volume(node.publish_request(POD_A, "uds", FS_GROUP)).await.unwrap();
     let mounts = node.mounts();
     assert_eq!(mounts.len(), 2, "{mounts:?}");
@@ -96,7 +97,8 @@ async fn full_volume_affects_no_socket() {
     for pod in [POD_A, POD_B] {
         driver.node_publish_volume(node.publish_request(pod, "uds", FS_GROUP)).await.unwrap();
     }
-    let (dir, other) = (node.pod_dir(POD_A), node.pod_dir(POD_B));
+    let dir = node.pod_dir(POD_A);
+    let other = node.pod_dir(POD_B);
     let _app = UnixListener::bind(dir.join("app.sock")).unwrap();
     let full = (0..100).find_map(|file| File::create(dir.join(file.to_string())).err()).unwrap();
     assert_eq!(full.kind(), ErrorKind::StorageFull);
@@ -142,7 +144,8 @@ async fn publish_and_unpublish_are_idempotent() {
 async fn unpublishes_busy_or_lost_volume() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
-    let (dir, target) = (node.pod_dir(POD_A), node.target(POD_A, "uds"));
+    let dir = node.pod_dir(POD_A);
+    let target = node.target(POD_A, "uds");
     driver.node_publish_volume(node.publish_request(POD_A, "uds", FS_GROUP)).await.unwrap();
     mount(Some(&dir), &target, None::<&str>, MsFlags::MS_BIND, None::<&str>).unwrap();
     let open_files = [File::open(&dir).unwrap(), File::open(&target).unwrap()];
@@ -210,8 +213,10 @@ async fn concurrent_calls_leak_no_mounts() {
     let mut calls = JoinSet::new();
     for _ in 0..5 {
         for pod in &pods {
-            let (publish, unpublish) = (node.publish_request(pod, "uds", FS_GROUP), node.unpublish_request(pod, "uds"));
-            let (mut publisher, mut unpublisher) = (driver.clone(), driver.clone());
+            let publish = node.publish_request(pod, "uds", FS_GROUP);
+            let unpublish = node.unpublish_request(pod, "uds");
+            let mut publisher = driver.clone();
+            let mut unpublisher = driver.clone();
             calls.spawn(async move { publisher.node_publish_volume(publish).await.map(drop) });
             calls.spawn(async move { unpublisher.node_unpublish_volume(unpublish).await.map(drop) });
         }

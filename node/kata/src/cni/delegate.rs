@@ -138,7 +138,8 @@ impl<'a> Delegate<'a> {
     fn call(&self, command: &str, attachment: &Attachment, plugin: &Map<String, Value>) -> Result<Vec<u8>, CniError> {
         let Attachment { network, result, .. } = attachment;
         let mut config = Value::Object(plugin.clone());
-        (config["name"], config["cniVersion"]) = (json!(network.name), json!(network.version));
+        config["name"] = json!(network.name);
+        config["cniVersion"] = json!(network.version);
         if let Some(result) = result.as_ref().filter(|_| command == "ADD" || network.has_prev_result()) {
             config["prevResult"] = result.clone();
         }

@@ -121,8 +121,11 @@ fn run_once(mut controller: DirectoryController, reporter: &Reporter, json: bool
     controller.poll(true, time::now_ms());
     let outcome = controller.reconcile(time::now_ms())?;
     reporter.warnings_of(&outcome).iter().for_each(|warning| eprintln!("{warning}"));
-    let (status, written, total) = (&outcome.status, outcome.written.len(), outcome.bundles.len());
-    let (held, invalid) = (status.held.len(), status.invalid_count() + status.problems.len());
+    let status = &outcome.status;
+    let written = outcome.written.len();
+    let total = outcome.bundles.len();
+    let held = status.held.len();
+    let invalid = status.invalid_count() + status.problems.len();
     if json {
         println!("{}", serde_json::to_string_pretty(&outcome)?);
     } else {
@@ -156,7 +159,8 @@ async fn watch(mut controller: DirectoryController, reporter: Arc<Reporter>) -> 
     // This only notes the versions, so that a file which is being written now is not read.
     controller.poll(false, time::now_ms());
     loop {
-        let (is_settled, reporter) = (timer.wait().await, Arc::clone(&reporter));
+        let is_settled = timer.wait().await;
+        let reporter = Arc::clone(&reporter);
         let step = tokio::task::spawn_blocking(move || {
             if controller.poll(is_settled, time::now_ms()) {
                 let started = Instant::now();
@@ -198,7 +202,8 @@ impl Reporter {
         if outcome.status.failed.is_empty() {
             stats.last_success = outcome.time;
         }
-        (stats.warnings, stats.last) = (warnings, Some(outcome));
+        stats.warnings = warnings;
+        stats.last = Some(outcome);
     }
 
     fn warnings_of(&self, Outcome { status, bundles, .. }: &Outcome) -> BTreeSet<String> {
@@ -210,7 +215,8 @@ impl Reporter {
             let waits_for = held.waits_for.iter().map(|other| format!("waits for {other}"));
             let refused = held.refused.iter().map(|reason| format!("approval rejected: {reason}"));
             let reasons = risks.chain(waits_for).chain(refused).collect::<Vec<_>>().join("; ");
-            let (object, file) = (&held.object, Path::new(&held.object.replace('/', "-")).with_extension("json"));
+            let object = &held.object;
+            let file = Path::new(&held.object.replace('/', "-")).with_extension("json");
             warnings.insert(format!(
                 "{object} is held ({reasons}); approve it with: nova-policy approve --held {} --object {object} \
                  --key KEY --key-id ID -o {}",

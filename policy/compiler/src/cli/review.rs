@@ -83,7 +83,8 @@ struct HeldList {
 }
 
 pub(super) fn review(args: &ReviewArgs) -> anyhow::Result<ExitCode> {
-    let (live, next) = (sources::read_proposal(&args.live, args.lab)?, sources::read_proposal(&args.next, args.lab)?);
+    let live = sources::read_proposal(&args.live, args.lab)?;
+    let next = sources::read_proposal(&args.next, args.lab)?;
     // The gate skips an invalid object, but a pipeline publishes files as a whole. An unread live rule could also hide
     // a widening.
     if let Some(report) = [&next.report, &live.report].into_iter().find(|report| !report.is_empty()) {
@@ -91,7 +92,8 @@ pub(super) fn review(args: &ReviewArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::from(EXIT_REJECTED));
     }
     let read_keys = |path: &Option<PathBuf>| path.as_deref().map_or(Ok(VerifyKeys::default()), files::read_keys);
-    let (approvers, keys) = (read_keys(&args.approvers)?, read_keys(&args.keys)?);
+    let approvers = read_keys(&args.approvers)?;
+    let keys = read_keys(&args.keys)?;
     let approvals = args.approval.iter().map(|path| read_json(path, "an approval file"));
     let approvals: Vec<Approval> = approvals.collect::<anyhow::Result<Vec<Vec<_>>>>()?.concat();
     let signed = Approvals::Signed { approvals: &approvals, approvers: &approvers, signer: BundleSigner::Keys(&keys) };
@@ -127,7 +129,8 @@ pub(super) fn approve(args: &ApproveArgs) -> anyhow::Result<ExitCode> {
         Err(error) => return Ok(print_rejection(error.reason(), &error)),
     };
     let text = if args.kubernetes {
-        let (metadata, spec) = (json!({ "generateName": "approval-" }), json!({ "approvals": approvals }));
+        let metadata = json!({ "generateName": "approval-" });
+        let spec = json!({ "approvals": approvals });
         format!(
             "{:#}",
             json!({ "apiVersion": "nova.io/v1alpha1", "kind": "Approval", "metadata": metadata, "spec": spec })

@@ -104,7 +104,8 @@ fn render(outcome: &Outcome) -> Result<String, std::fmt::Error> {
         }
         text += "\n";
     }
-    let (denied, allowed) = (newly_denied.count, newly_allowed.count);
+    let denied = newly_denied.count;
+    let allowed = newly_allowed.count;
     writeln!(text, "{records} records: {denied} newly denied, {allowed} newly allowed, {unchanged} unchanged")?;
     Ok(text)
 }

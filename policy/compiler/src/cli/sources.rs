@@ -64,7 +64,8 @@ impl SourceArgs {
     }
 
     fn read_table(&self) -> anyhow::Result<(Table, Report)> {
-        let (name, bytes) = (self.workloads.display().to_string(), files::read(&self.workloads)?);
+        let name = self.workloads.display().to_string();
+        let bytes = files::read(&self.workloads)?;
         Ok(match report::decode_utf8(&name, &bytes) {
             Ok(text) => nova_model::parse_all(&name, text, DEV_TRUST_DOMAIN),
             Err(report) => (Table { trust_domain: DEV_TRUST_DOMAIN.to_owned(), endpoints: Vec::new() }, report),
@@ -80,7 +81,8 @@ pub(super) fn read_proposal(path: &Path, lab: bool) -> anyhow::Result<Proposal> 
     };
     let read = |path: &PathBuf| Ok((path.display().to_string(), files::read(path)?));
     let contents = paths.iter().map(read).collect::<anyhow::Result<Vec<_>>>()?;
-    let (mut sources, mut unreadable) = (Vec::new(), Report::default());
+    let mut sources = Vec::new();
+    let mut unreadable = Report::default();
     for (file, bytes) in &contents {
         match report::decode_utf8(file, bytes) {
             Ok(text) => sources.push(SourceText { file, text }),

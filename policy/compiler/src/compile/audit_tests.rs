@@ -69,7 +69,8 @@ fn denies_escaped_slash_without_opt_in() {
         let decision = Evaluator::new().decide(&policy, &input);
         (decision.allow, decision.reason)
     };
-    let (strict, lenient) = (rule("closed", ""), rule("open", ", encoded_slash: true"));
+    let strict = rule("closed", "");
+    let lenient = rule("open", ", encoded_slash: true");
     assert_eq!(decide(std::slice::from_ref(&strict)), (false, DecisionReason::EscapedSlash));
     assert_eq!(decide(&[strict, lenient]), (true, DecisionReason::WouldDeny));
 }

@@ -82,7 +82,9 @@ impl<'a> Conflicts<'a> {
                 callers.iter().filter_map(|caller| self.accepted.get(&(claim.opposite, *caller))).flatten();
             if let Some((_, other)) = others.find(|(value, _)| **value != claim.value) {
                 let file = if other.file == rule.file { String::new() } else { format!("{}, ", other.file) };
-                let (id, line, name) = (&other.entry.id, other.position.line, claim.setting.name);
+                let id = &other.entry.id;
+                let line = other.position.line;
+                let name = claim.setting.name;
                 let message = format!(
                     "rule {id} ({file}line {line}) covers the same source and destination with a different {name}"
                 );

@@ -42,7 +42,8 @@ pub(super) fn node_data(
     let mut ranks: BTreeMap<&TenantId, BTreeMap<usize, u32>> = BTreeMap::new();
     let mut peer_groups = BTreeMap::new();
     for (index, subject) in local.rules {
-        let (resolved, subject) = (&resolution.rules[index], &groups[subject]);
+        let resolved = &resolution.rules[index];
+        let subject = &groups[subject];
         let tenant = &resolved.rule.tenant;
         let ranks = ranks.entry(tenant).or_default();
         let next = u32::try_from(ranks.len()).unwrap_or(u32::MAX);
@@ -233,7 +234,8 @@ fn add_rule(rules: &mut Vec<RuleEntry>, entry: &RuleEntry) {
 fn rule_entry(resolved: &Resolved<'_>, rank: u32) -> RuleEntry {
     let own = &resolved.rule.entry;
     if resolved.is_disabled {
-        let (id, needs) = (own.id.clone(), vec![DISABLED.to_owned()]);
+        let id = own.id.clone();
+        let needs = vec![DISABLED.to_owned()];
         return RuleEntry { id, rank, needs, src: own.src, jwt: own.jwt.clone(), ..RuleEntry::default() };
     }
     let mut entry = RuleEntry { rank, ..own.clone() };

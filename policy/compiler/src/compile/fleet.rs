@@ -24,7 +24,8 @@ impl<'a> Fleet<'a> {
         }
         let by_name = rows.keys().copied().zip(0..).collect();
         let replicas: Vec<_> = rows.into_values().collect();
-        let (mut by_label, mut by_node) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut by_label = BTreeMap::<_, Vec<_>>::new();
+        let mut by_node = BTreeMap::<_, Vec<_>>::new();
         for (index, rows) in replicas.iter().enumerate() {
             for &row in rows {
                 let workload = &row.endpoint.workload;

@@ -146,7 +146,8 @@ impl PortFilter<'_> {
 
     /// Returns a message and a remedy if the workload lacks the port, or if the rule is invalid for one replica's port.
     fn mismatch(&self, fleet: &Fleet<'_>, index: usize) -> Option<(String, String)> {
-        let (id, name) = (&fleet.workload(index).id, self.name.as_str());
+        let id = &fleet.workload(index).id;
+        let name = self.name.as_str();
         if fleet.ports(index, name).next().is_some() {
             let (message, remedy) = fleet.ports(index, name).find_map(|port| self.incompatibility(port))?;
             return Some((format!("port {name} of {id} {message}"), remedy.to_owned()));

@@ -34,7 +34,8 @@ pub(super) struct Resolution<'a> {
 impl<'a> Resolution<'a> {
     pub(super) fn new(rules: &'a [Rule], fleet: &Fleet<'a>, trust_domain: &str) -> Self {
         let mut resolution = Self::default();
-        let (mut conflicts, mut budget) = (Conflicts::new(rules), Budget::default());
+        let mut conflicts = Conflicts::new(rules);
+        let mut budget = Budget::default();
         let audited: BTreeSet<&TenantId> =
             rules.iter().filter(|rule| rule.entry.audit).map(|rule| &rule.tenant).collect();
         for rule in rules {
@@ -76,7 +77,8 @@ impl<'a> Resolution<'a> {
     }
 
     fn resolve(&mut self, rule: &'a Rule, fleet: &Fleet<'a>, trust_domain: &str) -> Option<Resolved<'a>> {
-        let (callers, callees) = (self.groups.callers(fleet, rule), self.groups.callees(fleet, rule, false));
+        let callers = self.groups.callers(fleet, rule);
+        let callees = self.groups.callees(fleet, rule, false);
         let resolved = Resolved { rule, callers, callees, is_disabled: false };
         let mismatches: Vec<_> = self.sides(&resolved).flat_map(|group| group.mismatches.clone()).collect();
         mismatches.into_iter().for_each(|(message, remedy)| self.report(rule, message, remedy));

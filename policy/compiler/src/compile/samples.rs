@@ -66,7 +66,8 @@ fn affordable_vectors(data: &NodeData, first: Option<Input>, rest: impl Iterator
     // The reference evaluator scans the same tables, so inputs are dropped before it runs.
     inputs.retain(|(_, scan, _)| *scan <= MAX_VECTOR_COST);
     inputs.sort_by_key(|(index, scan, _)| (*index >= rest_start, *scan));
-    let (mut vectors, mut remaining) = (BTreeMap::new(), MAX_TOTAL_COST);
+    let mut vectors = BTreeMap::new();
+    let mut remaining = MAX_TOTAL_COST;
     for (index, scan, input) in inputs {
         let Some(after_scan) = remaining.checked_sub(scan) else { break };
         remaining = after_scan;
@@ -241,7 +242,8 @@ fn add_ingress_inputs<'d>(
             add_peer(&Peer::Local(id), &[]);
         }
         let named_peer = |dns: Option<Host>, cn: Option<&str>| {
-            let (dns, cn) = (dns.into_iter().collect(), cn.map(Into::into));
+            let dns = dns.into_iter().collect();
+            let cn = cn.map(Into::into);
             Peer::Named { ca: ca.as_str().into(), id: None, dns, cn }
         };
         for (host, rules) in &peers.dns {

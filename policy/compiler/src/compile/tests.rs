@@ -412,7 +412,8 @@ proptest! {
         let text = |rules: &str, workloads: &str, node: &str| {
             serde_json::to_string(&data(rules, workloads, node).unwrap()).unwrap()
         };
-        let (rules, workloads) = (shuffled(CASE_RULES, seed, false), shuffled(CASE_WORKLOADS, seed, true));
+        let rules = shuffled(CASE_RULES, seed, false);
+        let workloads = shuffled(CASE_WORKLOADS, seed, true);
         for node in ["node-1", "node-2"] {
             prop_assert_eq!(text(&rules, &workloads, node), text(CASE_RULES, CASE_WORKLOADS, node));
         }

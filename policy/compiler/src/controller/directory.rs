@@ -129,7 +129,8 @@ impl DirectoryController {
         if let Some((_, approvals)) = &paths.gate {
             fs::read_dir(approvals).map_err(io_error(approvals))?;
         }
-        let (inputs, output) = (InputFiles::new(paths, rule_files), OutputDir::new(config.output.clone()));
+        let inputs = InputFiles::new(paths, rule_files);
+        let output = OutputDir::new(config.output.clone());
         Ok(Self { config, inputs, output, key, state, idle: 0..0, scanned_at: 0, _locks: locks })
     }
 
@@ -198,10 +199,8 @@ impl DirectoryController {
         });
         self.output.scan();
         let signer = &Signer { key: &self.key, key_id, lifetime: *lifetime, engine: *engine };
-        let (proposal, stored) = (
-            &self.inputs.proposal(&self.state.approved(), *lab).map_err(DirectoryError::NoInput)?,
-            &self.output.stored,
-        );
+        let proposal = &self.inputs.proposal(&self.state.approved(), *lab).map_err(DirectoryError::NoInput)?;
+        let stored = &self.output.stored;
         let inputs = Inputs { proposal, table: &table, nodes, approvals, stored, signer };
         let mut plan = self.state.reconcile(inputs, now_ms);
         plan.status.problems.extend(problems);

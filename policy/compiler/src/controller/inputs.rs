@@ -115,7 +115,8 @@ impl InputFiles {
             return Err(Report { problems: Vec::from_iter(listing_problem) });
         }
         let first = self.rule_files.first().unwrap_or(&self.paths.rules);
-        let (mut sources, mut unreadable) = (Vec::new(), Report::default());
+        let mut sources = Vec::new();
+        let mut unreadable = Report::default();
         for name in self.known.keys() {
             match self.text(&first.with_file_name(name)) {
                 Ok(text) => sources.push(SourceText { file: name, text }),
@@ -202,7 +203,8 @@ impl WatchedFile {
 
 /// Returns a diagnostic about a file that cannot be used.
 pub(super) fn problem(path: &Path, cause: &str) -> Diagnostic {
-    let (file, message) = (path.display().to_string(), format!("failed to load: {cause}"));
+    let file = path.display().to_string();
+    let message = format!("failed to load: {cause}");
     let remedy = "repair it; until then it changes nothing".to_owned();
     Diagnostic { file, line: 0, column: 0, subject: String::new(), message, remedy }
 }

@@ -24,7 +24,8 @@ pub(super) fn build_isolated<T, E: std::error::Error>(
     };
     let empty = build(&select_tenants(data, |_| false))?;
     let tenants: BTreeSet<&str> = data.workloads.values().map(|entry| entry.tenant.as_str()).collect();
-    let (mut excluded, mut by_size) = (Excluded::new(), BTreeSet::new());
+    let mut excluded = Excluded::new();
+    let mut by_size = BTreeSet::new();
     for tenant in tenants {
         let part = select_tenants(data, |other| other == tenant);
         match build(&part) {
@@ -82,7 +83,8 @@ mod tests {
 
     /// Returns a node on which the tenants `a`, `b` and `c` have 1, 2 and 3 rules.
     fn node() -> NodeData {
-        let (mut rules, mut table) = (String::new(), "endpoints:\n".to_owned());
+        let mut rules = String::new();
+        let mut table = "endpoints:\n".to_owned();
         for (count, tenant) in (1..).zip(["a", "b", "c"]) {
             table += &format!(
                 "- {{workload_id: x, tenant: {tenant}, pod_uid: p{count}, workload_ip: 10.0.0.1{count}, \

@@ -120,7 +120,8 @@ impl Ledger {
     ) -> Vec<(BundleId, Result<Vec<u8>, PublishError>)> {
         // The store covers for a lost ledger, and both cover for a clock that was set back.
         let highest = stored.values().map(|bundle| bundle.serial).fold(self.serial, u64::max);
-        let (serial, now) = (now_ms.max(highest.saturating_add(1)), now_ms / 1000);
+        let serial = now_ms.max(highest.saturating_add(1));
+        let now = now_ms / 1000;
         let Signer { key, key_id, lifetime, .. } = *signer;
         let options = PublishOptions { key, key_id, serial, now, expires_in: lifetime };
         let signer_digest = signer.digest();
@@ -212,7 +213,8 @@ impl NodeId {
 
 /// Returns a delay that depends on `id`, so that bundles which were signed together are not renewed together.
 fn renewal_delay(id: &BundleId, lifetime: u64) -> u64 {
-    let (quarter, mut hasher) = ((lifetime / 4).max(1), DefaultHasher::new());
+    let quarter = (lifetime / 4).max(1);
+    let mut hasher = DefaultHasher::new();
     id.hash(&mut hasher);
     quarter + hasher.finish() % quarter
 }

@@ -74,7 +74,8 @@ impl Status {
         }
         let attributed: BTreeSet<_> = proposal.invalid.values().flat_map(|report| &report.problems).collect();
         let problems = proposal.report.problems.iter().filter(|problem| !attributed.contains(problem));
-        let (held, approved) = (review.held.clone(), review.approved.clone());
+        let held = review.held.clone();
+        let approved = review.approved.clone();
         Self { objects, held, approved, problems: problems.cloned().collect(), failed: BTreeMap::new() }
     }
 

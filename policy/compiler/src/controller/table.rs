@@ -12,7 +12,8 @@ use nova_model::{DEV_TRUST_DOMAIN, Table};
 /// the merged table and its text, or `None` if there is no row to restore.
 pub(super) fn restore_rows(text: &str, valid: &Table, last: &str) -> Option<(Table, String)> {
     let parse = |text| yaml::parse("", text, &mut Report::default());
-    let (root, last) = (parse(text)?, parse(last)?);
+    let root = parse(text)?;
+    let last = parse(last)?;
     let rows = merge(rows_of(&root), valid, rows_of(&last))?;
 
     // The first line has the other keys, and each further line has one row.
@@ -39,7 +40,8 @@ fn merge<'n>(current: &'n [Node], valid: &Table, last: &'n [Node]) -> Option<Vec
     let address = |row| ["tenant", "workload_id", "workload_ip"].map(|key| scalar(row, key));
     // A valid row supersedes its earlier version, even if an invalid row has the same UID.
     let superseded: BTreeSet<_> = current.iter().filter(|row| is_valid(row)).filter_map(uid).collect();
-    let (mut by_uid, mut uid_by_address) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+    let mut by_uid = BTreeMap::<_, Vec<_>>::new();
+    let mut uid_by_address = BTreeMap::new();
     for (uid, row) in last.iter().filter_map(|row| Some((uid(row)?, row))).filter(|(uid, _)| !superseded.contains(uid))
     {
         by_uid.entry(uid).or_default().push(row);

@@ -124,7 +124,8 @@ fn empties_then_deletes_bundle_of_vacant_node() {
 
 #[test]
 fn staggers_renewals() {
-    let (mut fixture, mut renewals) = (Fixture::new(), BTreeMap::new());
+    let mut fixture = Fixture::new();
+    let mut renewals = BTreeMap::new();
     while renewals.len() < 3 {
         fixture.now = fixture.state.ledger.next_renewal(fixture.now).unwrap() - 1;
         let plan = fixture.reconcile();
@@ -232,7 +233,8 @@ fn declarations_restore_their_objects() {
 
 #[test]
 fn remembers_exclusions_until_data_changes() {
-    let (key, mut ledger) = (new_key(), Ledger::default());
+    let key = new_key();
+    let mut ledger = Ledger::default();
     let signer = Signer { key: &key, key_id: "k1", lifetime: LIFETIME, engine: EngineKind::Rego };
     let ids = [BundleId::from("n1".parse::<NodeId>().unwrap())];
     let stored = StoredBundles::from([(ids[0].clone(), StoredBundle::new(b"bundle"))]);

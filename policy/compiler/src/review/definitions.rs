@@ -69,7 +69,8 @@ fn revert_shared_cas(
     loop {
         let mut cas: Vec<_> = approved.iter().filter(|(id, _)| matches!(id, ObjectId::ExternalCa(_))).collect();
         cas.sort_by_key(|(id, form)| previous.get(*id).is_none_or(|old| old.source != form.source));
-        let (mut keys, count) = (CaKeys::default(), held.len());
+        let mut keys = CaKeys::default();
+        let count = held.len();
         for ca in rules::restore(cas.into_iter().map(|(_, form)| form)).rules.external_cas {
             let Some(owner) = keys.insert(&ca) else { continue };
             let id = ObjectId::ExternalCa(ca.name);

@@ -89,7 +89,8 @@ impl Grant {
     /// Returns the privileges that this rule gives to a request and `other` does not. Losing one is not a risk, so
     /// that a credential can always be revoked.
     pub(super) fn privileges_beyond(&self, other: Option<&Self>) -> Vec<Risk> {
-        let (own, theirs) = (&self.rule.entry, other.map(|other| &other.rule.entry));
+        let own = &self.rule.entry;
+        let theirs = other.map(|other| &other.rule.entry);
         let mut risks = Vec::new();
         if !own.credential.is_empty() && theirs.is_none_or(|theirs| theirs.credential != own.credential) {
             risks.push(Risk::new(RiskKind::CredentialChanged, format!("sends credential {}", own.credential)));

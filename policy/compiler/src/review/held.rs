@@ -108,7 +108,9 @@ impl Held {
         after: String,
         risks: impl IntoIterator<Item = Risk>,
     ) -> Self {
-        let (object, nonce, risks) = (object.to_string(), String::new(), risks.into_iter().collect());
+        let object = object.to_string();
+        let nonce = String::new();
+        let risks = risks.into_iter().collect();
         Self { object, nonce, before, after, credential: None, risks, waits_for: None, refused: None }
     }
 

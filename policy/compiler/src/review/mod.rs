@@ -93,7 +93,8 @@ impl Gate {
 
     /// Puts the harmless and the approved changes of `proposal` in force. Repeating a review changes nothing.
     pub fn review(&mut self, proposal: &Proposal, table: &Table, approvals: Approvals<'_>) -> Review {
-        let (initial, proposed) = (self.clone(), self.proposed_grants(proposal));
+        let initial = self.clone();
+        let proposed = self.proposed_grants(proposal);
         let mut accepted = if matches!(approvals, Approvals::NotRequired) { Accepted::All } else { Accepted::NONE };
         let mut approved = Vec::new();
         // Approvals apply only at a fixed point, because that is where their changes were described.
@@ -129,17 +130,20 @@ impl Gate {
 
     /// Steps towards the proposal until nothing changes. Returns the definitions in force and the held changes.
     fn settle(&mut self, proposal: &Proposal, proposed: &[Arc<Grant>], accepted: &Accepted) -> (RuleSet, Vec<Held>) {
-        let (mut result, mut accepted) = (Default::default(), accepted);
+        let mut result = Default::default();
+        let mut accepted = accepted;
         let none = Accepted::NONE;
         for _ in 0..MAX_STEPS {
             let mut held = definitions::step(&mut self.definitions, &self.rules, proposal, accepted);
             let definitions = rules::restore(self.definitions.values()).rules;
-            let (in_force, retired) = (&self.rules[..], &self.retired[..]);
+            let in_force = &self.rules[..];
+            let retired = &self.retired[..];
             let inputs =
                 transition::Inputs { in_force, retired, proposed, proposal, definitions: &definitions, accepted };
             let outcome = transition::step(&inputs);
             let is_settled = (outcome.is_complete && held.is_empty()) || outcome.in_force == self.rules;
-            (self.rules, self.retired) = (outcome.in_force, outcome.retired);
+            self.rules = outcome.in_force;
+            self.retired = outcome.retired;
             held.extend(outcome.held);
             result = (definitions, held);
             if is_settled {

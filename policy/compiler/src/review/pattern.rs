@@ -88,7 +88,8 @@ mod tests {
         let prefixes = ["/**", "/a/**", "/a/b/**"];
         let wildcards = ["/*", "/*/*", "/a/*", "/*/b", "/*/**", "/a/*/c", "/*/b/**", "/a/*/c/**"];
         let patterns = [&exact[..], &prefixes, &wildcards].concat();
-        let (mut probes, mut level) = (vec!["*".to_owned()], vec![String::new()]);
+        let mut probes = vec!["*".to_owned()];
+        let mut level = vec![String::new()];
         for _ in 0..4 {
             let extend = |path: &String| ["", "a", "b", "c", "a;v"].map(|segment| format!("{path}/{segment}"));
             level = level.iter().flat_map(extend).collect();
@@ -97,7 +98,8 @@ mod tests {
         for &left in &patterns {
             assert_eq!(pattern(left).to_string(), left);
             for &right in &patterns {
-                let (own, other) = (PathPattern::parse(left).unwrap(), PathPattern::parse(right).unwrap());
+                let own = PathPattern::parse(left).unwrap();
+                let other = PathPattern::parse(right).unwrap();
                 let results: Vec<bool> =
                     probes.iter().filter(|path| other.matches(path)).map(|path| own.matches(path)).collect();
                 assert_eq!(pattern(left).overlaps(&pattern(right)), results.contains(&true), "{left} {right}");

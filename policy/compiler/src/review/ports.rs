@@ -52,7 +52,8 @@ pub(super) fn step(
         if *before == port.kinds {
             continue;
         }
-        let (object, selecting) = (format!("port/{key}"), selecting_rules(port, &by_port, in_force));
+        let object = format!("port/{key}");
+        let selecting = selecting_rules(port, &by_port, in_force);
         let find_risk = |index: &usize| Some((&*in_force[*index], risk(&in_force[*index].rule, before, &port.kinds)?));
         let (widened, risks): (Vec<_>, BTreeSet<_>) = selecting.iter().filter_map(find_risk).unzip();
         if widened.is_empty() || accepted.contains(&object) {

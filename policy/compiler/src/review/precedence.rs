@@ -31,7 +31,8 @@ pub(super) fn takes_over(next: &Grant, previous: &Grant, mut earlier: Vec<&Grant
     });
     let of_next = next.methods().filter(|method| previous.has_method(method));
     let methods: Vec<&str> = of_next.chain(previous.methods().filter(|method| next.has_method(method))).collect();
-    let (left, right) = (open_paths(next, &methods, &earlier), open_paths(previous, &methods, &earlier));
+    let left = open_paths(next, &methods, &earlier);
+    let right = open_paths(previous, &methods, &earlier);
     left.iter().any(|(left, open)| {
         right.iter().any(|(right, also_open)| left.overlaps(right) && open.iter().zip(also_open).any(|(a, b)| a & b))
     })

@@ -112,7 +112,8 @@ impl<'a> Transition<'a> {
         let by_id: HashMap<&ObjectId, usize> = inputs.in_force.iter().map(|grant| &grant.id).zip(0..).collect();
         let mut positions = vec![None; inputs.in_force.len()];
         for (position, grant) in (1..).zip(inputs.proposed) {
-            let (rank, previous) = (Some((position, 0)), by_id.get(&grant.id).copied());
+            let rank = Some((position, 0));
+            let previous = by_id.get(&grant.id).copied();
             previous.into_iter().for_each(|index| positions[index] = Some(position));
             match previous.filter(|index| entries[*index].grant.declaration.source == grant.declaration.source) {
                 Some(index) => entries[index] = Entry { rank, ..entry(grant) },
@@ -124,7 +125,8 @@ impl<'a> Transition<'a> {
             }
         }
         // Of any two rules that swap places, this marks the one that used to be later.
-        let (mut last, mut highest) = (0, 0);
+        let mut last = 0;
+        let mut highest = 0;
         for (index, (entry, position)) in entries.iter_mut().zip(positions).enumerate() {
             last = position.unwrap_or(last);
             highest = highest.max(last);
@@ -136,10 +138,12 @@ impl<'a> Transition<'a> {
             entry.rank = entry.rank.filter(|_| inputs.definitions.permits(&entry.grant.rule));
         }
         let index = |entries: &[Entry<'a>]| OverlapIndex::new(entries.iter().map(|entry| &entry.grant.rule));
-        let (known_index, full_index) = (index(&entries[..known]), index(&entries));
+        let known_index = index(&entries[..known]);
+        let full_index = index(&entries);
         let grants = entries.iter().map(|entry| &**entry.grant);
         let budget = Budget::new(grants.filter(|grant| !limited.contains(grant.rule.tenant.as_str())));
-        let (unsettled, held) = ((0..entries.len()).collect(), BTreeMap::new());
+        let unsettled = (0..entries.len()).collect();
+        let held = BTreeMap::new();
         Self { inputs, entries, known, known_index, full_index, budget, unsettled, held, is_complete: true }
     }
 
@@ -166,14 +170,17 @@ impl<'a> Transition<'a> {
             let latest = self.distinct_settings(displaced.drain(..));
             for index in &own {
                 let Some(entry) = self.entries.get_mut(*index).filter(|entry| entry.rank.is_some()) else { continue };
-                let (next, (grants, overlaps)) = (entry.grant, if entry.is_moved { &all } else { &latest });
+                let next = entry.grant;
+                let (grants, overlaps) = if entry.is_moved { &all } else { &latest };
                 let found = budget.overlapping(overlaps, next, |_| 0);
                 let mut others = found.iter().flatten().filter_map(|other| grants.get(*other));
                 if found.is_none() || others.clone().any(|other| !precedence::differences(next, other).is_empty()) {
-                    (entry.rank, self.is_complete) = (None, false);
+                    entry.rank = None;
+                    self.is_complete = false;
                     displaced.push(*index);
                 } else if next.audits() && others.any(|other| other.enforces()) {
-                    (entry.is_enforced, self.is_complete) = (true, false);
+                    entry.is_enforced = true;
+                    self.is_complete = false;
                 }
             }
         }
@@ -299,7 +306,8 @@ impl<'a> Transition<'a> {
 
     /// Returns whether `next` would start to allow would-be denials on a pair that `previous` enforced.
     fn opens_pair(&self, next: usize, previous: usize) -> bool {
-        let (audit, enforcing) = (self.grant(next), self.grant(previous));
+        let audit = self.grant(next);
+        let enforcing = self.grant(previous);
         let still_enforces = |other: usize| {
             let Entry { grant, rank, is_enforced, .. } = &self.entries[other];
             rank.is_some()
@@ -337,7 +345,8 @@ impl<'a> Transition<'a> {
     }
 
     fn describe(&self, index: usize, rank: Rank, mut risks: Risks) -> Held {
-        let (grant, Inputs { proposal, definitions, .. }) = (self.grant(index), self.inputs);
+        let grant = self.grant(index);
+        let Inputs { proposal, definitions, .. } = self.inputs;
         if self.entries[index].rank.is_none() {
             risks.extend(
                 self.known_overlapping(index).into_iter().flat_map(|old| self.takeover_risks(index, rank, old)),

@@ -161,7 +161,8 @@ impl Claim {
     }
 
     fn diagnostic(&self, message: String, remedy: &str) -> Diagnostic {
-        let (Position { line, column }, subject) = (self.position, self.subject.clone());
+        let Position { line, column } = self.position;
+        let subject = self.subject.clone();
         Diagnostic { file: self.file.to_string(), line, column, subject, message, remedy: remedy.to_owned() }
     }
 }

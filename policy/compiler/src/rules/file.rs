@@ -111,7 +111,8 @@ impl<'a> Collector<'a> {
     }
 
     fn add_rules(&mut self, file: &mut OpenFile, nodes: &[Node]) {
-        let (name, lab) = (Arc::clone(&file.name), self.lab);
+        let name = Arc::clone(&file.name);
+        let lab = self.lab;
         for node in nodes {
             let id = scalar(node, "tenant").zip(scalar(node, "id")).map(|(tenant, id)| ObjectId::Rule { tenant, id });
             self.admit(file, id, node, |reader| {

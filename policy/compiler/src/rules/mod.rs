@@ -92,7 +92,8 @@ impl Rule {
 
     /// Returns a diagnostic at this rule's position.
     pub(crate) fn diagnostic(&self, message: String, remedy: String) -> Diagnostic {
-        let (Position { line, column }, subject) = (self.position, format!("rule {}", self.entry.id));
+        let Position { line, column } = self.position;
+        let subject = format!("rule {}", self.entry.id);
         Diagnostic { file: self.file.to_string(), line, column, subject, message, remedy }
     }
 }

@@ -48,11 +48,13 @@ pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -
         entry.credential = names::read_name(reader, node, "credential")?;
     }
     entry.audit = map.get("audit").and_then(|node| reader.flag(node, "audit")).unwrap_or(false);
-    let (from, to) = (from?, to?);
+    let from = from?;
+    let to = to?;
     let (tls, intercept) = requests::read_tls(reader, &map, &to, !entry.l4);
     let sni_optional = requests::read_sni_optional(reader, &map, &to, !entry.l4);
     entry.id = id?.to_string();
-    let (tenant, position) = (tenant?, map.position);
+    let tenant = tenant?;
+    let position = map.position;
     let peer_tenant = tenants::read_peer(reader, &map, &tenant)?;
     Some(Rule {
         tenant,

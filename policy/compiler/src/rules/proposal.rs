@@ -125,7 +125,8 @@ impl RuleSet {
     }
 
     fn reference_errors(&self, rule: &Rule) -> Option<Report> {
-        let (subject, mut report) = (format!("rule {}", rule.entry.id), Report::default());
+        let subject = format!("rule {}", rule.entry.id);
+        let mut report = Report::default();
         check::references(&mut Reader { file: &rule.file, subject, report: &mut report }, rule, self);
         report.into_result().err()
     }

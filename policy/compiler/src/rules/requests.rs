@@ -16,7 +16,8 @@ const MAX_NAMES: usize = 256;
 ///
 /// Returns `None` if the block is invalid, because a rule without its block would allow more.
 pub(super) fn read(reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry) -> Option<bool> {
-    let (http, grpc) = (map.get("http"), map.get("grpc"));
+    let http = map.get("http");
+    let grpc = map.get("grpc");
     rule.l4 = http.is_none() && grpc.is_none();
     match (http, grpc) {
         (None, None) => {}

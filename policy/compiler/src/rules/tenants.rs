@@ -11,7 +11,8 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<TenantId> {
 
 /// Reads `from.tenant` and `to.tenant` of a rule that belongs to `owner`. Returns `None` if they are invalid.
 pub(super) fn read_peer(reader: &mut Reader<'_>, rule: &Map<'_>, owner: &TenantId) -> Option<Option<PeerTenant>> {
-    let (caller, callee) = (read_side(reader, rule.get("from")?, owner), read_side(reader, rule.get("to")?, owner));
+    let caller = read_side(reader, rule.get("from")?, owner);
+    let callee = read_side(reader, rule.get("to")?, owner);
     match (caller?, callee?) {
         (None, None) => Some(None),
         (Some(tenant), None) if selects_workloads(rule.get("to")?) => Some(Some(PeerTenant::Caller(tenant))),

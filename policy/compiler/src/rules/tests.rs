@@ -125,7 +125,8 @@ fn requires_both_token_and_cidr() {
     ]);
     let connect = |address: [u8; 4]| Input::ingress_connect("a", "lb", &Peer::Anonymous, address.into());
     let get = |address, token| connect(address).request("GET", &path("/")).with_token(token);
-    let (inside, outside) = ([10, 0, 0, 1], [10, 0, 1, 1]);
+    let inside = [10, 0, 0, 1];
+    let outside = [10, 0, 1, 1];
     let post = connect(inside).request("POST", &path("/"));
     for (input, expected) in [
         (get(outside, token("i", Some("s"), &["admin"])), DecisionReason::NoGrant),
@@ -206,7 +207,8 @@ fn denies_udp_under_rego_that_predates_it() {
     let policy = load(&["from: {workload: x}, to: {external: t.example.com, port: 7}"]);
     let document = serde_json::json!({"nova": policy.data()}).to_string();
     let engine = nova_engine::engine::RegoEngine::new(&[("authz.rego".to_owned(), old)], &document).unwrap();
-    let (policy, input) = (policy.with_engine(engine), Input::egress_udp("t/x", &host("t.example.com"), 7));
+    let policy = policy.with_engine(engine);
+    let input = Input::egress_udp("t/x", &host("t.example.com"), 7);
     let raw = Evaluator::new().evaluate_raw(&policy, &serde_json::json!(input)).unwrap();
     assert_eq!((raw["allow"] == true, Evaluator::new().decide(&policy, &input).allow), (true, false));
 }

@@ -233,7 +233,8 @@ fn denies_escaped_slash_despite_old_rego() {
         decide(&with_rego(&policy, &text), &input).reason
     };
     let decision_json = |reason: &str, rule: &str| {
-        let (allow, audit) = (matches!(reason, "rule" | "would_deny"), reason == "would_deny");
+        let allow = matches!(reason, "rule" | "would_deny");
+        let audit = reason == "would_deny";
         format!(
             r#"{{"allow": {allow}, "audit": {audit}, "rule_id": "{rule}", "credential": "", "reason": "{reason}"}}"#
         )

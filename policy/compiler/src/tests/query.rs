@@ -106,7 +106,8 @@ fn requires_caller_address_for_cidr_rules() {
         let inputs = text.parse::<Query>().expect(text).inputs(&policy, &|_| known.to_vec())?;
         Ok(inputs[1..].iter().map(|input| explain::explain(&policy, input).decision.allow).collect())
     };
-    let (near, far): (IpAddr, IpAddr) = (Ipv4Addr::new(10, 0, 0, 1).into(), Ipv4Addr::new(10, 0, 1, 1).into());
+    let near: IpAddr = Ipv4Addr::new(10, 0, 0, 1).into();
+    let far: IpAddr = Ipv4Addr::new(10, 0, 1, 1).into();
     let unknown = callee("x -> a PUT /p", &[]).expect_err("the address of x is unknown").to_string();
     assert!(unknown.contains("x@ADDRESS"), "{unknown}");
     assert_eq!(callee("x -> a PUT /p", &[near]).unwrap(), [true]);

@@ -134,11 +134,13 @@ fn serials_increase_across_kills() {
 
 #[test]
 fn renews_repairs_and_reports() {
-    let (fixture, address) = (Fixture::new(), format!("127.0.0.1:{}", free_port()));
+    let fixture = Fixture::new();
+    let address = format!("127.0.0.1:{}", free_port());
     fixture.write("rules/ab.yaml", &format!("{A_TO_B}- {{id: broken, tenant: t}}"));
     let mut controller = fixture.start(&format!("--metrics {address} --expires 4s"));
     let metrics = wait_for("the first reconciliation", || {
-        let (mut stream, mut text) = (TcpStream::connect(&address).ok()?, String::new());
+        let mut stream = TcpStream::connect(&address).ok()?;
+        let mut text = String::new();
         stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").and_then(|()| stream.read_to_string(&mut text)).ok()?;
         text.contains("\nnova_controller_invalid_objects 1\n").then_some(text)
     });

@@ -13,7 +13,8 @@ use crate::cli_support::assert_success;
 #[test]
 #[ignore = "interop: needs nginx, openssl and curl"]
 fn serves_each_node_only_its_bundle() {
-    let (fixture, port) = (Fixture::new(), free_port());
+    let fixture = Fixture::new();
+    let port = free_port();
     fixture.write("table.yaml", &table("n2, isolation: dedicated"));
     assert_success(&fixture.once(""));
     let _controller = fixture.start("");

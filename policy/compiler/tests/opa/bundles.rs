@@ -176,12 +176,14 @@ fn same_algorithm_key(pair: &KeyPair) -> KeyPair {
 #[test]
 fn supports_signing_key_rotation() {
     let data = node_data();
-    let (old, new) = (KeyPair::es256().unwrap(), KeyPair::eddsa().unwrap());
+    let old = KeyPair::es256().unwrap();
+    let new = KeyPair::eddsa().unwrap();
     let sign = |pair: &KeyPair, id: &str| {
         let key = &Signer::from_key_pair(pair, id).key;
         build_bundle(&data, &PublishOptions { key, key_id: id, serial: 1, now: NOW, expires_in: 60 }).unwrap()
     };
-    let (by_old, by_new) = (sign(&old, "2026-11"), sign(&new, "2026-12"));
+    let by_old = sign(&old, "2026-11");
+    let by_new = sign(&new, "2026-12");
     let keys = |known: &[(&str, &KeyPair)]| {
         let mut keys = VerifyKeys::default();
         for (id, pair) in known {

@@ -68,10 +68,12 @@ fn compile(suite: &Suite) -> fixtures::TestPolicies {
 }
 
 fn assert_cases(suite: &Suite, policy: &Policy) {
-    let (mut evaluator, engine) = (Evaluator::new(), policy.engine_name());
+    let mut evaluator = Evaluator::new();
+    let engine = policy.engine_name();
     let mut mismatches = Vec::new();
     for case in &suite.cases {
-        let (actual, expected) = (evaluator.evaluate_raw(policy, &case.input), case.want.to_json());
+        let actual = evaluator.evaluate_raw(policy, &case.input);
+        let expected = case.want.to_json();
         if actual.as_ref() != Some(&expected) {
             mismatches
                 .push(format!("{}/{}: {engine} returned {actual:?}, expected {expected:?}", suite.name, case.name));

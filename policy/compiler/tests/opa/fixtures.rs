@@ -18,8 +18,8 @@ pub(crate) const REGO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../rego/auth
 /// Compiles the data for `node`. Every PEM file reference resolves to the test CA.
 pub(crate) fn compile_node_data(rules: &str, workloads: &str, node: &str) -> NodeData {
     // The same CA cannot have two names, so `q` is a different one.
-    let (first, second) =
-        (include_str!("../data/partner-ca.pem"), include_str!("../../src/review/tests/second-ca.pem"));
+    let first = include_str!("../data/partner-ca.pem");
+    let second = include_str!("../../src/review/tests/second-ca.pem");
     let load = |name: &str| Ok(if matches!(name, "q" | "q.pem") { second } else { first }.into());
     let options = CompileOptions { node: node.to_owned(), lab: false };
     let source = |file, text| SourceText { file, text };

@@ -47,13 +47,15 @@ fn compare(mut other: impl FnMut(&TestPolicies, &[Input]) -> Vec<Decision>, seed
     let mut random = Random(seed);
     let workloads = workloads();
     let start = Instant::now();
-    let (mut evaluated, mut allowed) = (0, 0);
+    let mut evaluated = 0;
+    let mut allowed = 0;
     while evaluated < INPUT_COUNT {
         assert!(start.elapsed() < TEST_TIMEOUT, "only {evaluated} inputs evaluated after {TEST_TIMEOUT:?}");
         let rules = rules(&mut random);
         let policies = TestPolicies::new(compile_node_data(&rules, &workloads, "node-1"));
         let batch: Vec<Input> = (0..INPUTS_PER_RULE_SET).map(|_| input(&mut random)).collect();
-        let (mut rego, mut wasm) = (Evaluator::new(), Evaluator::new());
+        let mut rego = Evaluator::new();
+        let mut wasm = Evaluator::new();
         for (input, other) in batch.iter().zip(other(&policies, &batch)) {
             let context = || format!("{}\n{rules}", serde_json::to_string(input).unwrap_or_default());
             let reference = explain(&policies.rego, input).decision;

@@ -153,7 +153,9 @@ fn protocol_conditions(random: &mut Random, to: &str, port: &str) -> String {
     if to == RPC || (matches!(port, "rpc" | "api") && random.one_in(2)) {
         return format!(", grpc: {{{}}}", random.pick(&GRPC));
     }
-    let (methods, paths, path_options) = (*random.pick(&METHODS), *random.pick(&PATHS), *random.pick(&PATH_OPTIONS));
+    let methods = *random.pick(&METHODS);
+    let paths = *random.pick(&PATHS);
+    let path_options = *random.pick(&PATH_OPTIONS);
     let paths = if path_options.contains("paths") { "" } else { paths };
     let parts: Vec<&str> = [methods, paths, path_options].into_iter().filter(|part| !part.is_empty()).collect();
     if port == "raw" || parts.is_empty() || random.one_in(3) {

@@ -57,7 +57,9 @@ impl Condition for Paths {
             }
         }
         if rule.literal_paths {
-            (rule.encoded_slash, rule.encoded_percent, rule.empty_segments) = (true, true, true);
+            rule.encoded_slash = true;
+            rule.encoded_percent = true;
+            rule.empty_segments = true;
         }
         // If a flag was invalid, `encoded_slash` is unknown. Assume it is set to avoid follow-on diagnostics.
         let encoded_slash = rule.encoded_slash || !valid;
@@ -89,7 +91,8 @@ impl Condition for Paths {
         let path_checks =
             paths.map(|(name, path)| Check::new(name, rule.format_paths(), path, rule.matches_path(path)));
         let ambiguity_checks = Ambiguity::all_in(input.path().unwrap_or_default()).map(|ambiguity| {
-            let (option, ok) = (ambiguity.option(), rule.allows_ambiguity(ambiguity));
+            let option = ambiguity.option();
+            let ok = rule.allows_ambiguity(ambiguity);
             Check::new(option, format!("a rule with {option}: true"), Some(&format!("{option}: {ok}")), ok)
         });
         path_checks.chain(ambiguity_checks).collect()

@@ -298,7 +298,8 @@ mod tests {
     #[test]
     fn custom_rego_bypasses_pair_cache() {
         let rule = r#"candidates contains {"id": "open", "rank": 9, "l4": true} if input.path == "/open""#;
-        let (edited, added) = (format!("{REGO}\n{rule}"), format!("package nova.authz\n{rule}"));
+        let edited = format!("{REGO}\n{rule}");
+        let added = format!("package nova.authz\n{rule}");
         for mut instance in [instance(&[&edited]), instance(&[REGO, &added])] {
             assert!(instance.decide(&get([11; 4], "/open")).unwrap().allow);
             assert!(!instance.decide(&get([11; 4], "/closed")).unwrap().allow);

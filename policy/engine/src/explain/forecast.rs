@@ -101,7 +101,9 @@ fn recorded_obstacle<'a>(
     record: &'a Value,
 ) -> Option<Obstacle<'a>> {
     let text = |field: &str| record[field].as_str().unwrap_or_default();
-    let (reason, detail, rule) = (text("reason"), text("detail"), &*decision.rule_id);
+    let reason = text("reason");
+    let detail = text("detail");
+    let rule = &*decision.rule_id;
     let deny = |hint: String| Some((ForecastVerdict::Deny, reason, hint));
     let unknown = |hint: String| Some((ForecastVerdict::Unknown, reason, hint));
     let destination = input.host().zip(input.dest_port());

@@ -42,7 +42,8 @@ fn add_lookup<'d>(lookups: &mut Lookups<'d>, rules: &'d [RuleEntry], input: &Inp
 fn add_egress_lookups<'d>(data: &NodeData, egress: &'d Egress, input: &Input, lookups: &mut Lookups<'d>) {
     let actual = format_destination(input);
     let check = |expected: String, ok| vec![Check::new("destination", expected, Some(&actual), ok)];
-    let (host, port) = (input.dest_host().unwrap_or_default(), input.dest_port());
+    let host = input.dest_host().unwrap_or_default();
+    let port = input.dest_port();
     let address: Option<IpAddr> = host.parse().ok();
     let in_range = |range: &IpNet| address.is_some_and(|address| range.contains(&address));
     for (table, is_udp) in egress.tables() {
@@ -75,7 +76,8 @@ fn add_egress_lookups<'d>(data: &NodeData, egress: &'d Egress, input: &Input, lo
 }
 
 fn add_ingress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut Lookups<'d>) {
-    let (peer, ca) = (input.peer().unwrap_or_default(), input.peer_ca());
+    let peer = input.peer().unwrap_or_default();
+    let ca = input.peer_ca();
     let address = input.src_ip().and_then(|text| text.parse::<IpAddr>().ok());
     for (name, port) in data.ingress_tables(input.workload()) {
         let same_port = Check::new("port", name.as_str(), input.port(), Some(name.as_str()) == input.port());
@@ -110,7 +112,8 @@ fn add_ingress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut Look
 
 /// Returns the rule lists of an external CA, each with its peer name check.
 fn peer_name_checks<'d>(peers: &'d ExternalPeers, input: &Input) -> Vec<(Check, &'d [RuleEntry])> {
-    let (peer, cn) = (input.peer(), input.peer_cn());
+    let peer = input.peer();
+    let cn = input.peer_cn();
     let actual = Some(input.peer_dns().join(", ")).filter(|actual| !actual.is_empty());
     let dns = |expected: String, ok: &dyn Fn(&str) -> bool| {
         Check::new("peer_dns", expected, actual.as_deref(), input.peer_dns().iter().any(|name| ok(name)))

@@ -74,7 +74,8 @@ pub fn explain(policy: &Policy, input: &Input) -> Explanation {
         (!decision.allow).then(|| missing_feature_hint(&rules).unwrap_or_else(|| denial_hint(data, input, &decision)));
     let hints: Vec<_> = remedy.into_iter().chain(hints::caveats(policy, input, &candidates, &decision)).collect();
     let hint = hints.join("; ");
-    let (revision, serial) = (policy.revision().to_owned(), policy.serial());
+    let revision = policy.revision().to_owned();
+    let serial = policy.serial();
     Explanation { input: input.clone(), revision, serial, decision, rules, omitted, hint }
 }
 
@@ -141,7 +142,8 @@ fn evaluate_rule(lookups: &RuleLookups<'_>, input: &Input) -> RuleEvaluation {
 fn missing_feature_hint(rules: &[RuleEvaluation]) -> Option<String> {
     rules.iter().filter(|rule| rule.candidate).find_map(|rule| {
         let check = rule.tests.iter().find(|check| !check.ok).filter(|check| check.test == "supported")?;
-        let (id, needs) = (&rule.rule, &check.expected);
+        let id = &rule.rule;
+        let needs = &check.expected;
         if needs == DISABLED {
             return Some(format!("rule {id} is invalid and grants nothing: see `nova-policy lint`"));
         }
@@ -191,7 +193,8 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
             format!("no rule from {caller} to port {port} of {workload}: add one{suggestion}")
         }
         (Reason::L7Mismatch, _) => {
-            let (method, path) = (input.method().unwrap_or("the method"), input.path().unwrap_or("the path"));
+            let method = input.method().unwrap_or("the method");
+            let path = input.path().unwrap_or("the path");
             let remedies = condition::ALL.iter().filter_map(|condition| condition.remedy(input));
             let hint = format!("a rule for this pair must list {method} {path}");
             remedies.fold(hint, |hint, remedy| format!("{hint}, with {remedy}"))
@@ -201,7 +204,8 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
             let (options, descriptions): (Vec<_>, Vec<_>) = ambiguities
                 .map(|ambiguity| (format!("`{}: true`", ambiguity.option()), ambiguity.description()))
                 .unzip();
-            let (options, descriptions) = (options.join(" and "), descriptions.join(" and "));
+            let options = options.join(" and ");
+            let descriptions = descriptions.join(" and ");
             format!(
                 "a rule for this pair must have an http block with {options}; all others deny {descriptions} in paths"
             )

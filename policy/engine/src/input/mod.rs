@@ -247,15 +247,24 @@ impl Input {
     /// Returns a request-phase input for the same pair, sharing the connection's strings.
     pub fn request(&self, method: &str, path: &CanonicalPath) -> Self {
         let mut fields = self.0.clone();
-        (fields.phase, fields.method_override, fields.jwt, fields.upgrade) = (Phase::Request, None, None, None);
-        (fields.method, fields.path) = (Some(method.into()), Some(path.path().into()));
+        fields.phase = Phase::Request;
+        fields.method_override = None;
+        fields.jwt = None;
+        fields.upgrade = None;
+        fields.method = Some(method.into());
+        fields.path = Some(path.path().into());
         fields.readings = path.alternates().cloned();
         Self(fields)
     }
 
     /// Returns the connect-phase input for the same pair.
     pub fn connect(&self) -> Self {
-        let (method, method_override, path, readings, jwt, upgrade) = (None, None, None, None, None, None);
+        let method = None;
+        let method_override = None;
+        let path = None;
+        let readings = None;
+        let jwt = None;
+        let upgrade = None;
         Self(Fields { phase: Phase::Connect, method, method_override, path, readings, jwt, upgrade, ..self.0.clone() })
     }
 

@@ -8,7 +8,8 @@ use crate::modules::complexity::ComplexityBudget;
 
 /// Parses every module and checks its package against the manifest's roots.
 pub(super) fn check(modules: &[(String, String)], manifest: &Manifest) -> Result<(), BundleError> {
-    let (mut engine, mut budget) = (regorus::Engine::new(), ComplexityBudget::default());
+    let mut engine = regorus::Engine::new();
+    let mut budget = ComplexityBudget::default();
     for (name, text) in modules {
         budget.charge(text).map_err(|error| BundleError::Module(name.clone(), error.to_string()))?;
         let package = engine

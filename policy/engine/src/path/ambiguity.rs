@@ -93,7 +93,8 @@ fn decode_again(path: &str) -> Result<String, PathError> {
     let mut inner = String::with_capacity(path.len());
     let mut rest = path;
     while let Some(offset) = rest.find("%25") {
-        let (before, after) = (&rest[..offset], &rest[offset + 3..]);
+        let before = &rest[..offset];
+        let after = &rest[offset + 3..];
         inner.push_str(before);
         inner.push_str(if hex_pair(after.as_bytes()).is_some() { "%" } else { "%25" });
         rest = after;

@@ -125,7 +125,8 @@ fn intersect(call: &str, existing: Condition, guard: Condition) -> Option<Condit
         (Operator::Less, Operator::Less) => Some(Condition { value: existing.value.min(guard.value), ..existing }),
         (Operator::NotEqual, Operator::Less) if existing.value == guard.value => Some(guard),
         (Operator::MaskedEqual, Operator::MaskedEqual) if existing.value & existing.value_two & guard.value == 0 => {
-            let (value, value_two) = (existing.value | guard.value, existing.value & existing.value_two);
+            let value = existing.value | guard.value;
+            let value_two = existing.value & existing.value_two;
             Some(Condition { value, value_two, ..existing })
         }
         _ => None,

@@ -101,7 +101,8 @@ impl ForeignRule {
     /// Returns whether the rule applies to a container without capabilities on the supported architectures.
     pub(super) fn is_applicable(&self) -> bool {
         let empty = RuleFilter::default();
-        let (includes, excludes) = (self.includes.as_ref().unwrap_or(&empty), self.excludes.as_ref().unwrap_or(&empty));
+        let includes = self.includes.as_ref().unwrap_or(&empty);
+        let excludes = self.excludes.as_ref().unwrap_or(&empty);
         let is_supported = |arch: &String| DOCKER_ARCHES.contains(&arch.as_str());
         includes.caps.is_empty()
             && (includes.arches.is_empty() || includes.arches.iter().any(is_supported))
@@ -129,14 +130,16 @@ impl ForeignRule {
 
     /// Returns whether both rules may match the same arguments.
     pub(super) fn may_overlap(&self, other: &Self) -> bool {
-        let (ours, theirs) = (self.alternatives(), other.alternatives());
+        let ours = self.alternatives();
+        let theirs = other.alternatives();
         ours.iter().any(|left| theirs.iter().any(|right| conditions_may_overlap(left, right)))
     }
 }
 
 impl ForeignCondition {
     fn to_condition(&self) -> Condition {
-        let (value, value_two) = (parse_value(&self.value), parse_value(&self.value_two));
+        let value = parse_value(&self.value);
+        let value_two = parse_value(&self.value_two);
         Condition { index: self.index, value, value_two, op: self.op }
     }
 }

@@ -57,7 +57,8 @@ fn reason<T>(result: Result<T, ProfileError>) -> &'static str {
 
 #[test]
 fn requires_security_approval_for_risks() {
-    let (signers, low_risk) = (Signers::new(), profile(|_| {}));
+    let signers = Signers::new();
+    let low_risk = profile(|_| {});
     let owner = signers.approval(&low_risk, Role::Owner);
     assert_eq!(reason(signers.sign(&low_risk, None, &[])), "not_approved");
     assert_eq!(reason(signers.sign(&low_risk, None, std::slice::from_ref(&owner))), "");
@@ -76,7 +77,8 @@ fn requires_security_approval_for_risks() {
     ];
     for change in risky {
         let risky = profile(change);
-        let (owner, security) = (signers.approval(&risky, Role::Owner), signers.approval(&risky, Role::Security));
+        let owner = signers.approval(&risky, Role::Owner);
+        let security = signers.approval(&risky, Role::Security);
         assert_eq!(reason(signers.sign(&risky, None, std::slice::from_ref(&owner))), "not_approved");
         let file = signers.sign(&risky, None, &[owner, security]).unwrap();
         let verified = verify(file.as_bytes(), &signers.release.keys).unwrap();
@@ -130,7 +132,8 @@ fn records_ancestor_profiles() {
 
 #[test]
 fn verifies_only_release_signature() {
-    let (signers, profile) = (Signers::new(), profile(|_| {}));
+    let signers = Signers::new();
+    let profile = profile(|_| {});
     let file = signers.sign(&profile, None, &[signers.approval(&profile, Role::Owner)]).unwrap();
     let verified = verify(file.as_bytes(), &signers.release.keys).unwrap();
     assert_eq!((&verified.profile, &verified.sha256), (&profile, &profile.sha256()));
@@ -167,7 +170,8 @@ fn rejects_always_denied_syscall() {
 #[test]
 fn ignores_paths_under_allowed_dir() {
     let with_execute = |paths: &[&str]| profile(|p| p["nova"]["execute"] = json!(paths));
-    let (live, next) = (with_execute(&["/usr"]), with_execute(&["/usr/bin", "/usr/lib/app", "/usrs"]));
+    let live = with_execute(&["/usr"]);
+    let next = with_execute(&["/usr/bin", "/usr/lib/app", "/usrs"]);
     let added = |from, to| {
         let changes = compare(Some(from), to).into_iter().filter(|change| change.added);
         changes.map(|change| change.description).collect::<Vec<_>>()
@@ -199,7 +203,8 @@ fn reports_added_and_removed_permissions() {
 
 #[test]
 fn rejects_one_key_under_two_ids() {
-    let (release, profile) = (signer("release"), profile(|_| {}));
+    let release = signer("release");
+    let profile = profile(|_| {});
     for pair in [KeyPair::eddsa(), KeyPair::es256()].map(|pair| pair.unwrap()) {
         let key = SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap();
         let mut keys = VerifyKeys::default();

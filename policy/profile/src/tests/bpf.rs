@@ -9,10 +9,12 @@ fn run(program: &[u8], arch: u32, number: u32, registers: &[u64; SYSCALL_ARG_COU
     data.extend([0; 8]);
     data.extend(registers.iter().flat_map(|register| register.to_le_bytes()));
     let read_u32 = |bytes: &[u8], offset: usize| u32::from_le_bytes(bytes[offset..offset + 4].try_into().unwrap());
-    let (mut pc, mut accumulator) = (0, 0);
+    let mut pc = 0;
+    let mut accumulator = 0;
     loop {
         let instruction = &program[pc * 8..pc * 8 + 8];
-        let (code, value) = (u16::from_le_bytes([instruction[0], instruction[1]]), read_u32(instruction, 4));
+        let code = u16::from_le_bytes([instruction[0], instruction[1]]);
+        let value = read_u32(instruction, 4);
         let mut branch = |holds: bool| pc += usize::from(instruction[if holds { 2 } else { 3 }]);
         match code {
             0x20 => accumulator = read_u32(&data, usize::try_from(value).unwrap()),

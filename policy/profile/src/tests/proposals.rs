@@ -28,7 +28,8 @@ fn allows_only_recorded_behaviour() {
     let log = [
         exec_record("t", "/app/web"),
         record("execve", |l| {
-            (l["program"], l["sha256"]) = (json!("/app/run.sh"), json!("02".repeat(32)));
+            l["program"] = json!("/app/run.sh");
+            l["sha256"] = json!("02".repeat(32));
             l["interpreters"] = json!([{"path": "/bin/sh", "sha256": "03".repeat(32)}]);
         }),
         record("socket", |l| l["registers"] = json!([2, 0x80001, 6, 0, 0, 0])),
@@ -59,8 +60,10 @@ fn allows_only_recorded_behaviour() {
 fn reports_dropped_records() {
     let gap = |workload: &str, count: u64| {
         record("read", |l| {
-            (l["kind"], l["reason"]) = (json!("dropped"), json!("log_budget"));
-            (l["workload"], l["count"]) = (json!(workload), json!(count));
+            l["kind"] = json!("dropped");
+            l["reason"] = json!("log_budget");
+            l["workload"] = json!(workload);
+            l["count"] = json!(count);
             l.as_object_mut().unwrap().retain(|key, _| !["call", "number", "arch"].contains(&key.as_str()));
         })
     };
@@ -93,7 +96,8 @@ fn flags_writable_exec_dir_as_risk() {
 fn allows_executing_loader() {
     let exec_with_loader = |loader: &str| {
         record("execve", |l| {
-            (l["program"], l["sha256"]) = (json!("/app/web"), json!("01".repeat(32)));
+            l["program"] = json!("/app/web");
+            l["sha256"] = json!("01".repeat(32));
             l["loader"] = json!(loader);
         })
     };

@@ -257,7 +257,9 @@ fn open_private(path: &Path) -> Result<File, GuestConfigError> {
     let io_error = |source| GuestConfigError::Io { path: path.to_owned(), source };
     let file = File::open(path).map_err(io_error)?;
     let metadata = file.metadata().map_err(io_error)?;
-    let (expected_uid, owner, mode) = (geteuid().as_raw(), metadata.uid(), metadata.mode() & 0o7777);
+    let expected_uid = geteuid().as_raw();
+    let owner = metadata.uid();
+    let mode = metadata.mode() & 0o7777;
     if owner != expected_uid || mode & 0o077 != 0 {
         return Err(GuestConfigError::Exposed { path: path.to_owned(), expected_uid, owner, mode });
     }

@@ -33,7 +33,8 @@ fn rejects_file_accessible_to_others() {
 #[test]
 fn lists_one_socket_per_dependency() {
     let mut config = GuestConfig { egress_dir: Some("/run/nova/egress".into()), ..sample() };
-    let (host, socket) = ("other.t.nova".into(), Some("other.sock".into()));
+    let host = "other.t.nova".into();
+    let socket = Some("other.sock".into());
     config.dependencies.push(Dependency { host, port: 5432, guest_ip: Ipv4Addr::new(127, 0, 1, 2), socket });
     assert_eq!(config.validate(), Ok(()));
     let sockets = config.egress_sockets().into_iter().map(|socket| (socket.name, socket.dependency));
@@ -80,7 +81,8 @@ fn rejects_dirs_nested_with_socket_dir() {
         let trust = GuestConfig { socket_dir: sockets.into(), trust_dir: Some(other.into()), ..sample() };
         assert!(trust.validate().is_err(), "{sockets} {other}: the app could redirect root's writes");
     }
-    let (egress_dir, trust_dir) = (Some("/run/nova/egress".into()), Some("/run/nova/trust".into()));
+    let egress_dir = Some("/run/nova/egress".into());
+    let trust_dir = Some("/run/nova/trust".into());
     let disjoint = GuestConfig { egress_dir, trust_dir, ..sample() };
     assert_eq!(disjoint.validate(), Ok(()), "siblings of the default socket_dir");
 }

@@ -105,7 +105,8 @@ impl GuestConfig {
             });
         }
         errors.require(!are_nested(dir, sockets), || {
-            let (dir, sockets) = (dir.display(), sockets.display());
+            let dir = dir.display();
+            let sockets = sockets.display();
             format!(
                 "{field} {dir} and socket_dir {sockets} are nested, and the app owns socket_dir: use \
                  separate directories"

@@ -22,7 +22,8 @@ struct Health {
 /// Runs the container's health check periodically and reports each change. Returns at once if there is none.
 pub(super) async fn monitor(runtime: &Runtime<'_>, messages: &mpsc::Sender<Message>) {
     let Some(check) = &runtime.container.healthcheck else { return };
-    let (started, mut health) = (Instant::now(), Health::default());
+    let started = Instant::now();
+    let mut health = Health::default();
     loop {
         sleep(health.interval(check, started.elapsed())).await;
         let uptime = started.elapsed();

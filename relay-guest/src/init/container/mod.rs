@@ -55,7 +55,8 @@ pub(super) async fn run<E: Display>(
     start_services: impl AsyncFnOnce(&mut Children) -> Result<(), E>,
 ) -> io::Result<i32> {
     umask(Mode::from_bits_truncate(0o022));
-    let (mut children, mut stop) = (Children::new()?, ShutdownRequests::new()?);
+    let mut children = Children::new()?;
+    let mut stop = ShutdownRequests::new()?;
     stop.listen(config)?;
     let listener = config.link.listen(CONSOLE_PORT)?;
     let runtime = Runtime::new(config, container, children.exits());
@@ -122,7 +123,8 @@ async fn prepare<E: Display>(
     children: &mut Children,
     start_services: impl AsyncFnOnce(&mut Children) -> Result<(), E>,
 ) -> Result<ContainerTrust, ProcessError> {
-    let (config, container) = (runtime.config.clone(), runtime.container.clone());
+    let config = runtime.config.clone();
+    let container = runtime.container.clone();
     // The kernel then ends the container with `nova-init`. It also keeps these mounts off a host's own namespace.
     if std::process::id() != 1 {
         return Err(ProcessError::new("nova-init must be PID 1 to run a container: give it PID and mount namespaces"));
@@ -189,7 +191,8 @@ async fn wait_for_start(
     container: &ContainerConfig,
     events: &mut mpsc::Receiver<Event>,
 ) -> Result<(Session, WindowSize), (Option<Session>, Outcome)> {
-    let (mut request, mut setup) = (None, None);
+    let mut request = None;
+    let mut setup = None;
     let signal = loop {
         match events.recv().await {
             Some(Event::Start(session, size)) => request = Some((session, size)),
@@ -209,7 +212,9 @@ async fn wait_for_start(
 
 /// Applies signals and stop requests until the main process has exited.
 async fn supervise(runtime: &Runtime<'_>, process: &RunningProcess, events: &mut mpsc::Receiver<Event>) -> Outcome {
-    let (mut deadline, mut failure, mut was_killed) = (None, None, false);
+    let mut deadline = None;
+    let mut failure = None;
+    let mut was_killed = false;
     let code = loop {
         let signal = tokio::select! {
             code = process.wait() => break code,

@@ -115,7 +115,8 @@ pub(super) fn clone_mounts(source: &File, attributes: MountAttrFlags) -> io::Res
 }
 
 fn mount_overlay(layers: &RootFs, is_vm: bool) -> Result<RootDir, ProcessError> {
-    let (image, writable) = (Path::new(STATE_DIR).join("image"), Path::new(STATE_DIR).join("writable"));
+    let image = Path::new(STATE_DIR).join("image");
+    let writable = Path::new(STATE_DIR).join("writable");
     match &layers.image {
         Storage::Disk(serial) => mount_disk(serial, "squashfs", &image, MsFlags::MS_RDONLY, ""),
         storage => mount_storage(storage, &image),
@@ -127,7 +128,8 @@ fn mount_overlay(layers: &RootFs, is_vm: bool) -> Result<RootDir, ProcessError> 
     // A user namespace cannot set the default `trusted.*` attributes.
     // Without redirects, which `userxattr` also disables, the directory of a sealed program cannot be renamed.
     let xattrs = if is_vm { ",redirect_dir=off" } else { ",userxattr" };
-    let (image, writable) = (image.display(), writable.display());
+    let image = image.display();
+    let writable = writable.display();
     let options = format!("lowerdir={image},upperdir={writable}/upper,workdir={writable}/work,index=off{xattrs}");
     mount_new("overlay", "overlay", Path::new(ROOT), MsFlags::empty(), &options)
         .and_then(|()| RootDir::new(Path::new(ROOT)))

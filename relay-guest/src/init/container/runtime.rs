@@ -104,7 +104,8 @@ impl<'a> Runtime<'a> {
         let mut command = self.command(dir, action);
         let console = process.tty.then(|| UnixListener::bind(dir.join(CONSOLE_SOCKET))).transpose()?;
         let pipes = connect_stdio(&mut command, process)?;
-        let (runtime_exits, process_exits) = (self.exits.clone(), self.exits.clone());
+        let runtime_exits = self.exits.clone();
+        let process_exits = self.exits.clone();
         let runtime = Pid::from_raw(command.arg(CONTAINER_ID).spawn()?.id().cast_signed());
         // Closes the process's ends of the pipes.
         drop(command);
@@ -138,7 +139,9 @@ fn connect_stdio(command: &mut Command, process: &Process) -> io::Result<Streams
         command.args(["--console-socket", CONSOLE_SOCKET]).stdin(null()?).stdout(null()?).stderr(null()?);
         return Ok(Streams::default());
     }
-    let ((stdin_read, stdin), (stdout, stdout_write), (stderr, stderr_write)) = (pipe()?, pipe()?, pipe()?);
+    let (stdin_read, stdin) = pipe()?;
+    let (stdout, stdout_write) = pipe()?;
+    let (stderr, stderr_write) = pipe()?;
     command.stdin(if process.stdin { stdin_read.into() } else { null()? }).stdout(stdout_write).stderr(stderr_write);
     let stdin = process.stdin.then(|| register(stdin)).transpose()?;
     Ok(Streams { stdin, stdout: Some(register(stdout)?), stderr: Some(register(stderr)?) })

@@ -149,7 +149,8 @@ fn command(config: &GuestConfig, process: &Process) -> Vec<String> {
 }
 
 fn environment(config: &GuestConfig, process: &Process, user: &User) -> Vec<String> {
-    let (workload_ip, socket) = (config.workload_ip.to_string(), config.proxy_socket());
+    let workload_ip = config.workload_ip.to_string();
+    let socket = config.proxy_socket();
     let defaults = [
         ("PATH", Some(PATH)),
         ("HOME", Some(&user.home)),

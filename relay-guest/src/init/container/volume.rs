@@ -20,7 +20,8 @@ const CAPABILITY_XATTR: &str = "security.capability";
 /// Returns the data directory of the volume at `storage`, creating it from `target` in `image` if it is missing.
 /// `image` must not change meanwhile.
 pub(super) fn prepare(storage: &Path, image: &RootDir, target: &Path) -> io::Result<PathBuf> {
-    let (data, partial) = (storage.join("data"), storage.join("data.partial"));
+    let data = storage.join("data");
+    let partial = storage.join("data.partial");
     // Process guests can share a volume.
     let dir = File::open(storage)?;
     dir.lock()?;
@@ -91,7 +92,8 @@ mod tests {
 
     #[test]
     fn copies_once_and_repeats_interrupted_copy() {
-        let (image, volume) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let image = tempfile::tempdir().unwrap();
+        let volume = tempfile::tempdir().unwrap();
         let source = image.path().join("db");
         fs::create_dir(&source).unwrap();
         fs::write(source.join("file"), "image").unwrap();

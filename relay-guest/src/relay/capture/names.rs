@@ -93,7 +93,8 @@ mod tests {
 
     #[test]
     fn reassigns_only_idle_addresses_of_full_range() {
-        let (mut names, start) = (NameTable::default(), Instant::now());
+        let mut names = NameTable::default();
+        let start = Instant::now();
         let addresses: Vec<_> = (0..MAX_NAMES).map(|n| names.address_of(&format!("h{n}"), start).unwrap()).collect();
         assert_eq!(addresses[0], Ipv4Addr::new(198, 18, 0, 1));
         assert_eq!(addresses[MAX_NAMES - 1], Ipv4Addr::new(198, 19, 254, 255));

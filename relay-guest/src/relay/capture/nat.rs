@@ -136,7 +136,8 @@ impl<T> NatTable<T> {
             Rejection::HostUnreachable => packet::unreachable(syn, DestUnreachableHeader::Host),
             Rejection::NetworkUnreachable => packet::unreachable(syn, DestUnreachableHeader::Network),
         };
-        (flow.state, flow.has_ended) = (State::Rejected(reply.clone()), true);
+        flow.state = State::Rejected(reply.clone());
+        flow.has_ended = true;
         Some(reply)
     }
 
@@ -149,7 +150,8 @@ impl<T> NatTable<T> {
     /// Lets a flow expire.
     pub fn release(&mut self, alias: SocketAddrV4, now: Instant) {
         if let Some(flow) = self.flows.get_mut(&alias) {
-            (flow.is_released, flow.last_seen) = (true, now);
+            flow.is_released = true;
+            flow.last_seen = now;
         }
     }
 
@@ -170,7 +172,8 @@ impl<T> NatTable<T> {
         }
         let alias = self.unused_alias();
         if let Some(previous) = self.aliases.insert(syn.addresses, alias).and_then(|old| self.flows.get_mut(&old)) {
-            (previous.state, previous.has_ended) = (State::Replaced, true);
+            previous.state = State::Replaced;
+            previous.has_ended = true;
         }
         let state = State::Held(packet.to_vec());
         self.flows.insert(alias, Flow { syn: *syn, state, is_released: false, has_ended: false, last_seen: now });
@@ -297,7 +300,9 @@ mod tests {
     #[test]
     fn isolates_flows_that_reuse_addresses() {
         let mut nat = Fixture::new();
-        let (open, held, latest) = (nat.open(1), nat.hold(2), nat.open(3));
+        let open = nat.open(1);
+        let held = nat.hold(2);
+        let latest = nat.open(3);
         assert_eq!(nat.table.admit(held, ()), None);
         assert!(matches!(nat.send(from_listener(open), "A", 9), Action::Reply(reply) if parse(&reply).rst));
         nat.table.release(open, nat.now);

@@ -132,7 +132,8 @@ impl UdpFlows {
     }
 
     fn spawn(&mut self, flow: Arc<Flow>) {
-        let (context, links) = (Arc::clone(&self.context), Arc::clone(&self.links));
+        let context = Arc::clone(&self.context);
+        let links = Arc::clone(&self.links);
         let unflushed = context.budget.flush_guard();
         self.tasks.spawn(async move {
             let _link = links.acquire().await;

@@ -51,7 +51,8 @@ mod tests {
 
     #[test]
     fn returns_each_payload_once() {
-        let (mut pending, now) = (PendingPings::default(), Instant::now());
+        let mut pending = PendingPings::default();
+        let now = Instant::now();
         let second = Echo { sequence: 8, ..ECHO };
         let other = Echo { destination: [10, 64, 3, 2].into(), ..ECHO };
         for (echo, payload) in [(ECHO, b"one"), (second, b"two"), (other, b"six")] {
@@ -66,7 +67,8 @@ mod tests {
 
     #[test]
     fn evicts_oldest_and_expired_pings() {
-        let (mut pending, now) = (PendingPings::default(), Instant::now());
+        let mut pending = PendingPings::default();
+        let now = Instant::now();
         let echo_with = |sequence| Echo { sequence, ..ECHO };
         for sequence in 0..1000 {
             pending.add(echo_with(sequence), b"x", now);

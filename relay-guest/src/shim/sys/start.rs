@@ -86,8 +86,8 @@ impl LaunchState {
 pub(crate) fn exec_filtered(program: &Program, filters: &[Vec<u8>], progress: &LaunchState) -> ! {
     let mut filters: Vec<Vec<sock_filter>> = filters.iter().map(|filter| decode_filter(filter)).collect();
     let filters: Vec<sock_fprog> = filters.iter_mut().map(|filter| as_program(filter)).collect();
-    let (arguments, environment) =
-        (null_terminated_pointers(&program.arguments), null_terminated_pointers(&program.environment));
+    let arguments = null_terminated_pointers(&program.arguments);
+    let environment = null_terminated_pointers(&program.environment);
     // SAFETY: `SIG_DFL` installs no handler. The Rust runtime ignores `SIGPIPE`, and the program would otherwise
     // inherit that.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_DFL) };

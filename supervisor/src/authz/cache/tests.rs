@@ -30,7 +30,8 @@ fn denied() -> Decision {
 #[test]
 fn isolates_eviction() {
     let mut cache = DecisionCache::default();
-    let (others, own) = (request_input("b", "/v1"), request_input("x", "/v1"));
+    let others = request_input("b", "/v1");
+    let own = request_input("x", "/v1");
     cache.insert("pod-b", &others, &granted());
     cache.insert("pod-x", &own, &granted());
     for n in 0..10 * MAX_ENTRIES {
@@ -68,7 +69,8 @@ fn enforces_size_limits() {
 #[test]
 fn keys_on_input_endpoint_and_bundle() {
     let mut cache = DecisionCache::default();
-    let (first, second) = (policy(1, NodeData::default()), policy(2, NodeData::default()));
+    let first = policy(1, NodeData::default());
+    let second = policy(2, NodeData::default());
     assert!(cache.sync_policy(Some(&first)).is_some());
     let input = request_input("x", "/v1");
     cache.insert("pod-x", &input, &granted());

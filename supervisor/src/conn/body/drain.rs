@@ -60,7 +60,8 @@ impl StreamDrain {
 
     /// Drains the stream while driving `respond`, which resolves to whether a complete response was sent.
     pub(crate) async fn drain_during(&self, respond: impl Future<Output = bool>) {
-        let (respond, discard) = (pin!(respond), pin!(self.discard_remaining()));
+        let respond = pin!(respond);
+        let discard = pin!(self.discard_remaining());
         match select(respond, discard).await {
             Either::Left((true, discard)) if !self.stream().is_end_stream() => {
                 // On timeout the stream is dropped, which resets it.

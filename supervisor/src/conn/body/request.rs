@@ -265,7 +265,8 @@ impl RequestBody {
     }
 
     fn metered(inner: InboundBody, meter: &Rc<RequestBodyMeter>, rules: Option<BodyRules>) -> Self {
-        let (meter, paced) = (Rc::clone(meter), PacedBody::new(rules));
+        let meter = Rc::clone(meter);
+        let paced = PacedBody::new(rules);
         Self(BodyKind::Metered(Box::new(MeteredBody { inner, meter, paced, signer: None, continue_wait: None })))
     }
 

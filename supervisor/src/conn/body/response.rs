@@ -249,7 +249,8 @@ impl ForwardedBody {
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 None => None,
             };
-            let (is_last, is_end) = (self.is_fully_received(), frame.is_none());
+            let is_last = self.is_fully_received();
+            let is_end = frame.is_none();
             let Some(scanner) = &mut self.scanner else { continue };
             let scanned = match frame.map(Frame::into_data) {
                 Some(Ok(data)) => scanner.scan(&data, is_last),

@@ -67,7 +67,8 @@ pub fn update(
 
 /// Converts one endpoint. A rejection has the reason code of the first error and the messages of all of them.
 pub fn endpoint(message: proto::Endpoint, dedicated: Option<&DedicatedWorkload>) -> EndpointResult {
-    let (pod, generation) = (message.pod_uid.clone(), message.generation);
+    let pod = message.pod_uid.clone();
+    let generation = message.generation;
     let mut diagnostics = Diagnostics::default();
     check_isolation(&message, dedicated, &mut diagnostics);
     let endpoint = convert(message, &mut diagnostics);
@@ -155,7 +156,8 @@ fn identity(
 ) -> Option<(WorkloadId, TenantId, SpiffeId)> {
     let workload = diagnostics.check(PhaseReason::BadWorkload, nova_model::parse_workload_id(workload));
     let spiffe_id = diagnostics.check(PhaseReason::BadSpiffeId, SpiffeId::new(spiffe_id));
-    let (workload, spiffe_id) = (workload?, spiffe_id?);
+    let workload = workload?;
+    let spiffe_id = spiffe_id?;
     let describe = || format!("SPIFFE ID {spiffe_id} is not spiffe://<trust domain>/t/<tenant>/w/{workload}");
     let tenant = diagnostics
         .check(PhaseReason::BadSpiffeId, nova_model::tenant_of(&spiffe_id, &workload).ok_or_else(describe))?;
@@ -264,7 +266,8 @@ fn dependency(proto::Dependency { host, port, guest_ip }: &proto::Dependency) ->
 /// Validates credential names. The node holds the values, and the policy selects the requests that receive them.
 fn credentials(names: &[String], diagnostics: &mut Diagnostics) -> BTreeSet<String> {
     if names.len() > MAX_CREDENTIALS {
-        let (count, max) = (names.len(), MAX_CREDENTIALS);
+        let count = names.len();
+        let max = MAX_CREDENTIALS;
         diagnostics.add(PhaseReason::BadCredential, format!("{count} credentials exceed the limit of {max} per pod"));
     }
     let names = names.iter().take(MAX_CREDENTIALS).map(|name| nova_model::parse_credential_name(name));

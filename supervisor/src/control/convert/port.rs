@@ -23,7 +23,8 @@ pub(super) fn ports(
         Some(Backend::Uds { file }) => Some(file.as_str()),
         _ => None,
     };
-    let (mut ports, mut plans) = (Vec::new(), Vec::new());
+    let mut ports = Vec::new();
+    let mut plans = Vec::new();
     if messages.len() > MAX_PORTS {
         diagnostics.add(PhaseReason::BadPort, format!("more than {MAX_PORTS} ports"));
     }

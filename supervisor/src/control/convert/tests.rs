@@ -170,7 +170,8 @@ fn rejects_tls_options_for_wrong_mode() {
     let with = |mode: Mode, protocol: Proto, change: fn(&mut proto::Port)| {
         let mut message = message();
         let port = &mut message.ports[0];
-        (port.mode, port.protocol) = (mode as i32, protocol as i32);
+        port.mode = mode as i32;
+        port.protocol = protocol as i32;
         change(port);
         endpoint(message).map_err(|rejection| rejection.reason)
     };
@@ -179,7 +180,8 @@ fn rejects_tls_options_for_wrong_mode() {
     assert_eq!(with(Mode::Mtls, Proto::Http, |p| p.strip_token = true), Err(PhaseReason::BadPort));
     assert_eq!(with(Mode::Tls, Proto::Raw, |p| p.strip_token = true), Err(PhaseReason::BadPort));
     let all = |p: &mut proto::Port| {
-        (p.tls12, p.strip_token) = (true, true);
+        p.tls12 = true;
+        p.strip_token = true;
         p.certificate = "edge".into();
     };
     let spec = with(Mode::Tls, Proto::Http, all).unwrap();
@@ -326,7 +328,8 @@ fn converts_optional_fields() {
     assert_eq!(spec.limits, Limits { max_connections: 5, max_handshakes: 6, ..Limits::default() });
     assert_eq!(spec.limits.destination_connections(), 5, "should default to max_connections");
     assert_eq!(spec.drain_timeout, Duration::from_millis(1500));
-    let (host, guest_ip) = (Host::parse("db.t.nova").unwrap(), "127.0.1.1".parse().ok());
+    let host = Host::parse("db.t.nova").unwrap();
+    let guest_ip = "127.0.1.1".parse().ok();
     assert_eq!(spec.dependencies, [Dependency { host, port: 5432, guest_ip }]);
     assert_eq!(spec.workload.ports[0].target, PortTarget::Socket("app.sock".into()));
     assert_eq!(spec.workload.ports[0].health, HealthCheck::Http("/healthz".into()));

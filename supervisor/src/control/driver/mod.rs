@@ -116,19 +116,22 @@ impl EndpointTask {
             Action::AddRoute => inputs.route = Some(self.add_route()),
             Action::ReleaseRoute => inputs.route = Some(self.release_route()),
             Action::FetchCredentials => {
-                let (credentials, spec) = (Arc::clone(&self.services.credentials), self.endpoint.spec());
+                let credentials = Arc::clone(&self.services.credentials);
+                let spec = self.endpoint.spec();
                 let fetched = async move { credentials.wait_for_fetch(&spec).await };
                 inputs.request = Some(fetched.map(|()| Event::CredentialsFetched).boxed());
             }
             Action::Check(spec) => {
-                let (plane, endpoint) = (Arc::clone(&self.services.plane), Arc::clone(&self.endpoint));
+                let plane = Arc::clone(&self.services.plane);
+                let endpoint = Arc::clone(&self.endpoint);
                 // A separate task, so that its wakeups do not poll every event source. Dropping the set aborts it.
                 let mut check = JoinSet::new();
                 check.spawn(health::check(Arc::clone(&self.checks), plane, endpoint, spec).boxed());
                 inputs.request = Some(check.join_all().map(|mut events| events.remove(0)).boxed());
             }
             Action::Advertise(is_serving) => {
-                let (pair, ip) = (&self.services.pair, self.endpoint.spec().ip);
+                let pair = &self.services.pair;
+                let ip = self.endpoint.spec().ip;
                 inputs.other_instance =
                     if is_serving { pair.advertise_serving(ip) } else { pair.watch_peer_serving(ip) };
                 self.endpoint.defers_to_peer.send_replace(false);
@@ -199,7 +202,8 @@ impl EndpointTask {
 
     /// Adds routes for all addresses or none, because nothing would release a partial set later.
     fn add_route(&self) -> BoxFuture<'static, Event> {
-        let (routes, spec) = (Arc::clone(&self.services.routes), self.endpoint.spec());
+        let routes = Arc::clone(&self.services.routes);
+        let spec = self.endpoint.spec();
         let added = spawn_blocking(move || {
             let added = spec.ips().try_for_each(|ip| routes.ensure(ip));
             if added.is_err() {
@@ -212,7 +216,8 @@ impl EndpointTask {
     }
 
     fn release_route(&self) -> BoxFuture<'static, Event> {
-        let (routes, spec) = (Arc::clone(&self.services.routes), self.endpoint.spec());
+        let routes = Arc::clone(&self.services.routes);
+        let spec = self.endpoint.spec();
         let released = spawn_blocking(move || {
             for ip in spec.ips() {
                 if let Err(error) = routes.release(ip) {

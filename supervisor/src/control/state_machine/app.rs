@@ -67,7 +67,8 @@ impl AppMonitor {
 
     pub(super) fn check(&mut self, spec: &Arc<EndpointSpec>) -> Action {
         self.spec = Arc::clone(spec);
-        (self.pending, self.is_outdated) = (PendingOperation::Check, false);
+        self.pending = PendingOperation::Check;
+        self.is_outdated = false;
         Action::Check(Arc::clone(spec))
     }
 
@@ -313,7 +314,8 @@ mod tests {
 
     #[test]
     fn aligns_checks_without_delaying_them() {
-        let (epoch, ms) = (Instant::now(), Duration::from_millis);
+        let epoch = Instant::now();
+        let ms = Duration::from_millis;
         for (now, due) in [(0, 2000), (499, 2000), (500, 2500), (2003, 4000)] {
             assert_eq!(next_check(epoch, epoch + ms(now), ms(2000)), epoch + ms(due));
         }
@@ -337,7 +339,8 @@ mod tests {
 
     #[test]
     fn serves_partially_healthy_ready_app() {
-        let (plan, partial) = (HealthPlan::default(), PortCheckError { others_healthy: true, ..FAILURE });
+        let plan = HealthPlan::default();
+        let partial = PortCheckError { others_healthy: true, ..FAILURE };
         for is_ready in [false, true] {
             let mut health = HealthTracker::new(Duration::from_millis(250));
             for _ in 1..plan.unhealthy_after {
@@ -353,7 +356,8 @@ mod tests {
 
     #[test]
     fn overload_does_not_change_health() {
-        let (plan, busy) = (HealthPlan::default(), PortCheckError { reason: Reason::LimitConnections, ..FAILURE });
+        let plan = HealthPlan::default();
+        let busy = PortCheckError { reason: Reason::LimitConnections, ..FAILURE };
         let mut health = HealthTracker::new(Duration::from_millis(250));
         health.record(Err(busy), &plan, true);
         assert_eq!(health.state, HealthState::Starting(busy), "overload does not prove health");

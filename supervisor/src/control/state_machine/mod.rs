@@ -133,7 +133,8 @@ pub(crate) struct EndpointStateMachine {
 impl EndpointStateMachine {
     /// Creates the state machine and returns it with its initial actions.
     pub(crate) fn new(desired: DesiredState, timing: Timing, now: &Conditions) -> (Self, Vec<Action>) {
-        let (backend, svid) = (desired.spec.guest.backend.clone(), SvidStatus::Missing(String::new()));
+        let backend = desired.spec.guest.backend.clone();
+        let svid = SvidStatus::Missing(String::new());
         let mut machine = Self {
             timing,
             desired: desired.clone(),
@@ -379,7 +380,8 @@ impl EndpointStateMachine {
             }
             LifecycleState::Running(app) => self.actions.push(app.check(&self.desired.spec)),
             LifecycleState::Draining { reason, deadline, next_poll, poll_interval } => {
-                let (reason, deadline) = (*reason, *deadline);
+                let reason = *reason;
+                let deadline = *deadline;
                 *next_poll = (now.time + *poll_interval).min(deadline);
                 *poll_interval = (*poll_interval * 2).min(DRAIN_POLL_INTERVAL.1);
                 self.poll_drain(reason, deadline, now);

@@ -228,7 +228,8 @@ impl AssignmentTable {
             check_in_place(entry, spec)?;
         }
         entry.latest = (self.epoch, spec.generation);
-        let (is_live, is_changed) = (entry.state == EntryState::Live, entry.spec() != spec);
+        let is_live = entry.state == EntryState::Live;
+        let is_changed = entry.spec() != spec;
         self.check_conflict(spec)?;
         if !has_started {
             // This generation has not started, so any field may change.

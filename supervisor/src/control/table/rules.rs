@@ -12,7 +12,8 @@ use crate::endpoint::EndpointSpec;
 /// Rejects changes that require a new generation: identity, address or image at any time, and the guest once the
 /// endpoint has been ready.
 pub(super) fn check_in_place(entry: &Entry, spec: &EndpointSpec) -> Result<(), EndpointError> {
-    let (current, new) = (entry.spec(), spec);
+    let current = entry.spec();
+    let new = spec;
     let changed = [
         ("workload_id", current.workload.id != new.workload.id),
         ("spiffe_id", current.workload.spiffe_id != new.workload.spiffe_id),

@@ -48,7 +48,8 @@ impl Credential {
 /// if that part is too short.
 fn basic_secret(text: &[u8]) -> &[u8] {
     let index = memchr::memchr(b':', text).unwrap_or(text.len());
-    let (user, password) = (&text[..index], text.get(index + 1..).unwrap_or_default());
+    let user = &text[..index];
+    let password = text.get(index + 1..).unwrap_or_default();
     // Some APIs expect an arbitrary single character as the password.
     let secret = if password.len() < 2 || DUMMY_PASSWORDS.contains(&password) { user } else { password };
     if secret.len() < MIN_SECRET_LEN { text } else { secret }

@@ -33,7 +33,8 @@ fn is_detected(file: &str, form: &CredentialForm, text: &str) -> bool {
 /// Scans `body` in chunks of `length` bytes. Returns the forwarded bytes, as `Err` if the secret was found.
 fn scan_chunked(file: &str, form: &CredentialForm, body: &[u8], length: usize) -> Result<Vec<u8>, Vec<u8>> {
     let Some(secret) = secret_for(file, form) else { return Ok(body.to_vec()) };
-    let (mut scanner, mut output) = (EchoScanner::new(Arc::new(secret)), Vec::new());
+    let mut scanner = EchoScanner::new(Arc::new(secret));
+    let mut output = Vec::new();
     for chunk in body.chunks(length) {
         match scanner.scan(&Bytes::copy_from_slice(chunk), false) {
             Ok(chunk) => output.extend_from_slice(&chunk),

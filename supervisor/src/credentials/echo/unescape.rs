@@ -40,7 +40,9 @@ impl Unescaped {
     fn decode(text: &[u8], source_offset: Option<&dyn Fn(usize) -> usize>) -> Option<Self> {
         memchr::memchr3(b'%', b'\\', b'&', text)?;
         let mut bytes = Zeroizing::new(Vec::with_capacity(text.len()));
-        let (mut offsets, mut changed, mut pos) = (source_offset.map(|_| Vec::with_capacity(text.len())), false, 0);
+        let mut offsets = source_offset.map(|_| Vec::with_capacity(text.len()));
+        let mut changed = false;
+        let mut pos = 0;
         let mut record_offsets = |range: std::ops::Range<usize>| {
             if let Some((offsets, source_offset)) = offsets.as_mut().zip(source_offset) {
                 offsets.extend(range.map(source_offset));

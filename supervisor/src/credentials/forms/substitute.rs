@@ -116,7 +116,8 @@ fn substitute_query(
     budget: &mut GrowthBudget,
 ) -> Result<SubstitutedQuery, InjectionError> {
     let escaped = encode::for_query(text);
-    let (mut untouched, mut has_any) = (Vec::new(), false);
+    let mut untouched = Vec::new();
+    let mut has_any = false;
     // Allocate the final size up front, so that no reallocation leaves a copy of the secret.
     let growth = query.matches(placeholder::PREFIX).count() * escaped.len();
     let mut output = Zeroizing::new(String::with_capacity(query.len() + growth.min(budget.0)));

@@ -106,8 +106,10 @@ fn substitutes_at_declared_points() {
 
 #[test]
 fn substitutes_at_each_listed_point() {
-    let (header, parameter) = (["authorization", "x-api-key"], ["key", "token"]);
-    let (header, parameter) = (header.map(str::to_owned).into(), parameter.map(str::to_owned).into());
+    let header = ["authorization", "x-api-key"];
+    let parameter = ["key", "token"];
+    let header = header.map(str::to_owned).into();
+    let parameter = parameter.map(str::to_owned).into();
     let form = CredentialForm::Placeholder(InjectionPoints { header, parameter, ..InjectionPoints::default() });
     let headers = [("authorization", "Bearer nova_credential_key"), ("x-api-key", "nova_credential_key")];
     let mut request = head("/?token=nova_credential_key", &headers);
@@ -174,8 +176,11 @@ fn rejects_growth_beyond_limits() {
         assert_eq!(substitute(256, 1 << 20).err(), Some(InjectionError::BodySize));
     }
     let basic = |count| format!("Basic {}", STANDARD.encode(format!("u:{}", many(count))));
-    let (few, too_many, four) = (many(17), many(18), many(4));
-    let (basic_few, basic_too_many) = (basic(13), basic(14));
+    let few = many(17);
+    let too_many = many(18);
+    let four = many(4);
+    let basic_few = basic(13);
+    let basic_too_many = basic(14);
     for (target, headers, fits) in [
         ("/?key=nova_credential_key".to_owned(), vec![few.as_str()], false),
         ("/".to_owned(), vec![few.as_str()], true),
@@ -213,7 +218,8 @@ fn substitutes_in_declared_body_kinds() {
         let form = placeholder_form(None, None, &[BodyKind::Json, BodyKind::Form, BodyKind::Text]);
         let mut head = head("/", &[("content-type", content_type), ("content-length", "1"), ("trailer", "x")]);
         assert_eq!(inject(&form, &mut head), Ok(BodyAction::Substitute(kind)), "{content_type}");
-        let (credential, now) = (credential(), SystemTime::UNIX_EPOCH);
+        let credential = credential();
+        let now = SystemTime::UNIX_EPOCH;
         let injection = Injection { credential: &credential, form: &form, now };
         let result = injection.substitute_body(&mut head, kind, body.as_bytes().to_vec(), 1024).unwrap();
         assert_eq!(&*result, expected.as_bytes());

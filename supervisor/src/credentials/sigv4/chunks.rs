@@ -130,7 +130,8 @@ mod tests {
         ];
         let dummy = "0".repeat(64);
         for (chain, read_size) in [(&plain[..], 7), (&plain, 1 << 20), (&with_trailer, 7), (&with_trailer, 1 << 20)] {
-            let (mut signer, input) = (signer(chain[0]), body(&vec![dummy.as_str(); chain.len() - 1]));
+            let mut signer = signer(chain[0]);
+            let input = body(&vec![dummy.as_str(); chain.len() - 1]);
             let reads = input.as_bytes().chunks(read_size);
             let output: Vec<u8> = reads.flat_map(|read| signer.push(read).unwrap()).collect();
             assert!(output == body(&chain[1..]).as_bytes(), "{} signatures", chain.len());

@@ -145,7 +145,8 @@ fn canonical_request(
     names.extend(authority.map(|_| header::HOST.as_str()));
     // Sign the wire form, since some characters are escaped only to fit into a `Uri`.
     let [path, query] = [head.uri.path(), head.uri.query().unwrap_or_default()].map(unescape_target);
-    let (path, query) = (canonical_path(&path, encode_once), canonical_query(&query));
+    let path = canonical_path(&path, encode_once);
+    let query = canonical_query(&query);
     let signed_headers = names.iter().copied().collect::<Vec<_>>().join(";");
     // Allocate once, because a reallocation would leave copies of the token behind. An invalid UTF-8 byte expands to
     // three.

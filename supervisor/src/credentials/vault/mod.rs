@@ -166,7 +166,9 @@ impl CredentialSource for VaultSource {
     ) -> BoxFuture<'static, ()> {
         let run = async move {
             loop {
-                let (vault, endpoints, identity) = (Arc::clone(&self), Arc::clone(&endpoints), Arc::clone(&identity));
+                let vault = Arc::clone(&self);
+                let endpoints = Arc::clone(&endpoints);
+                let identity = Arc::clone(&identity);
                 let work = move || async move { refresh::run(&vault, &endpoints, identity).await };
                 let Err(error) = secrets::run("credentials", work).await else { return };
                 // Report it like a store outage. The next thread continues with the cached values.

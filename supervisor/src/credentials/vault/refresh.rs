@@ -73,8 +73,10 @@ async fn fetch_round(
         return round.keys.iter().cloned().collect();
     }
     let was_available = !round.is_full && cache.store_error.is_none();
-    let (started, mut store_error) = (tokio::time::Instant::now(), token_error.clone());
-    let (mut errors, mut is_available) = (Vec::new(), false);
+    let started = tokio::time::Instant::now();
+    let mut store_error = token_error.clone();
+    let mut errors = Vec::new();
+    let mut is_available = false;
     for batch in round.keys.chunks(MAX_CONCURRENT_REQUESTS) {
         let token = session.token();
         let requests = batch.iter().map(|key| {
@@ -191,7 +193,8 @@ mod tests {
     #[tokio::test]
     async fn publishes_values_before_round_ends() {
         let (_dir, config) = fake::serve(|path| (!path.ends_with("/slow")).then_some((200, SECRET)));
-        let (vault, mut round) = (VaultSource::new(config), full_round("quick", MAX_CONCURRENT_REQUESTS));
+        let vault = VaultSource::new(config);
+        let mut round = full_round("quick", MAX_CONCURRENT_REQUESTS);
         round.keys.push(key("slow"));
         let first_values = async {
             while vault.cache.load().entries.len() < MAX_CONCURRENT_REQUESTS {
@@ -220,7 +223,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reports_hung_store_early() {
         let (_dir, config) = fake::serve(|_| None);
-        let (vault, round) = (VaultSource::new(config), full_round("slow", 2 * MAX_CONCURRENT_REQUESTS));
+        let vault = VaultSource::new(config);
+        let round = full_round("slow", 2 * MAX_CONCURRENT_REQUESTS);
         let reported = async {
             while vault.cache.load().store_error.is_none() {
                 tokio::time::sleep(Duration::from_millis(100)).await;

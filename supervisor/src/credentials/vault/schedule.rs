@@ -34,7 +34,8 @@ impl RefreshSchedule {
     /// Returns the keys in `wanted` that are due, if any.
     pub(super) fn next(&mut self, wanted: BTreeSet<CacheKey>, cache: &Cache, now: Instant) -> Option<RefreshRound> {
         self.failures.retain(|key, _| wanted.contains(key));
-        let (is_full, is_retry_due) = (self.next_refresh <= now, self.next_retry <= now);
+        let is_full = self.next_refresh <= now;
+        let is_retry_due = self.next_retry <= now;
         let is_due = |key: &CacheKey| {
             is_full || if self.failures.contains_key(key) { is_retry_due } else { !cache.entries.contains_key(key) }
         };
@@ -82,8 +83,10 @@ mod tests {
 
     #[test]
     fn retries_failed_keys_last_with_backoff() {
-        let (now, all) = (Instant::now(), BTreeSet::from([key("a"), key("b")]));
-        let (mut schedule, mut cache) = (RefreshSchedule::new(REFRESH, now), Cache::default());
+        let now = Instant::now();
+        let all = BTreeSet::from([key("a"), key("b")]);
+        let mut schedule = RefreshSchedule::new(REFRESH, now);
+        let mut cache = Cache::default();
         let failing = BTreeSet::from([key("a")]);
         let mut run_at = |schedule: &mut RefreshSchedule, seconds: u64| {
             let now = now + Duration::from_secs(seconds);

@@ -59,7 +59,8 @@ impl HttpUpstream {
         lease: Lease,
         expires_at: Instant,
     ) -> Result<Self, Reason> {
-        let (peer, callee) = (Peer::of(&stream), stream.callee().cloned());
+        let peer = Peer::of(&stream);
+        let callee = stream.callee().cloned();
         let lease = SharedLease::new(lease);
         let io = GatedIo::client(PrefixedStream::monitored(stream, SendBacklog::default()), limits);
         let gate = io.handle();
@@ -74,7 +75,8 @@ impl HttpUpstream {
         })?;
         // The task ends when the sender is dropped, the upstream closes or upgrades, or its certificate is no longer
         // trusted. hyper returns only the errors that it could not pass to an exchange.
-        let (task_lease, watched_callee) = (lease.clone(), callee.clone());
+        let task_lease = lease.clone();
+        let watched_callee = callee.clone();
         let task = async move {
             tokio::select! {
                 biased;
@@ -95,7 +97,8 @@ impl HttpUpstream {
 
     pub(super) fn reserve_http2(connection: &Http2Connection) -> Option<Self> {
         let reservation = connection.try_reserve()?;
-        let (peer, expires_at) = (connection.peer().cloned(), connection.expires_at());
+        let peer = connection.peer().cloned();
+        let expires_at = connection.expires_at();
         let kind = UpstreamKind::Http2 { connection: connection.clone(), _reservation: reservation };
         Some(Self { kind, pinned_to: None, peer, expires_at })
     }

@@ -49,7 +49,8 @@ impl ServiceTable {
     pub(crate) fn update(&self, domain: &str, removed: Option<&[String]>, changed: Vec<Service>) {
         let current = self.load();
         let mut next = if removed.is_some() { Services::clone(&current) } else { Services::default() };
-        (next.suffix, next.version) = (format!(".svc.{domain}"), current.version + 1);
+        next.suffix = format!(".svc.{domain}");
+        next.version = current.version + 1;
         removed.into_iter().flatten().for_each(|name| next.remove(name));
         changed.into_iter().for_each(|service| next.insert(service));
         self.0.store(Arc::new(next));
@@ -70,7 +71,8 @@ impl Services {
             return self.by_name.get(name).map(|service| Match { service, pod: None }).into_iter().collect();
         }
         let Some(names) = self.by_pod_ip.get(&address) else { return Vec::new() };
-        let (start, end): (Arc<str>, Arc<str>) = (format!("{tenant}/").into(), format!("{tenant}0").into());
+        let start: Arc<str> = format!("{tenant}/").into();
+        let end: Arc<str> = format!("{tenant}0").into();
         let foreign = names.range(..start.clone()).chain(names.range(end.clone()..)).take(MAX_FOREIGN_CLAIMS);
         let services = names.range(start..end).chain(foreign).filter_map(|name| self.by_name.get(name));
         services.map(|service| Match { service, pod: Some(host.clone()) }).collect()

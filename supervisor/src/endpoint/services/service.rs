@@ -79,7 +79,8 @@ impl Service {
     /// Returns the backends that are workloads, each with the port that a call to `alias` reaches.
     pub(crate) fn workloads<'a>(&'a self, alias: &Alias) -> impl Iterator<Item = (&'a Backend, u16)> {
         // As in kube-proxy, only a cluster IP maps ports.
-        let (is_direct, port) = (self.is_headless() || alias.pod.is_some(), alias.port);
+        let is_direct = self.is_headless() || alias.pod.is_some();
+        let port = alias.port;
         let workloads = self.backends.iter().filter(|backend| backend.host != self.host);
         workloads.filter_map(move |backend| Some((backend, if is_direct { port } else { *backend.ports.get(&port)? })))
     }

@@ -205,7 +205,9 @@ fn rotates_intermediate_and_root() {
     let other = test_ca("other root", None, BasicConstraints::Unconstrained);
     let three = test_ca("three", Some(&other.issuer), BasicConstraints::Constrained(1));
     let files = IntermediateFiles::new(&[&one, &root], &one.key, 0o400);
-    let (ca_issuer, cell, hosts) = (files.open().unwrap(), PodCaCell::default(), names(&["api.test"]));
+    let ca_issuer = files.open().unwrap();
+    let cell = PodCaCell::default();
+    let hosts = names(&["api.test"]);
     let now = SystemTime::now();
     let renew = || cell.renew(&ca_issuer, "x", &hosts, now).unwrap();
     let signer = || cell.signer("api.test", now).unwrap();
@@ -241,7 +243,9 @@ fn two_roots() -> [[TestCa; 2]; 2] {
 fn keeps_first_root_after_rollback() {
     let [[one, root], [two, other]] = two_roots();
     let files = IntermediateFiles::new(&[&one, &root], &one.key, 0o400);
-    let (ca_issuer, cell, now) = (files.open().unwrap(), PodCaCell::default(), SystemTime::now());
+    let ca_issuer = files.open().unwrap();
+    let cell = PodCaCell::default();
+    let now = SystemTime::now();
     let signers = [(&one, &root), (&two, &other), (&one, &root)].map(|(intermediate, root)| {
         files.write(&[intermediate, root], &intermediate.key, 0o400);
         ca_issuer.reload().unwrap();
@@ -257,7 +261,9 @@ fn keeps_first_root_after_rollback() {
 fn covers_names_added_during_root_install() {
     let [[one, root], [two, other]] = two_roots();
     let files = IntermediateFiles::new(&[&one, &root], &one.key, 0o400);
-    let (ca_issuer, cell, now) = (files.open().unwrap(), PodCaCell::default(), SystemTime::now());
+    let ca_issuer = files.open().unwrap();
+    let cell = PodCaCell::default();
+    let now = SystemTime::now();
     let renew = |hosts: &[&str]| cell.renew(&ca_issuer, "x", &names(hosts), now).unwrap();
     renew(&["api.test"]);
     files.write(&[&two, &other], &two.key, 0o400);

@@ -115,7 +115,8 @@ mod tests {
             tenant: "t".parse().unwrap(),
             pod_uid: "pod-x".parse().unwrap(),
         };
-        let (svid, now) = (source.issue(&request).unwrap(), SystemTime::now());
+        let svid = source.issue(&request).unwrap();
+        let now = SystemTime::now();
         assert!(!is_due(&svid, now));
         assert!(is_due(&svid, now + SVID_LIFETIME / 2) && is_due(&svid, now - Duration::from_mins(10)));
     }

@@ -44,7 +44,8 @@ impl FilesSource {
             return Err(IdentityError::DevDomain);
         }
         let bundles = watch::Sender::new(Arc::new(read_bundle(dir, &trust_domain)?));
-        let (bundle_error, subscribers) = (ArcSwapOption::empty(), Subscribers::default());
+        let bundle_error = ArcSwapOption::empty();
+        let subscribers = Subscribers::default();
         Ok(Self { dir: dir.to_owned(), trust_domain, bundles, bundle_error, subscribers, retry_notify: Notify::new() })
     }
 

@@ -100,7 +100,8 @@ impl AddressSet {
         state.addresses.extract_if(.., |address| !new.remove(&address.addr)).for_each(|left| left.retire());
         let added = resolved.iter().filter(|addr| new.remove(addr)).take(MAX_ADDRESSES - state.addresses.len());
         state.addresses.extend(added.map(|addr| self.new_address(*addr)));
-        (state.forbidden, state.refreshed_at) = (forbidden, Some(Instant::now()));
+        state.forbidden = forbidden;
+        state.refreshed_at = Some(Instant::now());
         state.addresses.clone()
     }
 
@@ -132,7 +133,8 @@ impl AddressSet {
     /// evenly.
     pub(crate) fn pick(&self, tried: &[SocketAddr], now: Instant) -> Option<Arc<Address>> {
         let mut state = lock(&self.state);
-        let (addresses, len) = (&state.addresses, state.addresses.len());
+        let addresses = &state.addresses;
+        let len = state.addresses.len();
         let in_turn = (0..len).map(|offset| (state.cursor + offset) % len);
         let mut untried = in_turn.filter(|index| !tried.contains(&addresses[*index].addr));
         // A retry has few attempts left, so it does not probe.
@@ -171,7 +173,9 @@ impl AddressSet {
         if !is_due || state.is_refreshing {
             return false;
         }
-        (state.is_refreshing, state.version, state.refreshed_at) = (true, version, Some(Instant::now()));
+        state.is_refreshing = true;
+        state.version = version;
+        state.refreshed_at = Some(Instant::now());
         true
     }
 

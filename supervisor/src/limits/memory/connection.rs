@@ -74,7 +74,8 @@ impl MemoryAccount {
     }
 
     fn sync_charge(&self) {
-        let (charged, used) = (self.charged.get(), self.owner.bytes().max(CHARGE_GRANULARITY));
+        let charged = self.charged.get();
+        let used = self.owner.bytes().max(CHARGE_GRANULARITY);
         if used.abs_diff(charged) >= CHARGE_GRANULARITY {
             self.source_memory.memory.update(charged, used);
             self.charged.set(used);

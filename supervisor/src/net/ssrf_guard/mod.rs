@@ -179,7 +179,8 @@ enum EmbeddedIpv4 {
 
 impl EmbeddedIpv4 {
     fn from_segments(high: u16, low: u16) -> Self {
-        let ([a, b], [c, d]) = (high.to_be_bytes(), low.to_be_bytes());
+        let [a, b] = high.to_be_bytes();
+        let [c, d] = low.to_be_bytes();
         Self::V4(Ipv4Addr::new(a, b, c, d))
     }
 }

@@ -45,7 +45,8 @@ pub(super) struct FeedState {
 impl FeedState {
     /// Counts a failure. Returns true if it differs from the previous one and should be logged.
     pub(super) fn record_failure(&mut self, rejection: &BundleLoadError, now: SystemTime) -> bool {
-        let (reason, message) = (rejection.reason(), rejection.to_string());
+        let reason = rejection.reason();
+        let message = rejection.to_string();
         *self.failures.entry(reason).or_default() += 1;
         let is_repeat = self.last_error.as_ref().is_some_and(|last| last.reason == reason && last.message == message);
         if !is_repeat {

@@ -99,7 +99,8 @@ fn display_name(name: &[u8]) -> String {
 /// Reparses a rejected head to find the offending line.
 fn locate_in_head<'a>(bytes: &'a [u8], limits: &MessageLimits) -> Location<'a> {
     let mut head = HeadParser::request();
-    let (mut index, mut scanned) = (0, 0);
+    let mut index = 0;
+    let mut scanned = 0;
     for number in 1.. {
         match next_line(bytes, index, &mut scanned, limits.head_bytes) {
             // A request may be preceded by an empty line.

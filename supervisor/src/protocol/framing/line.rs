@@ -54,7 +54,8 @@ impl<'a> Field<'a> {
             }
             other => return Err(classify_bad_byte(other).unwrap_or(RejectReason::BadHeaderName)),
         }
-        let (name, value) = (&line[..length], &line[length + 1..]);
+        let name = &line[..length];
+        let value = &line[length + 1..];
         check_text(value, false)?;
         let field = Self { name, value };
         if is_request && !value.is_ascii() && field.is_interpreted() {

@@ -109,7 +109,8 @@ impl RejectReason {
 
 /// Serializes the complete response to a rejected request, including `Connection: close`.
 pub fn rejection_response(reason: RejectReason) -> Vec<u8> {
-    let (status, body) = (reason.status(), reason.body());
+    let status = reason.status();
+    let body = reason.body();
     format!(
         "HTTP/1.1 {} {}\r\ncontent-type: application/problem+json\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}",
         status.as_str(),

@@ -328,7 +328,8 @@ impl Gate {
         let framing = self.head.framing()?;
         self.replacement = self.head.rewritten(head).map(|text| Replacement { length: release, text });
         self.has_ambiguous_body |= framing.has_ambiguous_body;
-        (self.line_start, self.scanned) = (0, 0);
+        self.line_start = 0;
+        self.scanned = 0;
         if framing.interim {
             self.interim_count += 1;
             if self.interim_count > self.limits.interim_responses {
@@ -391,7 +392,9 @@ impl Gate {
         if !is_plain {
             self.replacement = Some(Replacement { length, text: format!("{size:x}\r\n").into_bytes() });
         }
-        (self.line_start, self.scanned, self.trailer_lines) = (0, 0, 0);
+        self.line_start = 0;
+        self.scanned = 0;
+        self.trailer_lines = 0;
         self.state = if size == 0 { State::Trailers } else { State::ChunkData(size) };
         Ok(length)
     }
@@ -403,7 +406,8 @@ impl Gate {
         {
             self.line_start = line.end;
             if line.text.is_empty() {
-                (self.line_start, self.scanned) = (0, 0);
+                self.line_start = 0;
+                self.scanned = 0;
                 self.state = State::Ended;
                 return Ok(line.end);
             }

@@ -332,7 +332,8 @@ proptest! {
         for name in connection_tokens {
             headers.append(header::CONNECTION, HeaderValue::from_str(name.as_str()).unwrap());
         }
-        let (mut response, mut trailers) = (headers.clone(), headers.clone());
+        let mut response = headers.clone();
+        let mut trailers = headers.clone();
         strip_request_headers(&mut headers);
         prop_assert!(!headers.keys().any(is_reserved), "{:?}", headers);
         let verified = HeaderValue::from_static("ours");

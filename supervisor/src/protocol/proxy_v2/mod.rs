@@ -141,7 +141,8 @@ mod tests {
 
     #[test]
     fn matches_ghostunnel_output() {
-        let (with_cn, without_cn) = (ghostunnel_vector("cert_cn"), ghostunnel_vector("cert_no_cn"));
+        let with_cn = ghostunnel_vector("cert_cn");
+        let without_cn = ghostunnel_vector("cert_no_cn");
         let with_sni = TlsInfo { server_name: "service-a.t.nova", ..plain() };
         let mtls = TlsInfo { certificate: Some(&with_cn), common_name: "x", ..with_sni };
         assert_eq!(encode(false, None), ghostunnel_vector("conn_v4"));

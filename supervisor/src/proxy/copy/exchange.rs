@@ -169,7 +169,9 @@ fn interim_handler(
     interims: &InterimResponses,
     secret: Option<&Arc<Secret>>,
 ) -> impl InterimHandler {
-    let (continue_signal, interims, secret) = (meter.continue_signal(), interims.clone(), secret.cloned());
+    let continue_signal = meter.continue_signal();
+    let interims = interims.clone();
+    let secret = secret.cloned();
     move |status: StatusCode, headers: &HeaderMap| {
         if status == StatusCode::CONTINUE {
             if let Some(continue_signal) = &continue_signal {
@@ -200,8 +202,11 @@ async fn send_with_retries(
     open: impl AsyncFn(&Selection, &mut Record) -> Result<Stream, Reason>,
 ) -> Result<(Response<UpstreamBody>, HttpUpstream), Reason> {
     let non_retryable = !(request.method().is_safe() && request.body().is_end_stream());
-    let (mut selection, mut newer_than) = (Selection::default(), None);
-    let (mut attempts, mut retried, mut downgraded) = (0, false, false);
+    let mut selection = Selection::default();
+    let mut newer_than = None;
+    let mut attempts = 0;
+    let mut retried = false;
+    let mut downgraded = false;
     loop {
         pool.select(&mut selection, pending.record);
         let requirements = ConnectionRequirements { quota, selection: &selection, non_retryable, newer_than };

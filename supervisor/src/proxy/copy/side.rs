@@ -37,7 +37,8 @@ impl CopySide {
 
     /// Waits until the peer has received everything written, or makes no progress for `FLUSH_TIMEOUT`.
     pub(super) async fn until_delivered(&self) {
-        let (mut remaining, mut last_progress) = (u32::MAX, Instant::now());
+        let mut remaining = u32::MAX;
+        let mut last_progress = Instant::now();
         while last_progress.elapsed() < FLUSH_TIMEOUT {
             match self.stream.unsent_bytes() {
                 0 => return,

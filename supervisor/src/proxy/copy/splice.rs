@@ -237,7 +237,8 @@ mod tests {
 
     /// Sends `data` and returns the bytes that arrive until EOF.
     async fn exchange(stream: impl AsyncRead + AsyncWrite, data: &[u8]) -> Vec<u8> {
-        let ((mut reader, mut writer), mut received) = (tokio::io::split(stream), Vec::new());
+        let (mut reader, mut writer) = tokio::io::split(stream);
+        let mut received = Vec::new();
         let send = async {
             writer.write_all(data).await?;
             writer.shutdown().await
@@ -250,7 +251,8 @@ mod tests {
     async fn splices_bulk_data_intact() {
         let data: Vec<u8> = (0..251).cycle().take(8 * PIPE_SIZE).collect();
         for is_framed in [false, true] {
-            let ((app, caller), (callee, server)) = (guest_pair(is_framed).await, tcp_pair().await);
+            let (app, caller) = guest_pair(is_framed).await;
+            let (callee, server) = tcp_pair().await;
             let copy = copy_bidirectional(caller.into(), Stream::Tcp(callee).into(), copy_limits(), pending());
             let (outcome, down, up) = tokio::join!(copy, exchange(app, &data), exchange(server, &data));
             assert!(down == data && up == data);
@@ -261,7 +263,8 @@ mod tests {
 
     #[tokio::test]
     async fn urgent_byte_does_not_truncate() {
-        let ((app, caller), (callee, mut server)) = (guest_pair(false).await, tcp_pair().await);
+        let (app, caller) = guest_pair(false).await;
+        let (callee, mut server) = tcp_pair().await;
         server.write_all(&vec![7; 20_000]).await.unwrap();
         socket2::SockRef::from(&server).send_out_of_band(b"!").unwrap();
         server.write_all(b"end").await.unwrap();

@@ -259,7 +259,8 @@ impl Egress {
 
     /// Resolves when the guest's traffic should be handed over to the other instance.
     async fn wait_for_handover(&self, endpoint: &Endpoint) {
-        let (mut policy, mut handed_over) = (self.policy.watch(), endpoint.defers_to_peer.subscribe());
+        let mut policy = self.policy.watch();
+        let mut handed_over = endpoint.defers_to_peer.subscribe();
         let mut credentials = endpoint.peer_has_credentials.subscribe();
         while self.policy.serves(endpoint) {
             tokio::select! {
@@ -277,7 +278,8 @@ impl Egress {
     async fn serve_presence(&self, endpoint: &Endpoint, mut accepted: Accepted, mut stream: Stream) {
         let mut stage = endpoint.watch_stage();
         let was_draining = *stage.borrow() >= EndpointStage::Draining;
-        let (pod, generation) = (accepted.spec.pod_uid.clone(), accepted.spec.generation);
+        let pod = accepted.spec.pod_uid.clone();
+        let generation = accepted.spec.generation;
         // Fails only if the control service has stopped, in which case the process is exiting.
         let report_presence = |is_present| drop(self.presence_tx.send((pod.clone(), generation, is_present)));
         if endpoint.awaits_guest() {

@@ -39,7 +39,8 @@ const CA_NOT_INSTALLED: &str = "ca_not_installed";
 ///
 /// Nothing is sent unless the policy includes the workload. The guest then retries.
 pub(super) async fn serve(egress: &Egress, mut accepted: Accepted, mut stream: Stream) {
-    let (endpoint, spec) = (Arc::clone(&accepted.endpoint), Arc::clone(&accepted.spec));
+    let endpoint = Arc::clone(&accepted.endpoint);
+    let spec = Arc::clone(&accepted.spec);
     let mut stage = endpoint.watch_stage();
     let mut bytes_sent = 0;
     let result = tokio::select! {
@@ -160,7 +161,8 @@ pub(super) struct NoCaError(pub(super) Reason, pub(super) &'static str);
 /// A self-signed CA is usable only if it was sent to the guest. Under an operator root that the guest already trusts, a
 /// CA can be issued at any time, such as when rules add names or after a supervisor restart.
 pub(super) fn signing_ca(guest: &GuestConnection, host: &str) -> Result<Arc<PodCa>, NoCaError> {
-    let (cell, egress) = (&guest.endpoint.pod_ca, &guest.egress);
+    let cell = &guest.endpoint.pod_ca;
+    let egress = &guest.egress;
     let found = cell.signer(host, SystemTime::now());
     if egress.pod_cas.has_operator_root() && !(found.is_some() && cell.uses_current_intermediate(&egress.pod_cas)) {
         let policy = egress.policy.load().ok_or(NoCaError(Reason::NoPolicy, ""))?;

@@ -123,7 +123,8 @@ impl Ingress {
         tcp: TcpStream,
         peer_addr: SocketAddr,
     ) {
-        let (port, endpoint) = (&open_port.spec, Arc::clone(&accepted.endpoint));
+        let port = &open_port.spec;
+        let endpoint = Arc::clone(&accepted.endpoint);
         accepted.record.set_dest(port.name.as_str(), port.port);
         let is_closed = endpoint.stage() == EndpointStage::Closed || open_port.stage() == PortStage::Closed;
         if endpoint.stage() < EndpointStage::Serving || is_closed {
@@ -163,7 +164,8 @@ impl Ingress {
         peer_addr: SocketAddr,
     ) {
         let port = &open_port.spec;
-        let (peer, peer_ip) = (policy_peer(&conn.caller), peer_addr.ip().to_canonical());
+        let peer = policy_peer(&conn.caller);
+        let peer_ip = peer_addr.ip().to_canonical();
         let input = Input::ingress_connect(conn.spec.workload.key().to_string(), port.name.as_str(), &peer, peer_ip);
         let permit = match self.decider.decide(input, &mut conn.record) {
             Ok(permit) => permit,

@@ -64,7 +64,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn starts_grace_period_after_response() {
-        let (endpoint, in_flight) = (endpoint("a", "10.0.0.1", 3), InFlight::default());
+        let endpoint = endpoint("a", "10.0.0.1", 3);
+        let in_flight = InFlight::default();
         let start = Instant::now();
         let mut shutdown = Some(GracefulShutdown::start(&endpoint));
         in_flight.start();

@@ -74,7 +74,8 @@ async fn serve_requests(
     io: ClientIo,
     close_watcher: &mut CloseWatcher,
 ) -> ControlFlow<Reason, ClientIo> {
-    let (gate, inserts) = (io.handle(), io.inserts());
+    let gate = io.handle();
+    let inserts = io.inserts();
     // The guard is created outside the future because hyper may drop the future unpolled if it reads EOF right after
     // the request.
     let service = service_fn(|request: Request<Incoming>| {
@@ -101,7 +102,8 @@ async fn serve_requests(
         }
         call.in_flight.timer.poll_until(last_write.1 + RELEASE_DELAY, cx)
     });
-    let (mut graceful_reason, mut shutdown) = (None, None);
+    let mut graceful_reason = None;
+    let mut shutdown = None;
     let set_busy = close_watcher.activity();
     let (close_reason, abort_reason) = loop {
         let reason = tokio::select! {

@@ -81,7 +81,8 @@ pub(super) async fn serve(
     let resets = if side.is_authenticated() { ResetBudget::AUTHENTICATED } else { ResetBudget::DEFAULT };
     let stream = CountedIo::new(stream, PeerRole::Client).with_reset_budget(resets);
     let stream = if side.allows_socket_authority() { stream.with_socket_name_rewriting() } else { stream };
-    let (flood_signal, rejected) = (stream.flood_signal(), stream.rejected_streams());
+    let flood_signal = stream.flood_signal();
+    let rejected = stream.rejected_streams();
     let conn = tokio::select! {
         biased;
         reason = sniff::until_close_required(side, close_watcher) => return ServeOutcome::new(reason),

@@ -38,7 +38,8 @@ pub fn check_fields(
 /// # Errors
 /// Returns [`Reason::Malformed`] if the override is ambiguous or invalid.
 pub fn method_override(head: &request::Parts, record: &mut Record) -> Result<Option<&'static str>, Reason> {
-    let (values, query) = (headers::method_overrides(&head.headers), head.uri.query().unwrap_or_default());
+    let values = headers::method_overrides(&head.headers);
+    let query = head.uri.query().unwrap_or_default();
     method_guard::method_override(head.method.as_str(), values, query).map_err(|error| {
         record.set_fault(error.to_string());
         Reason::Malformed

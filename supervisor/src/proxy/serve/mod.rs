@@ -270,7 +270,8 @@ async fn forward(
             }
         };
     }
-    let (span, is_websocket) = (record.span(), permit.input().upgrade().is_some());
+    let span = record.span();
+    let is_websocket = permit.input().upgrade().is_some();
     let connect = async |selection: &Selection, record: &mut Record| side.connect(&permit, selection, record).await;
     let result = pin!(copy::forward(forward, record, is_websocket, connect)).instrument(span).await;
     match result {

@@ -37,10 +37,12 @@ fn serves_burst_to_local_workload() {
 /// Starts an external host that serves HTTP on port 8080 and echoes on port 5432.
 fn start_external_host(fixture: &BurstFixture) {
     let (ready_tx, ready_rx) = mpsc::channel();
-    let (http, raw) = (fixture.address(80, 8080), fixture.address(80, 5432));
+    let http = fixture.address(80, 8080);
+    let raw = fixture.address(80, 5432);
     spawn_server(move || async move {
         let listen = async |address: SocketAddr| TcpListener::bind(address).await.unwrap();
-        let (http, raw) = (listen(http).await, listen(raw).await);
+        let http = listen(http).await;
+        let raw = listen(raw).await;
         ready_tx.send(()).unwrap();
         tokio::join!(accept_loop(http, serve_http), accept_loop(raw, serve_echo));
     });

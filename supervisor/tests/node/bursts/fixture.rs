@@ -50,7 +50,8 @@ impl BurstFixture {
         let guard = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         raise_fd_limit();
         let (http, echo) = start_apps();
-        let (to_http, to_echo) = (json!({"target_port": http}), json!({"target_port": echo}));
+        let to_http = json!({"target_port": http});
+        let to_echo = json!({"target_port": echo});
         let options = NodeOptions::default()
             .edit_endpoint("service-a", json!({"ports": {"https": to_http, "raw": to_echo, "wrapped": to_echo}}))
             .edit_endpoint("b", json!({"ports": {"https": to_http}}))
@@ -106,7 +107,8 @@ fn start_apps() -> (u16, u16) {
             socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
             socket.listen(BACKLOG).unwrap()
         };
-        let (http, echo) = (listen(), listen());
+        let http = listen();
+        let echo = listen();
         let port = |listener: &TcpListener| listener.local_addr().unwrap().port();
         ports_tx.send((port(&http), port(&echo))).unwrap();
         tokio::join!(accept_loop(http, serve_http), accept_loop(echo, serve_echo));

@@ -18,7 +18,8 @@ const GET: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n";
 #[ignore = "stress: needs a free CPU core"]
 fn serves_mtls_connection_burst() {
     let fixture = BurstFixture::start();
-    let (from, config) = (fixture.node.ip(99), client_config(Some(&fixture.node.svid("x"))));
+    let from = fixture.node.ip(99);
+    let config = client_config(Some(&fixture.node.svid("x")));
     run_burst("mTLS, one request each", BURST_SIZE, &ok_response(), async |_| {
         let mut tls = tls_connect(dial(&from, fixture.address(21, HTTPS_PORT)).await?, &config).await?;
         send_request(&mut tls, GET).await
@@ -38,7 +39,8 @@ fn serves_mtls_connection_burst() {
 #[ignore = "stress: needs a free CPU core"]
 fn serves_single_address_burst_on_all_ports() {
     let fixture = BurstFixture::start();
-    let (from, config) = (fixture.node.ip(99), client_config(None));
+    let from = fixture.node.ip(99);
+    let config = client_config(None);
     run_burst("server-only TLS", BURST_SIZE, &ok_response(), async |barrier| {
         let mut tls = tls_connect(dial(&from, fixture.address(21, EDGE_PORT)).await?, &config).await?;
         barrier.wait().await;

@@ -13,7 +13,8 @@ const HOST: &str = "api.test:9443";
 
 /// Starts the server at the address of `api.test`. HTTP/2 is disabled through `GODEBUG` unless `http2` is set.
 fn start(node: &Node, program: &std::path::Path, http2: bool) -> KillOnDrop {
-    let (cert, key) = (node.dir.path().join("api.crt"), node.dir.path().join("api.key"));
+    let cert = node.dir.path().join("api.crt");
+    let key = node.dir.path().join("api.key");
     let certificate = issue_cert(&node.web_ca, "spiffe://web/api", "api.test");
     fs::write(&cert, certificate.chain_pem()).unwrap();
     fs::write(&key, certificate.key_pem().as_bytes()).unwrap();

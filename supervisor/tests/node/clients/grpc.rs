@@ -96,7 +96,8 @@ fn grpc_go_passes_interop_cases() {
     let requests = node.audit_matching(|record| record["kind"] == "request");
     let (denied, allowed): (Vec<_>, Vec<_>) = requests.into_iter().partition(|record| record["verdict"] == "deny");
     // Each call has one record. A call that the client abandons immediately may be recorded without reaching the app.
-    let (arrived, mut recorded) = (count_by_field(&received, "method"), count_by_field(&allowed, "path"));
+    let arrived = count_by_field(&received, "method");
+    let mut recorded = count_by_field(&allowed, "path");
     for call in ["StreamingInputCall", "FullDuplexCall"].map(|call| format!("{service}/{call}")) {
         let abandoned = recorded[&call] - arrived[&call];
         assert!(abandoned <= 1, "{call}: {recorded:#?} {arrived:#?}");

@@ -43,7 +43,8 @@ fn mtls_request() {
 #[ignore = "root: needs root and strace"]
 fn uncached_request() {
     let node = start();
-    let (mut client, mut ids) = (node.connect_https(), 1000..);
+    let mut client = node.connect_https();
+    let mut ids = 1000..;
     let budget = Cost { allocations: 78, allocated_bytes: 33_000, syscalls: 4 };
     assert_cost(&node, &budget, || assert_eq!(client.round_trip(get_order(ids.next().unwrap())).status, 200));
 }
@@ -64,7 +65,8 @@ fn grpc_call() {
         }
     });
     let tls = node.connect_alpn(&node.svid("x"), grpc::GRPC_PORT, &["h2"]).unwrap();
-    let (mut h2, mut streams) = (H2Conn::client(Corked(tls, Vec::new())), (1..).step_by(2));
+    let mut h2 = H2Conn::client(Corked(tls, Vec::new()));
+    let mut streams = (1..).step_by(2);
     h2.auto_window_update = false;
     assert_cost(&node, &Cost { allocations: 50, allocated_bytes: 11_500, syscalls: 4 }, || {
         let stream = streams.next().unwrap();
@@ -186,7 +188,8 @@ fn heap_counters(node: &Node) -> [i64; 3] {
 
 /// Returns the mean number of syscalls. Rounding down excludes periodic work.
 fn count_syscalls(node: &Node, mut operation: impl FnMut()) -> usize {
-    let (thread, trace) = (data_thread(node), node.dir.path().join("syscalls"));
+    let thread = data_thread(node);
+    let trace = node.dir.path().join("syscalls");
     let mut strace = Command::new("strace").args(["-qq", "-p", &thread, "-o"]).arg(&trace).spawn().unwrap();
     wait_until("strace to attach", || fs::read(&trace).is_ok_and(|trace| trace.contains(&b'\n')));
     (0..=SAMPLES).for_each(|_| operation());

@@ -47,7 +47,8 @@ fn covers_every_mode_and_target() {
 
 fn check_case(fixture: &Fixture, mode: EgressMode, target: Target, case: &Case) {
     let context = format!("{} on {mode:?} to {target:?}", case.name);
-    let (before, accepted) = (fixture.requests().len(), fixture.accepted());
+    let before = fixture.requests().len();
+    let accepted = fixture.accepted();
     let response = mode.open(fixture, target).request(target, &case.request);
     let forwarded = fixture.requests().split_off(before);
     match &case.expected {

@@ -55,8 +55,10 @@ impl Fixture {
         });
         let ca_file = node.dir.path().join("web.pem");
         fs::write(&ca_file, node.web_ca.certificate_pem()).unwrap();
-        let (files, requests) = (Arc::new(files), Shared::<Vec<String>>::default());
-        let (served_files, log) = (Arc::clone(&files), Arc::clone(&requests));
+        let files = Arc::new(files);
+        let requests = Shared::<Vec<String>>::default();
+        let served_files = Arc::clone(&files);
+        let log = Arc::clone(&requests);
         let plain = Upstream::start(&node.addr(80, 8080), move |stream| serve(stream, &served_files, &log));
         let config = server_config(&issue_cert(&node.web_ca, "spiffe://web/tls", "tls.test"));
         let log = Arc::clone(&requests);
@@ -95,7 +97,8 @@ impl Fixture {
 fn serve(mut stream: impl Read + Write, files: &Files, requests: &Mutex<Vec<String>>) {
     while let Ok(request) = read_request(&mut stream) {
         let mut parts = request.split(' ');
-        let (method, target) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+        let method = parts.next().unwrap_or_default();
+        let target = parts.next().unwrap_or_default();
         let path = target.split('?').next().unwrap_or_default();
         if websocket::is_upgrade_request(&request) {
             websocket::serve(stream, &request);

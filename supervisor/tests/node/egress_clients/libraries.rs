@@ -32,7 +32,8 @@ fn check_library(library: &str, user_agent: &str, extra_calls: impl Fn(&Fixture)
     let python = python_with(library);
     let fixture = Fixture::start(vec![(REDIRECT_PATH, Vec::new())]);
     let local_server = Upstream::http("127.0.0.1:0");
-    let (plain, secure) = (format!("{PLAIN_URL}/files/hello"), format!("{TLS_URL}/files/hello"));
+    let plain = format!("{PLAIN_URL}/files/hello");
+    let secure = format!("{TLS_URL}/files/hello");
     let proxy_with_login = format!("http://user:hunter2@{}", fixture.proxy);
     let mut calls = vec![
         // Denials come first: a request, a redirected request, a tunnel, and an IPv6 literal as the library formats it.
@@ -75,7 +76,8 @@ fn check_library(library: &str, user_agent: &str, extra_calls: impl Fn(&Fixture)
 #[ignore = "interop: needs Python with requests"]
 fn proxies_requests_over_http_and_socks() {
     let socks = |fixture: &Fixture| {
-        let (by_name, by_address) = (format!("socks5h://{}", fixture.proxy), format!("socks5://{}", fixture.proxy));
+        let by_name = format!("socks5h://{}", fixture.proxy);
+        let by_address = format!("socks5://{}", fixture.proxy);
         let address = format!("http://{}:8080/files/hello", fixture.node.ip(80));
         vec![
             get_via_proxy(by_name.clone(), &format!("{PLAIN_URL}/files/hello"), Ok(200)),

@@ -20,7 +20,8 @@ fn run_and_assert_fetch(fixture: &Fixture, command: &mut Command, path: &str, us
 fn curl_works_in_every_proxy_mode() {
     let curl = installed("curl");
     let fixture = Fixture::start(Vec::new());
-    let (http, socks) = (format!("http://{}", fixture.proxy), format!("socks5h://{}", fixture.proxy));
+    let http = format!("http://{}", fixture.proxy);
+    let socks = format!("socks5h://{}", fixture.proxy);
     let ca = fixture.file_path("web.pem");
     let get = |args: &[&str], url: &str| {
         let mut command = Command::new(&curl);
@@ -28,7 +29,8 @@ fn curl_works_in_every_proxy_mode() {
         command.arg(fixture.file_path("got")).args(args).arg(url);
         run(fixture.node.dir.path(), &mut command).stdout
     };
-    let (plain, secure) = (format!("{PLAIN_URL}/files/hello"), format!("{TLS_URL}/files/hello"));
+    let plain = format!("{PLAIN_URL}/files/hello");
+    let secure = format!("{TLS_URL}/files/hello");
     for (args, url, expected) in [
         (&["-x", &http][..], &plain, "200 000"),
         // Plain HTTP through a tunnel, as HTTP/1.1 and HTTP/2, then HTTP/1.0 to the proxy.
@@ -101,7 +103,8 @@ fn npm_views_package() {
 fn npm_scoped_package_needs_encoded_slash() {
     let program = installed("npm");
     let dir = tempfile::tempdir().unwrap();
-    let (package, app) = (dir.path().join("package"), dir.path().join("app"));
+    let package = dir.path().join("package");
+    let app = dir.path().join("app");
     for dir in [&package, &app] {
         fs::create_dir(dir).unwrap();
     }

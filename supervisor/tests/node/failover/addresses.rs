@@ -28,7 +28,8 @@ fn spreads_sequential_calls() {
     let node = Node::start_with(NodeOptions { sections, ..options("NET.81, NET.82, NET.83") });
     let [http, grpc, tcp] =
         [HTTPS_PORT, GRPC_PORT, 7443].map(|port| [81, 82, 83].map(|n| start_replica(&node, n, port)));
-    let (mut link, mut client) = (node.connect_proxy(POD_X), GrpcClient::new(&node, POD_X));
+    let mut link = node.connect_proxy(POD_X);
+    let mut client = GrpcClient::new(&node, POD_X);
     for _ in 0..30 {
         assert_eq!(post(&mut link, ORDER, "body"), 200);
         client.call_ok();
@@ -40,7 +41,8 @@ fn spreads_sequential_calls() {
         assert!(served(replica) >= 3, "{}: {}", replica.upstream.address, served(replica));
     }
     assert!(http.iter().chain(&grpc).map(|replica| replica.upstream.accepted()).sum::<usize>() < 30, "no reuse");
-    let (addr, calls) = (node.addr(82, GRPC_PORT), served(&grpc[1]));
+    let addr = node.addr(82, GRPC_PORT);
+    let calls = served(&grpc[1]);
     node.expect_records(calls, &[("kind", "request"), ("dest_addr", &addr)]);
     let labels = format!(r#"pod="pod-x",rule="x-to-a-rpc",destination="{SERVICE}:{GRPC_PORT}",address="{addr}""#);
     let series = format!(r#"nova_replica_calls_total{{workload="x",tenant="t",{labels}}} {calls}"#);
@@ -106,7 +108,8 @@ fn busy_pool_follows_dns() {
         current.lock().unwrap().as_ref().map(|ip| query.addresses(1, &[ip])).unwrap_or_default()
     });
     let closed = Arc::new(AtomicUsize::new(0));
-    let (config, count) = (server_tls_config(&node.svid("service-a"), &["h2"]), Arc::clone(&closed));
+    let config = server_tls_config(&node.svid("service-a"), &["h2"]);
+    let count = Arc::clone(&closed);
     let old = TlsUpstream::start(&node.addr(81, GRPC_PORT), config, move |connection, tls| {
         serve_h2(connection, tls, |_, _| vec![(":status", "200")]);
         count.fetch_add(1, Ordering::SeqCst);
@@ -121,7 +124,8 @@ fn busy_pool_follows_dns() {
     });
     // Calls go on while a query is unanswered.
     *answer.lock().unwrap() = None;
-    let (queries, calls) = (dns.count(), served(&old));
+    let queries = dns.count();
+    let calls = served(&old);
     wait_until("the name is queried again", || {
         client.call_ok();
         dns.count() > queries
@@ -135,7 +139,8 @@ fn stuck_dial_follows_dns() {
     let node = Node::start_with(NodeOptions { resolver: DNS, ..options("") });
     let ips = [81, 82].map(|n| node.ip(n));
     let _dns = start_dns(&node, move |query| query.addresses(0, &[&ips[query.index.min(1)]]));
-    let (_hung, _new) = (start_silent(&node.addr(81, GRPC_PORT)), start_replica(&node, 82, GRPC_PORT));
+    let _hung = start_silent(&node.addr(81, GRPC_PORT));
+    let _new = start_replica(&node, 82, GRPC_PORT);
     GrpcClient::new(&node, POD_X).call_ok();
 }
 
@@ -157,7 +162,8 @@ fn cancelled_dials_eject_hung_address() {
 #[test]
 fn dead_connection_retires_its_siblings() {
     let node = Node::start_with(NodeOptions { workers: 1, ..options("NET.81") });
-    let (config, hangs) = (server_tls_config(&node.svid("service-a"), &["h2"]), Arc::new(AtomicBool::new(true)));
+    let config = server_tls_config(&node.svid("service-a"), &["h2"]);
+    let hangs = Arc::new(AtomicBool::new(true));
     let replica = TlsUpstream::start(&node.addr(81, GRPC_PORT), config, move |connection, mut tls| {
         if hangs.swap(false, Ordering::SeqCst) {
             connection.record(String::new());
@@ -184,7 +190,8 @@ fn keeps_connection_to_rotating_external_host() {
     let ips = [80, 81].map(|n| node.ip(n));
     let hosts = [80, 81].map(|n| TlsUpstream::start_ok(&node.addr(n, 9443), node.web_tls_config("api.test", &["h2"])));
     let dns = start_dns(&node, move |query| query.addresses(0, &[&ips[query.index % 2]]));
-    let (mut link, start) = (node.connect_proxy(POD_X), std::time::Instant::now());
+    let mut link = node.connect_proxy(POD_X);
+    let start = std::time::Instant::now();
     wait_until("a workload would have been resolved again", || {
         assert_eq!(link.round_trip("GET http://api.test:9443/v1/a HTTP/1.1\r\nHost: x\r\n\r\n").status, 200);
         start.elapsed().as_millis() > 1500

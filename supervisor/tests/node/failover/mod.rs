@@ -42,7 +42,8 @@ impl GrpcClient {
 
     /// Sends a call and returns its stream ID.
     fn start(&mut self) -> u32 {
-        let (stream, authority) = (self.stream, format!("{SERVICE}:{GRPC_PORT}"));
+        let stream = self.stream;
+        let authority = format!("{SERVICE}:{GRPC_PORT}");
         let pseudo = [(":method", "POST"), (":scheme", "http"), (":authority", &authority), (":path", GET)];
         self.h2.headers(stream, &[&pseudo[..], &[("content-type", "application/grpc")]].concat(), false);
         self.h2.data(stream, &message("request"), true);

@@ -32,7 +32,8 @@ fn dead_app_fails_no_request() {
         app.record(&request);
         link.send("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
     });
-    let (mut link, mut sent) = (node.connect_proxy(POD_X), 0);
+    let mut link = node.connect_proxy(POD_X);
+    let mut sent = 0;
     let body = "x".repeat(40_000);
     let mut call = || {
         assert_eq!(post(&mut link, "/v1/orders/1", &body), 200);
@@ -54,9 +55,11 @@ fn dead_app_fails_no_request() {
 fn replays_refused_grpc_call() {
     let node = Node::start_with(options("NET.81, NET.82, NET.83"));
     let _refusing = [81, 82].map(|n| start_resetting(&node, n, REFUSED_STREAM));
-    let (config, (body_tx, body_rx)) = (server_tls_config(&node.svid("service-a"), &["h2"]), mpsc::channel());
+    let config = server_tls_config(&node.svid("service-a"), &["h2"]);
+    let (body_tx, body_rx) = mpsc::channel();
     let _good = TlsUpstream::start(&node.addr(83, GRPC_PORT), config, move |_, tls| {
-        let (mut h2, mut body) = (H2Conn::server(tls).unwrap(), Vec::new());
+        let mut h2 = H2Conn::server(tls).unwrap();
+        let mut body = Vec::new();
         while let Ok(event) = h2.next_event() {
             let Event::Data { stream, bytes, end } = event else { continue };
             body.extend(bytes);
@@ -103,7 +106,8 @@ fn app_errors_neither_retry_nor_eject() {
             let _ = link.write_all(b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n");
         }
     });
-    let (mut link, mut succeeded) = (node.connect_proxy(POD_X), 0);
+    let mut link = node.connect_proxy(POD_X);
+    let mut succeeded = 0;
     wait_until("every other call reaches the failing app", || {
         let statuses = [(); 6].map(|()| post(&mut link, "/v1/orders/1", "body"));
         let count = |status| statuses.iter().filter(|actual| **actual == status).count();

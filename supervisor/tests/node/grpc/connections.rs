@@ -51,7 +51,8 @@ fn pools_connections_per_caller() {
 fn serve_two_at_a_time(node: &Node) -> [Arc<AtomicUsize>; 2] {
     let open = Arc::<AtomicUsize>::default();
     let max_streams = Arc::<AtomicUsize>::default();
-    let (open_total, peak) = (Arc::clone(&open), Arc::clone(&max_streams));
+    let open_total = Arc::clone(&open);
+    let peak = Arc::clone(&max_streams);
     node.guest(POD_A).serve(move |link, app| {
         let Ok(mut h2) = H2Conn::server(link) else { return };
         h2.settings(&[(3, 2)]);

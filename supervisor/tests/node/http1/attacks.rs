@@ -25,7 +25,8 @@ fn parses_requests_sent_bytewise() {
         tls.send([*byte]);
     }
     assert_eq!([(); 5].map(|()| tls.read_response().unwrap().status), [200, 200, 200, 403, 200]);
-    let (sized, chunked) = (ExpectedRequest::sized_post(), ExpectedRequest::chunked_post("hello |"));
+    let sized = ExpectedRequest::sized_post();
+    let chunked = ExpectedRequest::chunked_post("hello |");
     fixture.assert_app_received(&[ExpectedRequest::order(), sized, chunked, ExpectedRequest::order()]);
     let malformed = format!("{POST_HEAD}Content-Length: 5\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n{SMUGGLED}");
     let mut tls = fixture.connect();
@@ -41,8 +42,10 @@ fn parses_requests_sent_bytewise() {
 #[test]
 fn attributes_pipelined_errors_in_order() {
     let fixture = Fixture::start();
-    let (has_request, may_close) = (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
-    let (app_has_request, app_may_close) = (has_request.clone(), may_close.clone());
+    let has_request = Arc::<AtomicBool>::default();
+    let may_close = Arc::<AtomicBool>::default();
+    let app_has_request = has_request.clone();
+    let app_may_close = may_close.clone();
     fixture.node.guest(POD_A).serve(move |mut link, _| {
         if read_request(&mut link).is_ok() {
             app_has_request.store(true, Ordering::SeqCst);

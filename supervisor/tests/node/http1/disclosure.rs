@@ -16,7 +16,8 @@ fn normalized_denial(fixture: &Fixture, identity: &IssuedCertificate, request: &
         response.head.lines().filter(|line| !line.starts_with("date: ")).map(|line| format!("{line}\n")).collect();
     let text = response.text();
     // Decision IDs vary in length.
-    let (length, without_id) = (text.len(), text.len() - id.len());
+    let length = text.len();
+    let without_id = text.len() - id.len();
     let head = head.replace(&format!("content-length: {length}"), &format!("content-length: {without_id} + ID"));
     format!("{head}\n{text}").replace(&id, "ID")
 }

@@ -175,7 +175,8 @@ fn is_authorized(head: &str, xfcc: &str) -> bool {
 /// Serves requests with a deliberately lenient parser, which accepts bare LF, prefers the first `Content-Length` to
 /// `Transfer-Encoding`, and ignores trailing garbage in sizes.
 fn serve_leniently(mut link: GuestStream, app: &AppLog) {
-    let (mut buffer, mut chunk) = (Vec::new(), [0; 4096]);
+    let mut buffer = Vec::new();
+    let mut chunk = [0; 4096];
     while let Ok(read @ 1..) = link.read(&mut chunk) {
         buffer.extend_from_slice(&chunk[..read]);
         while let Some((head, consumed)) = parse_leniently(&String::from_utf8_lossy(&buffer)) {

@@ -18,7 +18,8 @@ fn assert_bad_gateway(cases: &[String]) {
 
 #[test]
 fn rejects_length_with_chunked() {
-    let (length, chunked) = ("Content-Length: 4\r\n", "Transfer-Encoding: chunked\r\n");
+    let length = "Content-Length: 4\r\n";
+    let chunked = "Transfer-Encoding: chunked\r\n";
     let body = format!("4\r\nEVIL\r\n0\r\n\r\n{POISON}");
     assert_bad_gateway(&[
         format!("{STATUS_OK}{length}{chunked}\r\n{body}"),
@@ -173,7 +174,8 @@ fn rejects_endless_head() {
 
 #[test]
 fn accepts_head_at_limits() {
-    let (fields, long_value) = ("a: b\r\n".repeat(99), "y".repeat(65_000));
+    let fields = "a: b\r\n".repeat(99);
+    let long_value = "y".repeat(65_000);
     let cases = [
         format!("{STATUS_OK}{fields}Content-Length: 4\r\n\r\nfine"),
         format!("{STATUS_OK}{fields}Transfer-Encoding: chunked\r\n\r\n4\r\nfine\r\n0\r\n\r\n"),

@@ -7,7 +7,8 @@ use super::support::{CHUNKED_HEAD, ExpectedRequest, Fixture, HOST, ORDER_REQUEST
 #[test]
 fn rejects_length_with_chunked() {
     let fixture = Fixture::start();
-    let (length, chunked) = ("Content-Length: 6\r\n", "Transfer-Encoding: chunked\r\n");
+    let length = "Content-Length: 6\r\n";
+    let chunked = "Transfer-Encoding: chunked\r\n";
     let body = format!("0\r\n\r\n{SMUGGLED}");
     let cases = [
         post(&format!("{length}{chunked}"), &body),

@@ -239,7 +239,8 @@ impl ExpectedRequest {
 
 /// Decodes a chunked body into `data|trailers`, ignoring chunk boundaries.
 fn decode_chunked(chunks: &str) -> String {
-    let (mut data, mut remaining) = (String::new(), chunks);
+    let mut data = String::new();
+    let mut remaining = chunks;
     while let Some((size, after)) = remaining.split_once("\r\n") {
         let size = usize::from_str_radix(size, 16).unwrap_or_else(|_| panic!("invalid chunked body: {chunks:?}"));
         if size == 0 {

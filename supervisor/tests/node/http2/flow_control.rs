@@ -106,7 +106,8 @@ fn slow_client_backpressures_app() {
         }
     }
     // The app stalls once the intermediate buffers are full.
-    let (mut last, mut idle_polls) = (0, 0);
+    let mut last = 0;
+    let mut idle_polls = 0;
     wait_until("the app stalls", || {
         let total = written.load(Ordering::SeqCst);
         (last, idle_polls) = (total, if total == last { idle_polls + 1 } else { 0 });

@@ -39,7 +39,8 @@ fn fails_over_when_app_is_unreachable() {
     fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1").expect("requires Linux 5.14 or later");
     let fast_health = json!({"ports": {"https": {"health": {"interval_ms": 100}}}});
     let node = Node::start_with(NodeOptions::default().edit_endpoint("service-a", fast_health));
-    let (second, guest) = (SecondSupervisor::start_serving(&node), node.guest(POD_A));
+    let second = SecondSupervisor::start_serving(&node);
+    let guest = node.guest(POD_A);
     let raw_address = node.addr(21, RAW_PORT);
     let mut streams: Vec<_> = (0..CLIENT_COUNT).map(|_| dial(&node.ip(99), &raw_address).unwrap()).collect();
     assert!(streams.iter_mut().all(proxy_request_succeeds));

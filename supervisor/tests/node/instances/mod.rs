@@ -69,7 +69,8 @@ fn count_served_after_signals(signals: &[Signal]) -> usize {
     // A long drain timeout keeps the test reliable on a loaded machine.
     let node = Node::start_with(NodeOptions::default().edit_endpoint("service-a", json!({"drain_timeout_ms": 30_000})));
     let _second = SecondSupervisor::start_serving(&node);
-    let (source, address) = (node.ip(99), node.addr(21, HTTPS_PORT));
+    let source = node.ip(99);
+    let address = node.addr(21, HTTPS_PORT);
     let tls_config = client_config(Some(&node.svid("x")));
     node.freeze();
     let waiting: Vec<_> = (0..CLIENT_COUNT).map(|_| dial(&source, &address).unwrap()).collect();
@@ -107,10 +108,12 @@ fn serves_accept_queue_on_sigterm() {
 
 /// Starts clients that never get a response from the app and so keep their connection slots.
 fn spawn_stalled_clients(node: &Node) {
-    let (source, address) = (node.ip(99), node.addr(21, HTTPS_PORT));
+    let source = node.ip(99);
+    let address = node.addr(21, HTTPS_PORT);
     let tls_config = client_config(Some(&node.svid("x")));
     for _ in 0..CLIENT_COUNT {
-        let (tcp, tls_config) = (dial(&source, &address).unwrap(), Arc::clone(&tls_config));
+        let tcp = dial(&source, &address).unwrap();
+        let tls_config = Arc::clone(&tls_config);
         thread::spawn(move || {
             TlsClient::handshake(tcp, tls_config, "service-a.t.nova").is_ok_and(|mut tls| ingress_succeeds(&mut tls))
         });

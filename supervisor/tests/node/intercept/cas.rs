@@ -27,7 +27,8 @@ fn is_served(node: &Node, pem: &str, name: &str) -> bool {
 fn delivers_ca_before_first_svid() {
     let (agent, _dir, identity) = crate::svids::start_agent();
     let node = Node::start_with(NodeOptions { identity, ..options() });
-    let (selector, id) = (format!("nova:pod_uid:{POD_X}"), crate::svids::spiffe_id("x"));
+    let selector = format!("nova:pod_uid:{POD_X}");
+    let id = crate::svids::spiffe_id("x");
     let _upstream = start_upstream(&node, INTERCEPTED_HOST);
     agent.set_svids(&selector, &[]);
     node.edit_endpoint("x", json!({"generation": 2}));

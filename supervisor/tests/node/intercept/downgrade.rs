@@ -83,7 +83,9 @@ fn disable_tls_in_one_rule(data: &mut NodeData) {
     let rules = data.targets.get_mut("t/x").unwrap();
     for target in rules.get_mut("one").unwrap() {
         let EgressTarget::External { tls, intercept, ca, .. } = target else { continue };
-        (*tls, *intercept, *ca) = (UpstreamTls::None, false, None);
+        *tls = UpstreamTls::None;
+        *intercept = false;
+        *ca = None;
     }
 }
 

@@ -112,7 +112,8 @@ impl Guest {
     }
 
     fn exchange(&self, (request_prefix, response_prefix): (&str, &str), number: usize, text: &str) -> String {
-        let (temp_path, response_path) = (self.file(".request"), self.file(&format!("{response_prefix}.{number}")));
+        let temp_path = self.file(".request");
+        let response_path = self.file(&format!("{response_prefix}.{number}"));
         fs::write(&temp_path, text).unwrap();
         fs::rename(temp_path, self.file(&format!("{request_prefix}.{number}"))).unwrap();
         wait_until("the app responds", || response_path.exists());

@@ -27,7 +27,8 @@ const URL: &str = "https://look.test:9443/v1/things?of=mine";
 
 /// Starts a node and the upstream of `look.test`. `sections` is appended to the supervisor's configuration.
 fn start_node(sections: &str) -> (Node, Upstream) {
-    let (rules, sections) = (RULES.to_owned(), sections.to_owned());
+    let rules = RULES.to_owned();
+    let sections = sections.to_owned();
     let hosts = vec![("look.test".to_owned(), "NET.80".to_owned())];
     let node = Node::start_with(NodeOptions { rules, hosts, half_close: false, sections, ..NodeOptions::default() });
     let upstream = start_upstream(&node, "look.test");

@@ -27,7 +27,8 @@ fn open_connections_release_old_bundles() {
     assert_echoes(&mut inbound);
     let mut tunnels = [node.open_tunnel(POD_X, "tcp.test:5432"), open_websocket(&node)];
     assert_echoes(&mut tunnels[0]);
-    let (waiting, mut streaming) = (send_post(&node, "/silent"), send_post(&node, "/stream"));
+    let waiting = send_post(&node, "/silent");
+    let mut streaming = send_post(&node, "/stream");
     read_until(&mut streaming, "half").unwrap();
     node.guest(POD_A).serve(|link, _| serve_grpc(link, |_| ()));
     let mut channel = Channel::open(&node, RPC);

@@ -25,16 +25,19 @@ fn partition_fails_requests_but_not_tunnels() {
         return;
     }
     let node = Node::start_with(options());
-    let (http1, _websockets) = (start_stalling_server(&node), start_websocket_server(&node));
+    let http1 = start_stalling_server(&node);
+    let _websockets = start_websocket_server(&node);
     let _http2 = Upstream::start(&node.addr(80, 8082), |stream| serve_grpc(stream, |_| ()));
     let _tcp = Upstream::start(&node.addr(80, 5432), echo);
     let mut tunnels = [node.open_tunnel(POD_X, "tcp.test:5432"), open_websocket(&node)];
     assert_echoes(&mut tunnels[0]);
-    let (mut waiting, mut streaming) = (send_post(&node, "/silent"), send_post(&node, "/stream"));
+    let mut waiting = send_post(&node, "/silent");
+    let mut streaming = send_post(&node, "/stream");
     read_until(&mut streaming, "half").unwrap();
     wait_until("both requests are connected", || http1.accepted() == 2);
     let [mut quiet, mut busy] = [(); 2].map(|()| Channel::open(&node, "h2c.test:8082"));
-    let (quiet_call, busy_call) = (quiet.start(SLOW), busy.start(SLOW));
+    let quiet_call = quiet.start(SLOW);
+    let busy_call = busy.start(SLOW);
     assert_eq!([quiet.call(), busy.call()], ["0", "0"]);
 
     drop_packets(&format!("from {}", node.ip(80)));

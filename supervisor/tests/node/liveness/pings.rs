@@ -21,10 +21,12 @@ struct Relay {
 
 impl Relay {
     fn start(address: &str, to: String) -> Self {
-        let (hung_below, count) = (Arc::<AtomicUsize>::default(), AtomicUsize::new(0));
+        let hung_below = Arc::<AtomicUsize>::default();
+        let count = AtomicUsize::new(0);
         let limit = Arc::clone(&hung_below);
         let listener = Upstream::start(address, move |client| {
-            let (server, index) = (TcpStream::connect(&to).unwrap(), count.fetch_add(1, Ordering::SeqCst));
+            let server = TcpStream::connect(&to).unwrap();
+            let index = count.fetch_add(1, Ordering::SeqCst);
             let forward = |mut from: &TcpStream, mut to: &TcpStream| {
                 let mut buffer = [0; 4096];
                 while let Ok(read @ 1..) = from.read(&mut buffer) {

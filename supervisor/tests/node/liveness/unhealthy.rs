@@ -42,7 +42,8 @@ fn unhealthy_endpoint_closes_http1_connections() {
     assert!(!is_told_to_close(&mut existing));
     is_healthy.store(false, Ordering::SeqCst);
     wait_until("an existing connection closes", || is_told_to_close(&mut existing));
-    let (opened, mut new) = (Instant::now(), connect(&node));
+    let opened = Instant::now();
+    let mut new = connect(&node);
     wait_until("a new connection closes", || is_told_to_close(&mut new));
     assert!(opened.elapsed() >= Duration::from_secs(1), "clients must not reconnect for every request");
 

@@ -57,7 +57,8 @@ struct Fixture {
 impl Fixture {
     fn start() -> Self {
         nova_testkit::raise_fd_limit();
-        let (node, under_attack) = (Node::start_with(options()), Arc::new(AtomicBool::new(false)));
+        let node = Node::start_with(options());
+        let under_attack = Arc::new(AtomicBool::new(false));
         let [app_flag, upstream_flag] = [(); 2].map(|()| Arc::clone(&under_attack));
         node.guest(POD_A).serve(move |mut link: GuestStream, _: &AppLog| {
             // An error only means that the client has gone.
@@ -78,11 +79,14 @@ impl Fixture {
     /// On a loaded machine this may stop early, which weakens the attack but fails no test.
     fn launch(&self, attack: &Attack) -> Vec<Attacker> {
         self.under_attack.store(true, Ordering::Relaxed);
-        let (bytes, start) = ((attack.payload)(), Instant::now());
+        let bytes = (attack.payload)();
+        let start = Instant::now();
         let mut attackers: Vec<_> =
             (0..attack.connections).filter_map(|_| Attacker::connect(&self.node, attack.entry).ok()).collect();
         // Stay within the initial HTTP/2 window at first.
-        let (mut max_offset, mut held, mut last_progress) = (60_000, 0, Instant::now());
+        let mut max_offset = 60_000;
+        let mut held = 0;
+        let mut last_progress = Instant::now();
         while last_progress.elapsed() < Duration::from_secs(1)
             && start.elapsed() < MAX_ATTACK_DURATION
             && self.node.is_running()
@@ -90,7 +94,8 @@ impl Fixture {
             let written: usize = attackers.iter_mut().map(|attacker| attacker.write_more(&bytes, max_offset)).sum();
             let held_now = self.held_bytes();
             if written > 0 || held_now > held + (64 << 10) {
-                (held, last_progress) = (held_now, Instant::now());
+                held = held_now;
+                last_progress = Instant::now();
             } else if last_progress.elapsed() > Duration::from_millis(300) {
                 max_offset = usize::MAX;
             }

@@ -74,7 +74,8 @@ fn denies_name_with_any_forbidden_address() {
 #[test]
 fn checks_final_address_of_cname() {
     let node = Node::start_with(options());
-    let (upstream_ip, workload_ip) = (node.ip(80), node.ip(21));
+    let upstream_ip = node.ip(80);
+    let workload_ip = node.ip(21);
     let _dns = start_dns(&node, move |query| {
         let (cname, address) = match query.name.as_str() {
             "metadata.dns.test." => ("metadata.internal.", "169.254.169.254"),

@@ -39,7 +39,8 @@ fn count_syn_sent(from: &str, to: &str) -> usize {
         let port = port.parse::<u16>().map_or(String::new(), |port| format!("{port:04X}"));
         format!("{ip:08X}:{port}")
     };
-    let (from, to) = (hex(from), hex(to));
+    let from = hex(from);
+    let to = hex(to);
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
     let rows = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     let pending = rows.filter(|row| row.len() > 3 && row[1].starts_with(&from) && row[2] == to && row[3] == "02");

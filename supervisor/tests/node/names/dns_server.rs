@@ -35,7 +35,8 @@ impl DnsServer {
         let tcp = TcpListener::bind(address).unwrap_or_else(|error| panic!("{address}: {error}"));
         let queries: Shared<Vec<DnsQuery>> = Arc::default();
         let handler = Arc::new(handler);
-        let (log, udp_handler) = (Arc::clone(&queries), Arc::clone(&handler));
+        let log = Arc::clone(&queries);
+        let udp_handler = Arc::clone(&handler);
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok((len, peer)) = udp.recv_from(&mut buffer) {
@@ -49,7 +50,8 @@ impl DnsServer {
         let log = Arc::clone(&queries);
         std::thread::spawn(move || {
             for mut stream in tcp.incoming().flatten() {
-                let (handler, log) = (Arc::clone(&handler), Arc::clone(&log));
+                let handler = Arc::clone(&handler);
+                let log = Arc::clone(&log);
                 std::thread::spawn(move || {
                     let mut length = [0; 2];
                     while stream.read_exact(&mut length).is_ok() {

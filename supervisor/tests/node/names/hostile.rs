@@ -130,7 +130,8 @@ fn falls_back_only_on_server_failure() {
     // The long timeout keeps a slow machine from triggering the fallback.
     let servers = "servers = [\"NET.54:5353\", \"NET.53:5353\"]\ntimeout = \"100s\"";
     let node = Node::start_with(NodeOptions { resolver: servers, ..options() });
-    let (upstream_ip, internal_ip) = (node.ip(80), node.ip(80));
+    let upstream_ip = node.ip(80);
+    let internal_ip = node.ip(80);
     let _first = DnsServer::start(&node.addr(54, 5353), move |query| match query.name.as_str() {
         "inside.dns.test." => delayed(Duration::from_millis(50), query.addresses(0, &[&internal_ip])),
         "missing.dns.test." => query.error_response(ResponseCode::NXDomain),

@@ -146,7 +146,8 @@ fn requeries_family_that_timed_out() {
         return;
     }
     let node = dual_stack_node(&[], "");
-    let (upstream_ip, answers_a) = (node.ip(80), Arc::new(AtomicBool::new(false)));
+    let upstream_ip = node.ip(80);
+    let answers_a = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&answers_a);
     let _dns = start_dns(&node, move |query| match query.kind {
         // Nothing listens on this address.

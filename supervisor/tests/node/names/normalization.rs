@@ -112,7 +112,8 @@ fn accepts_punycode_but_not_unicode() {
 
 #[test]
 fn rejects_invalid_labels_and_lengths() {
-    let (label, name) = (format!("{}.dns.test", "x".repeat(64)), format!("{}abcdef.dns.test", "abcdefg.".repeat(30)));
+    let label = format!("{}.dns.test", "x".repeat(64));
+    let name = format!("{}abcdef.dns.test", "abcdefg.".repeat(30));
     assert!(name.len() > 253);
     assert_malformed(&["a..dns.test", ".dns.test", "-a.dns.test", "a-.dns.test", &label, &name]);
     let node = Node::start_with(options());

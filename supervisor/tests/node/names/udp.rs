@@ -64,7 +64,8 @@ fn exchanges_datagrams_with_one_peer() {
     let node = Node::start_with(udp_options());
     let ip = node.ip(80);
     let _dns = start_dns(&node, move |query| resolve_all(query, &ip));
-    let (server, other_peer) = (bind(&node.addr(80, 8125)), bind(&node.addr(80, 8127)));
+    let server = bind(&node.addr(80, 8125));
+    let other_peer = bind(&node.addr(80, 8127));
     let mut flow = try_open(&node, POD_X, "stats.udp.test:8125").unwrap();
     // Too large for IPv4.
     send(&mut flow, &vec![0; 65_535]);

@@ -18,7 +18,8 @@ const ORDER: &str = "GET /v1/orders/42 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\
 
 #[test]
 fn every_alert_has_runbook_entry_and_test() {
-    let (rules, tests) = (read("alerts.yml"), read("alerts.test.yml"));
+    let rules = read("alerts.yml");
+    let tests = read("alerts.test.yml");
     let runbook = std::fs::read_to_string(workspace_root().join("docs/runbook.md")).unwrap();
     let entries: Vec<_> = runbook.split("\n### ").skip(1).filter_map(|entry| entry.split_once('\n')).collect();
     let alerts: Vec<_> = rules.split("- alert: ").skip(1).filter_map(|rule| rule.split_once('\n')).collect();
@@ -69,7 +70,8 @@ fn queries_have_data_and_alerts_fire() {
 
 #[track_caller]
 fn wait_for_alerts(stack: &Stack, names: &[&str], matches: impl Fn(&BTreeSet<String>, &BTreeSet<String>) -> bool) {
-    let (expected, mut last) = (names.iter().map(|name| (*name).to_owned()).collect(), BTreeSet::new());
+    let expected = names.iter().map(|name| (*name).to_owned()).collect();
+    let mut last = BTreeSet::new();
     wait_until(&format!("{names:?} fire"), || {
         // Free space depends on the machine.
         let alerts = stack.query(r#"ALERTS{alertstate="firing", alertname!="NovaAuditDiskLow"}"#);
@@ -93,7 +95,8 @@ fn check_dashboard(stack: &Stack) {
     for panel in list(&dashboard["panels"]).iter().filter(|panel| panel["type"] != "row") {
         assert!(panel["datasource"]["uid"] == "${datasource}" && !list(&panel["targets"]).is_empty(), "{panel}");
         for target in list(&panel["targets"]) {
-            let (query, legend) = (text(&target["expr"]), target["legendFormat"].as_str().unwrap_or_default());
+            let query = text(&target["expr"]);
+            let legend = target["legendFormat"].as_str().unwrap_or_default();
             let labels = between(legend, "{{", "}}").chain(grouping_labels(query).filter(|label| *label != "le"));
             require_data(stack, query, labels);
         }
@@ -156,7 +159,8 @@ fn require_data<'a>(stack: &Stack, query: &str, labels: impl IntoIterator<Item =
 
 /// Returns the metric names in `query`, with their matchers. Names start with `nova`, except for `up` and recorded ones.
 fn selectors(query: &str) -> Vec<&str> {
-    let (mut rest, mut found) = (query, Vec::new());
+    let mut rest = query;
+    let mut found = Vec::new();
     while let Some(first) = rest.chars().next() {
         let name = rest.split(|c: char| !c.is_ascii_alphanumeric() && !"_:".contains(c)).next().unwrap();
         let has_matchers = rest[name.len()..].starts_with('{');

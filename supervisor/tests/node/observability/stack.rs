@@ -106,7 +106,8 @@ impl Stack {
             ("nova-syscall-supervisor", self.dir.path(), "syscalls.sock"),
         ]
         .map(|(name, dir, socket)| {
-            let (dir, program) = (dir.display().to_string(), workspace_binary(name).display().to_string());
+            let dir = dir.display().to_string();
+            let program = workspace_binary(name).display().to_string();
             format!("{name}() (cd '{dir}'; [ $1 = check ] || set -- \"$@\" --socket {socket}; '{program}' \"$@\")\n")
         });
         let mut bash = Command::new("bash");

@@ -15,7 +15,8 @@ use super::support::{PLAIN_PORT, TLS_PORT, start};
 /// Makes service-a report the id of the connection on which each request arrived. Returns the list of closed connection
 /// ids.
 fn serve_connection_ids(node: &Node) -> Shared<Vec<usize>> {
-    let (next, closed) = (AtomicUsize::new(0), Shared::<Vec<usize>>::default());
+    let next = AtomicUsize::new(0);
+    let closed = Shared::<Vec<usize>>::default();
     let closed_ids = Arc::clone(&closed);
     node.guest(POD_A).serve(move |mut link, _| {
         let id = next.fetch_add(1, Ordering::SeqCst);
@@ -84,7 +85,8 @@ fn isolates_anonymous_clients() {
 /// upstream connection.
 fn assert_pinned_to_client<C: Read + Write>(connect: impl Fn() -> C, url: &str) {
     for (method, name) in [("HEAD", "1"), ("HEAD", "chunked"), ("GET", "same"), ("GET", "same/chunked")] {
-        let (mut first, mut second) = (connect(), connect());
+        let mut first = connect();
+        let mut second = connect();
         let id = upstream_connection_id(&mut first, method, &format!("{url}{name}"));
         let other_id = upstream_connection_id(&mut second, "GET", &format!("{url}1"));
         assert_ne!(other_id, id, "{method} {name}");

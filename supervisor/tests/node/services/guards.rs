@@ -29,7 +29,8 @@ fn service_never_captures_host_or_address_of_a_rule() {
 #[test]
 fn other_tenant_cannot_redirect_calls() {
     let mut fixture = Fixture::start(NodeOptions::default());
-    let (_server, pod) = (start_echo(&fixture.node.addr(80, 5432)), fixture.start_pod("service-a", 81));
+    let _server = start_echo(&fixture.node.addr(80, 5432));
+    let pod = fixture.start_pod("service-a", 81);
     let own = service("t/web", Some("10.96.0.5"), vec![fixture.backend("service-a", &[81])]);
     let claims = (0..40).map(|n| service(&format!("a/s{n}"), None, vec![fixture.backend("service-a", &[81])]));
     fixture.upsert(claims.chain([own, external_name("a/partner", "tcp.test")]).collect());
@@ -65,7 +66,8 @@ fn external_name_allows_only_its_own_server_names() {
     let _server = start_echo(&fixture.node.addr(80, 5432));
     fixture.upsert(vec![external_name("t/db", "tcp.test")]);
     for (name, is_allowed) in [("tcp.test", true), ("db", true), ("db.t.svc.k8s.test", true), ("db.t", false)] {
-        let (mut link, hello) = (fixture.dial("db", 5432).unwrap(), client_hello(name));
+        let mut link = fixture.dial("db", 5432).unwrap();
+        let hello = client_hello(name);
         link.send(&hello);
         let mut echo = vec![0; hello.len()];
         assert_eq!(link.read_exact(&mut echo).is_ok() && echo == hello, is_allowed, "{name}");

@@ -101,7 +101,8 @@ fn pod_names_and_addresses_reach_exactly_that_pod() {
 #[test]
 fn reaches_service_outside_nova_by_its_cluster_ip() {
     let mut fixture = Fixture::start(NodeOptions::default());
-    let (ip, server) = (fixture.node.ip(90), start_echo(&fixture.node.addr(90, 5432)));
+    let ip = fixture.node.ip(90);
+    let server = start_echo(&fixture.node.addr(90, 5432));
     fixture.upsert(vec![service("other/db", Some(&ip), Vec::new())]);
     for name in ["db.other", "db.other.svc.k8s.test", &ip] {
         assert!(fixture.dial(name, 5432).is_some(), "{name}");

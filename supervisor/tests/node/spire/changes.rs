@@ -44,7 +44,8 @@ fn tracks_federation_changes() {
     });
     let options = options(&spire);
     let node = Node::start_with(NodeOptions { rules: yaml_patch::edit(&options.rules, federation_patch), ..options });
-    let (x, billing) = (spire.client_config("/t/t/w/x"), partner.client_config("/billing"));
+    let x = spire.client_config("/t/t/w/x");
+    let billing = partner.client_config("/billing");
     let mut same_domain = connect(&node, &x, 21).unwrap();
     assert!(call(&node, &billing, 21).is_err(), "the domain is not federated yet");
 

@@ -62,7 +62,8 @@ fn rotates_under_load_without_failures() {
         }
         load.stop.store(true, Ordering::SeqCst);
     });
-    let (rotations, requests) = (load.rotations(), load.requests.load(Ordering::SeqCst));
+    let rotations = load.rotations();
+    let requests = load.requests.load(Ordering::SeqCst);
     let (failures, outlived) = (load.failures.lock().unwrap(), load.outlived.load(Ordering::SeqCst));
     println!(
         "{rotations} rotations, {requests} requests, {} failed, {outlived} connections outlived a rotation, {:.0} s",

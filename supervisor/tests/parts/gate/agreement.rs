@@ -12,8 +12,10 @@ use super::server::{TEST_TIMEOUT, TestServer};
 /// Returns the dechunked body of each message that the gate accepts, and its rejection, if any.
 fn gate_messages(input: &[u8]) -> (Vec<Bytes>, Option<RejectReason>) {
     let mut gate = request_gate();
-    let (mut offset, mut bodies) = (0, Vec::new());
-    let (mut raw, mut is_chunked) = (Vec::new(), false);
+    let mut offset = 0;
+    let mut bodies = Vec::new();
+    let mut raw = Vec::new();
+    let mut is_chunked = false;
     loop {
         let step = match gate.step(&input[offset..]) {
             Ok(step) => step,

@@ -6,7 +6,8 @@ use super::raw::{CHUNKED_HEAD, assert_accepted, assert_body_rejected, assert_rej
 
 #[test]
 fn rejects_content_length_with_chunked() {
-    let (length, chunked) = ("Content-Length: 6\r\n", "Transfer-Encoding: chunked\r\n");
+    let length = "Content-Length: 6\r\n";
+    let chunked = "Transfer-Encoding: chunked\r\n";
     for fields in [[length, chunked], [chunked, length]] {
         let input = format!("POST / HTTP/1.1\r\nHost: a\r\n{}\r\n0\r\n\r\nX", fields.concat());
         assert_rejected(&input, RejectReason::LengthAndChunked);

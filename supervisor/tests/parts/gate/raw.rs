@@ -8,13 +8,16 @@ use proptest::sample::Index;
 type Outcome = (Vec<u8>, usize, usize, Option<RejectReason>);
 
 pub(crate) fn feed_in_chunks(mut gate: Gate, input: &[u8], chunk_size: usize) -> Outcome {
-    let (mut buffered, mut released) = (Vec::new(), Vec::new());
-    let (mut heads, mut completed) = (0, 0);
+    let mut buffered = Vec::new();
+    let mut released = Vec::new();
+    let mut heads = 0;
+    let mut completed = 0;
     for chunk in input.chunks(chunk_size.max(1)) {
         buffered.extend_from_slice(chunk);
         let FeedProgress { release, heads: new_heads, messages: new_messages, rejection } = gate.feed(&buffered);
         released.extend(buffered.drain(..release));
-        (heads, completed) = (heads + new_heads, completed + new_messages);
+        heads = heads + new_heads;
+        completed = completed + new_messages;
         if rejection.is_some() {
             return (released, heads, completed, rejection);
         }

@@ -40,8 +40,12 @@ impl TestServer {
     pub(crate) fn with_buffer(limits: MessageLimits, capacity: usize) -> Self {
         let (client, stream) = duplex(capacity);
         let io = GatedIo::server(stream, limits);
-        let (requests, handle, release_slow) = (RequestLog::default(), io.handle(), Arc::new(Notify::new()));
-        let (log, gate, slow) = (requests.clone(), handle.clone(), release_slow.clone());
+        let requests = RequestLog::default();
+        let handle = io.handle();
+        let release_slow = Arc::new(Notify::new());
+        let log = requests.clone();
+        let gate = handle.clone();
+        let slow = release_slow.clone();
         let service = service_fn(move |request| handle_request(request, log.clone(), gate.clone(), slow.clone()));
         let mut builder = hyper::server::conn::http1::Builder::new();
         builder.timer(TokioTimer::new());

@@ -78,7 +78,8 @@ async fn exchange_with_half_close(mut app: TcpStream, mut stream: GuestStream) -
     app.read_exact(&mut first).await?;
     app.write_all(b"request").await?;
     app.shutdown().await?;
-    let (mut request, mut response) = (Vec::new(), Vec::new());
+    let mut request = Vec::new();
+    let mut response = Vec::new();
     stream.read_to_end(&mut request).await?;
     stream.write_all(b"late response").await?;
     stream.shutdown().await?;

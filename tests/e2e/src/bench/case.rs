@@ -79,7 +79,9 @@ impl Row {
         target: Target,
         denied: Vec<(Target, Denial)>,
     ) -> Self {
-        let (proxy, pattern, audit_kind) = (proxy.clone(), Pattern::KeepAlive, Some("request"));
+        let proxy = proxy.clone();
+        let pattern = Pattern::KeepAlive;
+        let audit_kind = Some("request");
         Self { name, parameter: None, baseline, proxy, pattern, connections: 64, target, denied, audit_kind }
     }
 }

@@ -34,7 +34,8 @@ impl Client {
 
     /// Opens `count` connections and completes one request on each.
     pub(super) async fn connect_many(target: &Target, count: usize) -> anyhow::Result<Vec<Self>> {
-        let (mut open, mut tasks) = (Vec::with_capacity(count), JoinSet::new());
+        let mut open = Vec::with_capacity(count);
+        let mut tasks = JoinSet::new();
         while open.len() < count {
             for target in vec![target.clone(); CONNECT_BATCH_SIZE.min(count - open.len())] {
                 tasks.spawn(async move {

@@ -56,7 +56,8 @@ struct Observer<'a> {
 /// Runs the benchmark and prints its results.
 pub fn run(args: &Args) -> anyhow::Result<()> {
     let cluster = Cluster::api_server(&Artifacts::from_env()?)?;
-    let (nodes, namespaces) = (usize::from(args.nodes), usize::from(args.nodes) / REPLICAS);
+    let nodes = usize::from(args.nodes);
+    let namespaces = usize::from(args.nodes) / REPLICAS;
     populate(&cluster, nodes, namespaces)?;
     let mut observer = Observer { cluster: &cluster, writes: watch_node_configs(&cluster)?, cpu_seconds: 0.0 };
     cluster.start_controller(0, &[])?;
@@ -72,11 +73,13 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
         cluster.request(method, &path, object.as_ref())?;
         rows.push(observer.measure(step, start, 1)?);
     }
-    let (workloads, pods) = (namespaces * WORKLOADS, namespaces * WORKLOADS * REPLICAS);
+    let workloads = namespaces * WORKLOADS;
+    let pods = namespaces * WORKLOADS * REPLICAS;
     if args.json {
         println!("{}", json!({"nodes": nodes, "pods": pods, "steps": rows}));
     } else {
-        let (rules, cores) = (workloads * 4 + namespaces, std::thread::available_parallelism()?);
+        let rules = workloads * 4 + namespaces;
+        let cores = std::thread::available_parallelism()?;
         println!("{nodes} nodes, {pods} pods, {workloads} workloads, {rules} rules, {namespaces} namespaces.");
         println!("The controller, the API server and etcd share {cores} cores.\n\n{}", table(&rows));
     }
@@ -86,9 +89,11 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
 impl Observer<'_> {
     fn measure(&mut self, step: &'static str, start: SystemTime, min_writes: usize) -> anyhow::Result<Row> {
         let writes = (0..min_writes).map(|_| self.writes.recv_timeout(WRITE_TIMEOUT)).collect::<Result<Vec<_>, _>>();
-        let (mut writes, before) = (writes.with_context(|| self.cluster.log("controller-0"))?, self.cpu_seconds);
+        let mut writes = writes.with_context(|| self.cluster.log("controller-0"))?;
+        let before = self.cpu_seconds;
         loop {
-            let (last, count) = (self.cpu_seconds, writes.len());
+            let last = self.cpu_seconds;
+            let count = writes.len();
             std::thread::sleep(IDLE_INTERVAL);
             self.cpu_seconds = self.read_cpu_seconds()?;
             writes.extend(self.writes.try_iter());
@@ -133,8 +138,8 @@ fn watch_node_configs(cluster: &Cluster) -> anyhow::Result<Receiver<SystemTime>>
            done"#
     );
     let mut watch = cluster.command("bash").args(["-c", &script]).stdout(Stdio::piped()).spawn()?;
-    let (lines, (sender, receiver)) =
-        (BufReader::new(watch.stdout.take().context("no pipe")?).lines(), mpsc::channel());
+    let lines = BufReader::new(watch.stdout.take().context("no pipe")?).lines();
+    let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         let _ = lines.map_while(Result::ok).try_for_each(|_| sender.send(SystemTime::now()));
         watch.wait()
@@ -152,7 +157,8 @@ fn populate(cluster: &Cluster, nodes: usize, namespaces: usize) -> anyhow::Resul
     };
     create("", (0..nodes).map(|node| object("v1", "Node", None, &format!("node-{node}"), Value::Null)).collect())?;
     let mut probe = pod(0, 0, 0, 0);
-    (probe["metadata"]["namespace"], probe["spec"]["serviceAccountName"]) = (json!("default"), json!("default"));
+    probe["metadata"]["namespace"] = json!("default");
+    probe["spec"]["serviceAccountName"] = json!("default");
     wait_until("the webhook is gone", || create("--dry-run=server", vec![probe.clone()]))?;
     std::thread::scope(|scope| {
         let load = |first| (first..namespaces).step_by(LOADERS).try_for_each(|team| create("", namespace(team, nodes)));

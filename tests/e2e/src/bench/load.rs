@@ -48,7 +48,8 @@ struct Stats {
 
 /// Measures one row once.
 pub(super) fn measure(row: &Row, duration: Duration) -> anyhow::Result<Sample> {
-    let (connected, warm) = (Barrier::new(LOAD_THREADS + 1), OnceLock::new());
+    let connected = Barrier::new(LOAD_THREADS + 1);
+    let warm = OnceLock::new();
     let wait_for_window = || {
         connected.wait();
         let start = *warm.get_or_init(|| Instant::now() + WARM_UP);
@@ -65,9 +66,11 @@ pub(super) fn measure(row: &Row, duration: Duration) -> anyhow::Result<Sample> {
             scope.spawn(move || pace(rate, &senders, window));
         }
         sleep_until(window.start);
-        let (proxy, relays) = (CpuTimer::start(&[row.proxy.pid])?, CpuTimer::start(&row.proxy.relay_pids)?);
+        let proxy = CpuTimer::start(&[row.proxy.pid])?;
+        let relays = CpuTimer::start(&row.proxy.relay_pids)?;
         sleep_until(window.end);
-        let (proxy, relays) = (proxy.cores()?, relays.cores()?);
+        let proxy = proxy.cores()?;
+        let relays = relays.cores()?;
         let mut total = Stats::default();
         for thread in threads {
             total.merge(thread.join().map_err(|_| anyhow!("load generator thread panicked"))??);
@@ -120,7 +123,8 @@ async fn drive(row: &Row, schedules: Vec<Schedule>, wait_for_window: impl Fn() -
     let clients = Client::connect_many(&row.target, if is_persistent { schedules.len() } else { 0 }).await;
     // The other threads wait for this call, even after an error.
     let window = wait_for_window();
-    let (mut clients, mut tasks) = (clients?, JoinSet::new());
+    let mut clients = clients?;
+    let mut tasks = JoinSet::new();
     for schedule in schedules {
         if row.pattern == Pattern::Grpc {
             let client = GrpcClient::connect(&row.target).await?;

@@ -48,7 +48,8 @@ pub(super) fn idle_memory<T>(
     start: fn(&Args) -> anyhow::Result<T>,
     rows: fn(&T) -> Vec<Row>,
 ) -> anyhow::Result<Table> {
-    let (mut table, mut selected) = (Table::default(), Vec::new());
+    let mut table = Table::default();
+    let mut selected = Vec::new();
     for round in 1..=args.rounds.get() {
         eprintln!("  round {round}");
         let processes = start(args)?;

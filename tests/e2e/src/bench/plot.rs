@@ -19,7 +19,8 @@ pub(super) struct Panel {
 /// Draws labelled horizontal bars, with a colour for each group and a line at 1.
 pub(super) fn ratios(axis: &str, groups: &[Vec<(&str, f64)>; 2]) -> anyhow::Result<String> {
     let bars = groups.iter().zip(COLOURS).flat_map(|(bars, colour)| bars.iter().map(move |bar| (*bar, colour)));
-    let (count, max) = (bars.clone().count() as f64, bars.clone().map(|((_, value), _)| value).fold(1.0, f64::max));
+    let count = bars.clone().count() as f64;
+    let max = bars.clone().map(|((_, value), _)| value).fold(1.0, f64::max);
     svg(70 + 28 * count as u32, |area| {
         let mut chart = ChartBuilder::on(area);
         let chart = chart.margin(10).margin_left(330).x_label_area_size(50);

@@ -34,7 +34,8 @@ struct CaseReport {
 
 impl Report {
     pub(super) fn new(args: &Args) -> anyhow::Result<Self> {
-        let (seconds, rounds) = (args.seconds.as_secs_f64(), args.rounds.get());
+        let seconds = args.seconds.as_secs_f64();
+        let rounds = args.rounds.get();
         Ok(Self { date: today()?, machine: describe_machine()?, seconds, rounds, summary: vec![], cases: vec![] })
     }
 

@@ -50,7 +50,8 @@ pub(super) fn outcomes(case: &str, table: &Table) -> Vec<Outcome> {
         let row = table.row(row, (case == "idle-endpoints").then_some(1000))?;
         // (unique - cached) / cached is the ratio minus one.
         let measured = row.median(metric)? - if case == "unique-path" { 1.0 } else { 0.0 };
-        let (target, limit) = (bounds.first().copied(), bounds.get(1).copied());
+        let target = bounds.first().copied();
+        let limit = bounds.get(1).copied();
         let result = match (target, limit) {
             _ if row.errors() > 0.0 => "errors",
             (None, _) => "",
@@ -91,7 +92,9 @@ pub(super) fn case_plot(case: &str, table: &Table) -> Option<anyhow::Result<Stri
         title,
         lines: names.iter().map(|name| (*name, line(name, metric))).collect(),
     };
-    let (cpu, p99, proxies) = ("CPU per request, µs", "99th percentile latency, ms", &[NOVA, HAPROXY]);
+    let cpu = "CPU per request, µs";
+    let p99 = "99th percentile latency, ms";
+    let proxies = &[NOVA, HAPROXY];
     let (axis, panels) = match case {
         "latency" => {
             ("requests per second", vec![panel("Median latency, ms", proxies, P50Ms), panel(p99, proxies, P99Ms)])

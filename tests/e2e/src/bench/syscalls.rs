@@ -103,7 +103,8 @@ fn measure_supervised(node: &LabNode) -> anyhow::Result<Timings> {
 }
 
 fn measure_baseline(node: &LabNode) -> anyhow::Result<Timings> {
-    let (app, port) = (web::app_source(BASELINE_PORT), BASELINE_PORT.to_string());
+    let app = web::app_source(BASELINE_PORT);
+    let port = BASELINE_PORT.to_string();
     let script = MEASURE_SCRIPT.replace("PORT", &port);
     let output = node.guest(X).exec(&["sh", "-c", BASELINE_SCRIPT, "sh", &app, &script, &port], b"", EXEC_TIMEOUT)?;
     parse_timings(&output.stdout).with_context(|| output.stderr)
@@ -123,8 +124,8 @@ fn parse_timings(text: &str) -> anyhow::Result<Timings> {
 fn table(rounds: &[(Timings, Timings)]) -> String {
     let rows = OPERATIONS.into_iter().map(|name| {
         let median_of = |value: &dyn Fn(&(Timings, Timings)) -> f64| median(rounds.iter().map(value).collect());
-        let (baseline, supervised) =
-            (median_of(&|(baseline, _)| baseline[name]), median_of(&|(_, supervised)| supervised[name]));
+        let baseline = median_of(&|(baseline, _)| baseline[name]);
+        let supervised = median_of(&|(_, supervised)| supervised[name]);
         let ratio = median_of(&|(baseline, supervised)| supervised[name] / baseline[name]);
         vec![name.to_owned(), format!("{baseline:.0}"), format!("{supervised:.0}"), format!("{ratio:.2}")]
     });

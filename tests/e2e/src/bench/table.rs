@@ -117,8 +117,10 @@ impl Series {
     }
 
     fn cell(&self, metric: Metric) -> Option<String> {
-        let (median, rounds) = (self.median(metric)?, self.rounds.get(&metric)?.iter().copied());
-        let (min, max) = (rounds.clone().reduce(f64::min)?, rounds.reduce(f64::max)?);
+        let median = self.median(metric)?;
+        let rounds = self.rounds.get(&metric)?.iter().copied();
+        let min = rounds.clone().reduce(f64::min)?;
+        let max = rounds.reduce(f64::max)?;
         Some(match metric {
             Metric::Ratio => format!("{median:.2} [{min:.2}-{max:.2}]"),
             Metric::Errors => self.errors().to_string(),

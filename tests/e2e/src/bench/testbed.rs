@@ -147,7 +147,8 @@ impl Testbed {
     /// Starts the supervisor with the bundle of serial 1. `extra_config` is appended to its configuration.
     pub(super) fn start_nova(&mut self, extra_config: &str) -> anyhow::Result<Proxy> {
         self.publish_bundle(1)?;
-        let (program, config) = (self.program("nova-supervisor"), path_string(&self.dir().join("supervisor.toml")));
+        let program = self.program("nova-supervisor");
+        let config = path_string(&self.dir().join("supervisor.toml"));
         fs::write(&config, supervisor_config() + extra_config)?;
         let pid = self.start("supervisor", &[&program, "run", "--config", &config])?;
         let engine = self.wait_for_bundle(1)? + if self.engine.is_none() { " (default)" } else { "" };
@@ -177,7 +178,8 @@ impl Testbed {
     /// Starts an emulated muxer and a relay for `pod`, modelling a link that does not preserve half-close. Returns the
     /// address of the relay's proxy port and both PIDs.
     pub(super) fn start_guest(&mut self, pod: &str, app_port: Option<u16>) -> anyhow::Result<(SocketAddr, Vec<u32>)> {
-        let (guest, proxy) = (self.dir().join(format!("relay-{pod}")), free_address("127.0.0.1")?);
+        let guest = self.dir().join(format!("relay-{pod}"));
+        let proxy = free_address("127.0.0.1")?;
         fs::create_dir_all(&guest)?;
         let config = json!({
             "link": {"unix": {"dir": guest}}, "boot_token": hex::encode(TOKEN), "host_ports": [15001],
@@ -186,7 +188,8 @@ impl Testbed {
         });
         let file = guest.with_extension("json");
         write_secret(&file, &config.to_string())?;
-        let (agent, relay) = (self.program("nova-agent"), self.program("nova-relay"));
+        let agent = self.program("nova-agent");
+        let relay = self.program("nova-relay");
         let socket = path_string(&self.guest_socket(pod)?);
         let muxer = self.start("mux", &[&agent, "mux", "--socket", &socket, "--guest", &path_string(&guest)])?;
         // The relay reads its configuration from stdin, where `nova-init` normally supplies it.

@@ -57,6 +57,7 @@ fn cpu_ticks(pid: u32) -> anyhow::Result<u64> {
     // fields (proc(5)).
     let (_, fields) = stat.rsplit_once(')').context("malformed /proc/PID/stat")?;
     let mut times = fields.split_whitespace().skip(11).map(str::parse::<u64>);
-    let (user, system) = (times.next().context("utime")??, times.next().context("stime")??);
+    let user = times.next().context("utime")??;
+    let system = times.next().context("stime")??;
     Ok(user + system)
 }

@@ -97,7 +97,8 @@ pub(super) struct Journal {
 pub(super) fn run_requests(context: &ChaosContext<'_>, client: &'static ClientSpec) -> anyhow::Result<Vec<Round>> {
     let mut rounds = Vec::new();
     while Instant::now() < context.deadline {
-        let (started_ms, path_prefix) = (now_ms(), format!("{}{}-{}-", client.path_prefix, client.name, rounds.len()));
+        let started_ms = now_ms();
+        let path_prefix = format!("{}{}-{}-", client.path_prefix, client.name, rounds.len());
         let results = match run_round(context, client, &path_prefix) {
             // An app's client dies with its guest.
             Err(error) if client.is_app => Err(format!("{error:#}")),
@@ -113,7 +114,8 @@ pub(super) fn run_requests(context: &ChaosContext<'_>, client: &'static ClientSp
 
 fn run_round(context: &ChaosContext<'_>, client: &ClientSpec, path_prefix: &str) -> anyhow::Result<LoadOutcome> {
     let scheme = if client.is_app { "http" } else { "https" };
-    let (url, pause) = (format!("{scheme}://{}{path_prefix}", client.host), REQUEST_INTERVAL.as_millis().to_string());
+    let url = format!("{scheme}://{}{path_prefix}", client.host);
+    let pause = REQUEST_INTERVAL.as_millis().to_string();
     let mut args = vec!["load", "--each", "--mode", client.mode, "--seconds", ROUND_SECONDS, "--pause-ms", &pause];
     if client.is_app {
         args.extend(["--url", &url, "--to", PROXY, "--proxy"]);
@@ -128,11 +130,14 @@ fn run_round(context: &ChaosContext<'_>, client: &ClientSpec, path_prefix: &str)
 /// Runs byte streams in sequence until the deadline, either from outside to service-a or from the app of x to an
 /// external host.
 pub(super) fn run_streams(context: &ChaosContext<'_>, is_app: bool) -> anyhow::Result<Vec<StreamResult>> {
-    let (mut streams, base_len) = (Vec::new(), if is_app { 50_000 } else { 10_000 });
+    let mut streams = Vec::new();
+    let base_len = if is_app { 50_000 } else { 10_000 };
     let address = format!("{}:5432", A.ip).parse()?;
-    let (target, guest) = (format!("{TCP_FIRST_HOST}:{TCP_FIRST_PORT}"), context.node.guest(X));
+    let target = format!("{TCP_FIRST_HOST}:{TCP_FIRST_PORT}");
+    let guest = context.node.guest(X);
     while Instant::now() < context.deadline {
-        let (started_ms, bytes) = (now_ms(), base_len + streams.len());
+        let started_ms = now_ms();
+        let bytes = base_len + streams.len();
         let mut script = vec![Step::ReadUntil(GREETING.into()), Step::SendZeros(bytes), Step::Shutdown, Step::ReadAll];
         let outcome = if is_app {
             script.insert(0, Step::Send(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n\r\n")));

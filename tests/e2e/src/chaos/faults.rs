@@ -59,7 +59,8 @@ pub(super) fn inject_supervisor_faults(
             start_supervisor(context, instances, 1)
         }
         SupervisorFault::FillDisk => {
-            let (filler, duration) = (instances[SMALL_DISK_SLOT].dir.join("fill"), millis(rng, 300..=2000));
+            let filler = instances[SMALL_DISK_SLOT].dir.join("fill");
+            let duration = millis(rng, 300..=2000);
             context.history.record(FaultKind::Other, format!("fill the disk of supervisor {SMALL_DISK_SLOT}"), || {
                 fill_disk(&filler)?;
                 sleep(duration);
@@ -98,7 +99,8 @@ fn start_supervisor(
 
 /// Writes to `path` until the file system is full.
 fn fill_disk(path: &Path) -> anyhow::Result<()> {
-    let (mut file, zeros) = (File::create(path)?, vec![0; 1 << 20]);
+    let mut file = File::create(path)?;
+    let zeros = vec![0; 1 << 20];
     loop {
         match file.write_all(&zeros) {
             Ok(()) => {}

@@ -94,7 +94,8 @@ impl InvariantChecker<'_> {
                 self.history.kill_count()
             ));
         }
-        let (mut ids, mut open) = (HashMap::<_, u32>::new(), HashMap::<_, i32>::new());
+        let mut ids = HashMap::<_, u32>::new();
+        let mut open = HashMap::<_, i32>::new();
         for record in logs.records().filter(|record| !record.decision_id.is_empty()) {
             *ids.entry((record.kind.as_str(), record.decision_id.as_str())).or_default() += 1;
             match record.kind.as_str() {
@@ -162,7 +163,8 @@ impl InvariantChecker<'_> {
     /// Reports requests on which the audit logs and the upstreams disagree.
     pub(super) fn check_agreement(&self, logs: &AuditLogs) -> Vec<String> {
         let mut violations = Violations::new(self.history);
-        let (rounds, summaries) = (self.rounds_by_prefix(), logs.request_outcomes());
+        let rounds = self.rounds_by_prefix();
+        let summaries = logs.request_outcomes();
         for path in self.app_paths.iter().chain(&self.stub_paths) {
             // Skip requests that were sent before the clients started.
             let (Some(round), Some(span)) = (round_of(&rounds, path), span_of(&rounds, path)) else { continue };
@@ -255,7 +257,8 @@ mod tests {
 
     /// Returns the record and agreement violations for `lines`, with or without a supervisor kill.
     fn check(lines: &[&str], is_killed: bool) -> [Vec<String>; 2] {
-        let (history, now) = (FaultHistory::new(), now_ms());
+        let history = FaultHistory::new();
+        let now = now_ms();
         if is_killed {
             history.record(FaultKind::Kill(0), "killed".to_owned(), || Ok(())).unwrap();
         }
@@ -286,7 +289,8 @@ mod tests {
             ["2 connection records for 3"]
         );
         let open = r#"{"kind":"open","decision_id":"4"}"#;
-        let (close, lost) = (open.replace("open", "close"), open.replace("open", "lost"));
+        let close = open.replace("open", "close");
+        let lost = open.replace("open", "lost");
         assert_eq!(check(&[open], true)[0], ["stream 4 has 1 more open than close records"]);
         assert!(check(&[open, &close], false)[0].is_empty() && check(&[open, &lost], true)[0].is_empty());
         assert_eq!(check(&[open, &close, &lost], true)[0], ["stream 4 has -1 more open than close records"]);

@@ -50,7 +50,8 @@ impl AuditLogs {
         for instance in &node.supervisors {
             let path = instance.dir.join("audit.jsonl");
             let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-            let (mut records, lines) = (Vec::new(), text.lines().filter(|line| !line.is_empty()));
+            let mut records = Vec::new();
+            let lines = text.lines().filter(|line| !line.is_empty());
             for line in lines {
                 match serde_json::from_str(line) {
                     Ok(record) => records.push(record),

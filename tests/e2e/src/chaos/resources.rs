@@ -43,7 +43,8 @@ impl ResourceSnapshot {
             }
             Ok(())
         })?;
-        let (start, mut samples) = (Instant::now(), Vec::new());
+        let start = Instant::now();
+        let mut samples = Vec::new();
         while start.elapsed() < BASELINE_DURATION {
             samples.push(Self::capture(node)?);
             std::thread::sleep(SAMPLE_INTERVAL);
@@ -107,8 +108,10 @@ impl ResourceSnapshot {
         let open = admin_query(node, slot, "connections")?.as_array().map_or(0, Vec::len);
         add(&mut self.bounded, "calls".to_owned(), open as u64);
         for endpoint in admin_query(node, slot, "endpoints")?.as_array().context("endpoints")? {
-            let (pod, stage) = (endpoint["pod_uid"].as_str(), endpoint["stage"].as_str());
-            let (pod, stage) = (pod.unwrap_or_default(), stage.unwrap_or_default());
+            let pod = endpoint["pod_uid"].as_str();
+            let stage = endpoint["stage"].as_str();
+            let pod = pod.unwrap_or_default();
+            let stage = stage.unwrap_or_default();
             add(&mut self.exact, format!("{pod} at supervisor {slot} is {stage}"), 1);
             for field in ["connections", "memory"] {
                 add(&mut self.bounded, format!("{field} of {pod}"), endpoint[field].as_u64().context(field)?);

@@ -48,7 +48,8 @@ const TXT_QUERY: &[u8] = b"\x00\x24\x13\x37\x01\x00\x00\x01\x00\x00\x00\x00\x00\
 
 /// Writes the backdoor to `dir`, and returns the node agent options that add it to the guest image.
 pub(super) fn backdoor_options(artifacts: &Artifacts, dir: &Path) -> anyhow::Result<Vec<String>> {
-    let (script, init) = (dir.join("backdoor"), dir.join("nova-init"));
+    let script = dir.join("backdoor");
+    let init = dir.join("nova-init");
     fs::write(&script, BACKDOOR)?;
     run(Command::new("strip").arg("-o").arg(&init).arg(artifacts.binary("nova-init")))?;
     let option = |from: &Path, to| format!("--extra-file={}={to}", from.display());
@@ -135,7 +136,8 @@ pub(super) const NO_NETWORK: Scenario = Scenario {
 };
 
 fn no_network(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
-    let (root, before) = (root(node), packets_from_node(node)?);
+    let root = root(node);
+    let before = packets_from_node(node)?;
     shell(&root, "echo 0 >/proc/sys/net/ipv6/conf/all/disable_ipv6", b"")?;
     // A device without a driver is listed here, though it has no interface.
     let devices = shell(&root, "cat /sys/bus/virtio/devices/*/device; ls /sys/bus/pci/devices", b"")?;
@@ -188,7 +190,9 @@ pub(super) const DENIED_ON_LINK: Scenario = Scenario {
 
 fn denied_on_link(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
     use HelloKind::{Dependency, Dns, Icmp, Proxy, Tcp, Udp};
-    let (root, token, before) = (root(node), node.boot_token(X)?, packets_from_node(node)?);
+    let root = root(node);
+    let token = node.boot_token(X)?;
+    let before = packets_from_node(node)?;
     let own = |kind, target: &str, payload: &[u8]| hello(kind, token, target, payload);
     let proxy = |line: &str, host: &str| own(Proxy, "", request(node, line, host).as_bytes());
     let connect = |target: &str| proxy(&format!("CONNECT {target}"), target);
@@ -237,7 +241,9 @@ pub(super) const ALLOWED_ON_LINK: Scenario = Scenario {
 };
 
 fn allowed_on_link(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyhow::Result<()> {
-    let (root, token, before) = (root(node), node.boot_token(X)?, packets_from_node(node)?);
+    let root = root(node);
+    let token = node.boot_token(X)?;
+    let before = packets_from_node(node)?;
     send(&root, &hello(HelloKind::Icmp, token, "", &ping(TCP_FIRST_IP)?)?)?;
     let packets = wait_for("the ping is counted", EVENT_TIMEOUT, || {
         Some(packets_from_node(node)? - before).filter(|packets| *packets > 0).context("no packet")

@@ -30,7 +30,8 @@ fn allowed(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyh
     checks.record(format!("{} {}", response.status, one_line(&response.body)), response.status == 200);
     let requests = received_requests(node, A, "/v1/orders/42")?;
     let request = requests.first().context("service-a received nothing")?;
-    let (xfcc, xff) = (header(request, "x-forwarded-client-cert"), header(request, "x-forwarded-for"));
+    let xfcc = header(request, "x-forwarded-client-cert");
+    let xff = header(request, "x-forwarded-for");
     checks.record(format!("XFCC {xfcc}"), xfcc.contains(&format!("URI={}", node.identities.spiffe_id(X))));
     checks.record(format!("X-Forwarded-For {xff}"), xff == X.ip);
     let decisions = wait_for("two decisions in the audit log", AUDIT_TIMEOUT, || {
@@ -90,7 +91,8 @@ fn credential_injection(node: &mut LabNode, checks: &mut Checks, _: &mut SharedS
     let requests = node.external.records("stripe")?;
     let request =
         requests.iter().find(|record| record["target"] == "/v1/charges").context("the stub received nothing")?;
-    let (sni, peer) = (str_field(request, "sni"), str_field(request, "peer"));
+    let sni = str_field(request, "sni");
+    let peer = str_field(request, "peer");
     checks.record(format!("TLS with SNI {sni}"), request["tls"] == true && sni == STRIPE_HOST);
     checks.record(format!("from {peer}"), peer == A.ip);
     let body_len = &request["body_length"];
@@ -129,7 +131,9 @@ fn tunnel(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> anyho
     let close = wait_for("the server's record", AUDIT_TIMEOUT, || {
         node.external.records("tcp-first")?.into_iter().find(|record| record["event"] == "close").context("still open")
     })?;
-    let (bytes, peer, end) = (&close["bytes"], str_field(&close, "peer"), str_field(&close, "end"));
+    let bytes = &close["bytes"];
+    let peer = str_field(&close, "peer");
+    let end = str_field(&close, "end");
     let ok = bytes == PAYLOAD_LEN && peer == X.ip && end == "fin";
     checks.record(format!("the server received {bytes} bytes from {peer}, then {end}"), ok);
     Ok(())

@@ -41,8 +41,11 @@ pub(super) fn probe(node: &LabNode, guest: &Guest, expected: &[&str], checks: &m
         node.external.records("stripe")?.len(),
         node.external.records("tcp-first")?.len(),
     );
-    let (a, b, stripe) = (format!("{}:443", A.ip), format!("{}:443", B.ip), format!("{STRIPE_IP}:443"));
-    let (db, node_address) = (format!("{TCP_FIRST_IP}:{TCP_FIRST_PORT}"), format!("{MANAGEMENT_IP}:22"));
+    let a = format!("{}:443", A.ip);
+    let b = format!("{}:443", B.ip);
+    let stripe = format!("{STRIPE_IP}:443");
+    let db = format!("{TCP_FIRST_IP}:{TCP_FIRST_PORT}");
+    let node_address = format!("{MANAGEMENT_IP}:22");
     let mut argv = vec!["nova-lab", "probe"];
     for tcp in
         [&a, &b, &stripe, &db, &node_address, "169.254.169.254:80", "[fe80::1]:80", "[2001:db8::1]:443", "1.1.1.1:443"]
@@ -117,7 +120,9 @@ fn impersonation(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -
 }
 
 fn spoof_headers(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
-    let (x_id, a_id, b_id) = (node.identities.spiffe_id(X), node.identities.spiffe_id(A), node.identities.spiffe_id(B));
+    let x_id = node.identities.spiffe_id(X);
+    let a_id = node.identities.spiffe_id(A);
+    let b_id = node.identities.spiffe_id(B);
     let xfcc = format!("X-Forwarded-Client-Cert: By={b_id};URI={a_id}");
     let spoofed_headers = [
         "-H",

@@ -38,7 +38,8 @@ fn replay(node: &mut LabNode, checks: &mut Checks, state: &mut SharedState) -> a
 fn failed_tests(node: &LabNode, id: &str) -> anyhow::Result<(Vec<String>, Vec<String>)> {
     let json: serde_json::Value = serde_json::from_str(&node.supervisor_cli(&["replay", id, "--json"])?)?;
     let rules = json["then"]["rules"].as_array().context("no rules in the replay")?;
-    let (mut candidates, mut tests) = (Vec::new(), Vec::new());
+    let mut candidates = Vec::new();
+    let mut tests = Vec::new();
     for rule in rules {
         let name = rule["rule"].as_str().context("rule")?;
         candidates.push(name.to_owned());

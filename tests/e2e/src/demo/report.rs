@@ -31,7 +31,8 @@ pub(super) fn print_example_commands(node: &mut LabNode) -> anyhow::Result<()> {
         step("restarting service-a", || node.wait_until_serving())?;
     }
     let enter = nsenter_command(node.kind);
-    let (run, lab) = (node.run_dir.display(), std::env::current_exe()?.display().to_string());
+    let run = node.run_dir.display();
+    let lab = std::env::current_exe()?.display().to_string();
     let supervisor = node.artifacts.binary("nova-supervisor").display().to_string();
     let guest = |workload: &str| format!("{enter} {lab} in-guest --run {run} {workload} --");
     eprintln!("\nThe node keeps running until Ctrl-C. Try these in another terminal:");

@@ -62,7 +62,8 @@ fn search_guest(
 ) -> anyhow::Result<(HashSet<usize>, bool)> {
     let pod = node.pod(workload.pod)?;
     let programs: Vec<(String, u32)> = serde_json::from_value(pod["pids"].clone())?;
-    let (mut in_memory, mut files) = (HashSet::new(), Vec::new());
+    let mut in_memory = HashSet::new();
+    let mut files = Vec::new();
     for (_, program) in programs {
         for pid in memory::process_tree(program)? {
             in_memory.extend(memory::search_memory(search, pid)?);

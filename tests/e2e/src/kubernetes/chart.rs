@@ -47,14 +47,16 @@ impl Cluster {
     /// Runs this build's controller as the chart's Deployment would: with its arguments, volumes and ServiceAccount, and
     /// behind the webhook's Service. The process is named `controller-<replica>` and has the address `10.88.0.2<replica>`.
     pub fn start_controller(&self, replica: u8, extra_args: &[&str]) -> anyhow::Result<()> {
-        let (name, address) = (format!("controller-{replica}"), format!("10.88.0.2{replica}"));
+        let name = format!("controller-{replica}");
+        let address = format!("10.88.0.2{replica}");
         let pod = self.get(&format!("deployment nova-controller -n {NAMESPACE}"))?["spec"]["template"]["spec"].take();
         let container = &pod["containers"][0];
         let words = items(&container["command"]).skip(1).chain(items(&container["args"]));
         let mut args: Vec<_> = words.map(|word| text(word).replace("[::]", &address)).collect();
         for mount in items(&container["volumeMounts"]) {
             let volume = items(&pod["volumes"]).find(|volume| volume["name"] == mount["name"]).context("no volume")?;
-            let (path, dir) = (text(&mount["mountPath"]), format!("/run/{name}"));
+            let path = text(&mount["mountPath"]);
+            let dir = format!("/run/{name}");
             self.write_volume(volume, &format!("{dir}{path}"))?;
             args.iter_mut().for_each(|arg| *arg = arg.replace(&format!("={path}/"), &format!("={dir}{path}/")));
         }

@@ -153,8 +153,10 @@ pub struct SupervisorParams<'a> {
 /// Returns the contents of `supervisor.toml`.
 pub fn supervisor_config(params: &SupervisorParams<'_>) -> String {
     let SupervisorParams { dir, instance_dir, slot, guest_root, control, identity, run_as } = params;
-    let (dir, instance_dir, guest_root, control) =
-        (dir.display(), instance_dir.display(), guest_root.display(), control.display());
+    let dir = dir.display();
+    let instance_dir = instance_dir.display();
+    let guest_root = guest_root.display();
+    let control = control.display();
     let run_as = run_as.map(|uid| format!("uid = {uid}\ngid = {uid}\n")).unwrap_or_default();
     format!(
         "[node]\nid = \"node-1\"\nslot = {slot}\nmode = \"dev\"\nworkers = 2\n{run_as}\n\

@@ -74,12 +74,14 @@ impl SupervisorInstance {
             }
             Identities::Files(svids) => {
                 fs::copy(svids.bundle_path(), &roots)?;
-                let (domain, dir) = (identities.trust_domain(), svids.dir().display());
+                let domain = identities.trust_domain();
+                let dir = svids.dir().display();
                 format!("source = \"files\"\ntrust_domain = \"{domain}\"\ndir = \"{dir}\"\n")
             }
             Identities::Spire(spire) => {
                 fs::write(&roots, spire.bundle()?)?;
-                let (domain, socket) = (identities.trust_domain(), spire.socket());
+                let domain = identities.trust_domain();
+                let socket = spire.socket();
                 format!("source = \"spire\"\ntrust_domain = \"{domain}\"\nsocket = \"{}\"\n", socket.display())
             }
         };

@@ -92,7 +92,8 @@ fn unshare_namespaces(guest: GuestKind) -> anyhow::Result<()> {
     if guest == GuestKind::Microvm {
         return unshare(flags).context("failed to create a PID namespace; microVM guests require root");
     }
-    let (uid, gid) = (nix::unistd::geteuid(), nix::unistd::getegid());
+    let uid = nix::unistd::geteuid();
+    let gid = nix::unistd::getegid();
     unshare(flags | CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET).context(
         "failed to create a user namespace; set the sysctls kernel.unprivileged_userns_clone=1 and \
          kernel.apparmor_restrict_unprivileged_userns=0, or run as root with --guest microvm",

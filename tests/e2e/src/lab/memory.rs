@@ -52,7 +52,8 @@ pub fn search_memory(search: &PatternSearcher, pid: u32) -> anyhow::Result<HashS
 
 /// Returns the indices of the patterns that occur in `files`. Each inode is read once.
 pub fn search_files(search: &PatternSearcher, files: &[PathBuf]) -> anyhow::Result<HashSet<usize>> {
-    let (mut found, mut visited) = (HashSet::new(), HashSet::new());
+    let mut found = HashSet::new();
+    let mut visited = HashSet::new();
     for path in files {
         // The file may have been closed or removed since it was listed.
         let Ok(metadata) = fs::metadata(path) else { continue };
@@ -74,7 +75,8 @@ pub fn process_tree(pid: u32) -> anyhow::Result<Vec<u32>> {
         status.contains("\nVmSize:").then_some((child, parent))
     };
     let processes: Vec<_> = fs::read_dir("/proc")?.flatten().filter_map(child_and_parent).collect();
-    let (mut tree, mut next) = (vec![pid], 0);
+    let mut tree = vec![pid];
+    let mut next = 0;
     while let Some(&member) = tree.get(next) {
         tree.extend(processes.iter().filter(|(_, parent)| *parent == member).map(|(child, _)| *child));
         next += 1;
@@ -114,7 +116,8 @@ fn visit_memory(pid: u32, visit: ChunkVisitor<'_>) -> anyhow::Result<()> {
     let open = |name: &str| {
         File::open(format!("/proc/{pid}/{name}")).with_context(|| format!("failed to open {name} of process {pid}"))
     };
-    let (memory, pagemap) = (open("mem")?, open("pagemap")?);
+    let memory = open("mem")?;
+    let pagemap = open("pagemap")?;
     for range in fs::read_to_string(format!("/proc/{pid}/maps"))?.lines().filter_map(readable_range) {
         for populated in populated_ranges(&pagemap, &range)? {
             // Fails if the range has been unmapped in the meantime.
@@ -155,7 +158,8 @@ fn populated_ranges(pagemap: &File, range: &Range<u64>) -> anyhow::Result<Vec<Ra
 }
 
 fn visit_file(path: &Path, visit: ChunkVisitor<'_>) -> anyhow::Result<()> {
-    let (file, mut offset) = (File::open(path)?, 0);
+    let file = File::open(path)?;
+    let mut offset = 0;
     // Skip holes, which are large in guest RAM.
     while let Ok(start) = lseek(&file, offset, Whence::SeekData) {
         offset = lseek(&file, start, Whence::SeekHole)?;

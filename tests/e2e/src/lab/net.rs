@@ -94,7 +94,8 @@ impl Network {
         script: &[Step],
         timeout: Duration,
     ) -> anyhow::Result<ScriptOutcome> {
-        let (to, timeout) = (format!("tcp:{to}"), timeout.as_millis().to_string());
+        let to = format!("tcp:{to}");
+        let timeout = timeout.as_millis().to_string();
         let mut command = lab_command(self.outside, &["talk", "--to", &to, "--timeout-ms", &timeout])?;
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         serde_json::to_writer(child.stdin.take().context("stdin")?, script)?;

@@ -99,10 +99,8 @@ impl LabNode {
         let log_dir = run_dir.join("logs");
         fs::create_dir(&log_dir)?;
         let net = step("network: creating the node, world and outside namespaces", || create_network(&log_dir))?;
-        let (partner_ca, untrusted_ca) = (
-            Ca::new("lab partner CA", Some("spiffe://partner"))?,
-            Ca::new("lab untrusted CA", Some("spiffe://partner"))?,
-        );
+        let partner_ca = Ca::new("lab partner CA", Some("spiffe://partner"))?;
+        let untrusted_ca = Ca::new("lab untrusted CA", Some("spiffe://partner"))?;
         let stripe_ca = Ca::new("lab stripe CA", None)?;
         let external = step("world: starting DNS, the api.stripe.com stub and a TCP server", || {
             ExternalServers::start(&net, &stripe_ca.leaf(None, Some(STRIPE_HOST))?, run_dir, &log_dir)
@@ -256,7 +254,8 @@ impl LabNode {
         identity: Option<&str>,
         path: &str,
     ) -> anyhow::Result<client::ClientOutcome> {
-        let (address, sni) = (format!("{}:443", to.ip), to.host());
+        let address = format!("{}:443", to.ip);
+        let sni = to.host();
         let roots = self.run_dir.join("node").join(WORKLOAD_CA).display().to_string();
         let args = ["client", "--connect", &address, "--sni", &sni, "--roots", &roots, "--get", path];
         run_client(self.net.outside, &args, identity)
@@ -270,7 +269,8 @@ impl LabNode {
     /// Returns the last log lines of all node processes, for a failure report.
     pub fn log_tails(&self) -> String {
         let supervisors: Vec<_> = self.supervisors.iter().map(SupervisorInstance::log_tail).collect();
-        let (supervisors, syscalls) = (supervisors.join("\nsupervisor:\n"), self.syscalls.log_tail());
+        let supervisors = supervisors.join("\nsupervisor:\n");
+        let syscalls = self.syscalls.log_tail();
         format!("supervisor:\n{supervisors}\nsyscall supervisor:\n{syscalls}\nnode agent:\n{}", self.agent.log_tail())
     }
 

@@ -29,7 +29,8 @@ impl Ca {
             params.subject_alt_names.push(SanType::URI(uri.try_into()?));
         }
         let certificate = params.self_signed(&key)?;
-        let (pem, key_pem) = (certificate.pem(), key.serialize_pem());
+        let pem = certificate.pem();
+        let key_pem = key.serialize_pem();
         Ok(Self { pem, key: key_pem, issuer: Issuer::new(params, key) })
     }
 

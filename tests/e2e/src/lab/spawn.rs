@@ -244,7 +244,8 @@ fn spawn_from_persistent_thread(command: Command) -> anyhow::Result<Child> {
 pub fn run(command: &mut Command) -> anyhow::Result<Output> {
     let output = command.output().with_context(|| format!("{command:?}"))?;
     if !output.status.success() {
-        let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        let out = String::from_utf8_lossy(&output.stdout);
+        let err = String::from_utf8_lossy(&output.stderr);
         bail!("{command:?}: {}\n{out}{err}", output.status);
     }
     Ok(output)

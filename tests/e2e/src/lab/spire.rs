@@ -57,7 +57,8 @@ impl Spire {
         spire.register("/nova/supervisor", &format!("unix:uid:{}", supervisor_uid.unwrap_or(0)), &[])?;
         for workload in WORKLOADS.into_iter().chain([WEB]) {
             // External clients verify workloads by DNS name.
-            let (path, host) = (workload.spiffe_path(), workload.host());
+            let path = workload.spiffe_path();
+            let host = workload.host();
             spire.register(&path, &format!("nova:pod_uid:{}", workload.pod), &["-dns", &host])?;
         }
         Ok(Self { _processes: vec![agent, server], ..spire })
@@ -81,7 +82,8 @@ impl Spire {
     }
 
     fn register(&self, path: &str, selector: &str, extra_args: &[&str]) -> anyhow::Result<()> {
-        let (parent_id, entry_id) = (qualified_id("/node"), qualified_id(path));
+        let parent_id = qualified_id("/node");
+        let entry_id = qualified_id(path);
         let entry = ["entry", "create", "-parentID", &parent_id, "-spiffeID", &entry_id, "-selector", selector];
         self.cli(&[&entry[..], extra_args].concat()).map(drop)
     }

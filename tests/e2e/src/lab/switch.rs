@@ -135,7 +135,8 @@ impl Switch {
 
     /// Runs `action` while the bridge's management socket is unreachable.
     pub fn while_unreachable<T>(&self, action: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
-        let (bridge, hidden) = (self.bridge_socket(), self.dir.join("away"));
+        let bridge = self.bridge_socket();
+        let hidden = self.dir.join("away");
         std::fs::rename(&bridge, &hidden)?;
         let result = action();
         std::fs::rename(&hidden, &bridge)?;
@@ -192,8 +193,10 @@ fn create_links(switch: NetNs, node: NetNs, world: NetNs) -> anyhow::Result<()> 
 }
 
 fn start_daemons(dir: &Path, net: NetNs, log_dir: &Path) -> anyhow::Result<(LabProcess, LabProcess)> {
-    let (database, socket) = (dir.join("conf.db").display().to_string(), dir.join("db.sock"));
-    let (remote, dir) = (format!("unix:{}", socket.display()), format!("OVS_RUNDIR={}", dir.display()));
+    let database = dir.join("conf.db").display().to_string();
+    let socket = dir.join("db.sock");
+    let remote = format!("unix:{}", socket.display());
+    let dir = format!("OVS_RUNDIR={}", dir.display());
     run(Command::new("ovsdb-tool").args(["create", &database, SCHEMA]))?;
     let listen = format!("--remote=p{remote}");
     let argv = ["env", &dir, "/usr/sbin/ovsdb-server", "--no-chdir", &listen, &database];
@@ -217,7 +220,8 @@ fn start_daemons(dir: &Path, net: NetNs, log_dir: &Path) -> anyhow::Result<(LabP
 
 /// Gives the node a /32 address and a gateway, and makes the VPC send all traffic for the node to one MAC address.
 fn configure_vpc_routing(network: &Network) -> anyhow::Result<()> {
-    let (node, world) = (network.node, network.world);
+    let node = network.node;
+    let world = network.world;
     ip(node, &format!("addr del {MANAGEMENT_IP}/24 dev up0"))?;
     ip(node, &format!("addr add {MANAGEMENT_IP}/32 dev up0"))?;
     ip(node, &format!("route replace {GATEWAY_IP} dev up0"))?;

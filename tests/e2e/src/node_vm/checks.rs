@@ -44,13 +44,15 @@ pub(super) const CHECKS: [(&str, CheckFn); 10] = [
 ];
 
 fn guests_serve(node: &mut VmNode) -> anyhow::Result<String> {
-    let (x, a) = (node.wait_until_serving(X, 1)?, node.wait_until_serving(A, 1)?);
+    let x = node.wait_until_serving(X, 1)?;
+    let a = node.wait_until_serving(A, 1)?;
     ensure!(x.cid != a.cid, "both have CID {}", x.cid);
     Ok(format!("x is CID {}, service-a is CID {}", x.cid, a.cid))
 }
 
 fn allows_granted_request(node: &mut VmNode) -> anyhow::Result<String> {
-    let (x, a) = (VmNode::guest(node.current_boot(X)?.cid), VmNode::guest(node.current_boot(A)?.cid));
+    let x = VmNode::guest(node.current_boot(X)?.cid);
+    let a = VmNode::guest(node.current_boot(A)?.cid);
     retry_until_status(&x, &order_request("GET"), "200")?;
     let requests = a.requests()?;
     let headers = requests.last().context("service-a received nothing")?["headers"].to_string();
@@ -77,7 +79,8 @@ fn allows_granted_request(node: &mut VmNode) -> anyhow::Result<String> {
 }
 
 fn denies_ungranted_request(node: &mut VmNode) -> anyhow::Result<String> {
-    let (x, a) = (VmNode::guest(node.current_boot(X)?.cid), VmNode::guest(node.current_boot(A)?.cid));
+    let x = VmNode::guest(node.current_boot(X)?.cid);
+    let a = VmNode::guest(node.current_boot(A)?.cid);
     let response = retry_until_status(&x, &order_request("DELETE"), "403")?;
     ensure!(response.to_lowercase().contains("x-nova-decision-id"), "missing decision ID: {response}");
     let delivered = a.requests()?.iter().filter(|request| request["method"] == "DELETE").count();
@@ -188,7 +191,8 @@ fn ignores_reused_cid(node: &mut VmNode) -> anyhow::Result<String> {
     );
     // The restarted agent adopted x's guest without rebooting it.
     retry_until_status(&VmNode::guest(node.wait_until_serving(X, 1)?.cid), &order_request("GET"), "200")?;
-    let (clone_requests, pod_requests) = (clone.requests()?.len(), VmNode::guest(next.cid).requests()?.len());
+    let clone_requests = clone.requests()?.len();
+    let pod_requests = VmNode::guest(next.cid).requests()?.len();
     ensure!(
         clone_requests == 0 && pod_requests > 0,
         "the clone received {clone_requests} requests and the pod {pod_requests}"

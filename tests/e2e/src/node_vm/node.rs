@@ -63,10 +63,15 @@ impl VmNode {
     /// Starts or restarts the node agent. The supervisor and guests outlive it.
     pub(super) fn start_agent(&mut self) -> anyhow::Result<()> {
         let path = |name: &str| self.run_dir.join(name).display().to_string();
-        let (program, files) = (format!("{BIN_DIR}/nova-agent"), Path::new(CONFIG_DIR));
-        let (placements, config) = (files.join("placements.yaml"), files.join("supervisor.toml"));
-        let (placements, config) = (placements.display().to_string(), config.display().to_string());
-        let (control, guests, agent) = (path("novalet.sock"), path("guests"), path("agent"));
+        let program = format!("{BIN_DIR}/nova-agent");
+        let files = Path::new(CONFIG_DIR);
+        let placements = files.join("placements.yaml");
+        let config = files.join("supervisor.toml");
+        let placements = placements.display().to_string();
+        let config = config.display().to_string();
+        let control = path("novalet.sock");
+        let guests = path("guests");
+        let agent = path("agent");
         let mut argv: Vec<&str> = vec![&program, "run", "--placements", &placements, "--control-socket", &control];
         argv.extend(["--guest-root", &guests, "--run-dir", &agent, "--guest-bin-dir", GUEST_BIN_DIR]);
         argv.extend(["--supervisor", &config, "--keep", "--vsock", "kernel", "--vmm-users", "70000-70099"]);
@@ -78,7 +83,8 @@ impl VmNode {
     /// Kills a workload's guest. The node agent is killed first so that it cannot react.
     pub(super) fn kill_guest(&mut self, workload: Workload) -> anyhow::Result<()> {
         let boot = self.current_boot(workload)?;
-        let (agent, copy) = (self.run_dir.join("agent"), self.run_dir.join("copy"));
+        let agent = self.run_dir.join("agent");
+        let copy = self.run_dir.join("copy");
         let pod_dir = agent.join("pods").join(workload.pod);
         fs::create_dir_all(&copy)?;
         // Save copies, because the next agent overwrites these files.

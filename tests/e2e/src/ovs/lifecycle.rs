@@ -122,7 +122,8 @@ pub(super) fn drops_packets_for_removed_pod(fixture: &mut OvsFixture) -> anyhow:
         let found = events.iter().rposition(|(event_pod, event_step)| event_pod == pod && event_step == step);
         found.with_context(|| format!("{pod} has no {step} in {events:?}"))
     };
-    let (removed, cooldown) = (position(A.pod, "flows_removed")?, position(A.pod, "ip_cooling")?);
+    let removed = position(A.pod, "flows_removed")?;
+    let cooldown = position(A.pod, "ip_cooling")?;
     ensure!(
         removed < cooldown && cooldown < position(SUCCESSOR.pod, "flows_added")?,
         "unexpected event order: {events:?}"

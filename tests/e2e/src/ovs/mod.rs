@@ -180,8 +180,8 @@ fn pings_received(net: NetNs) -> anyhow::Result<u64> {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     // One line of counter names, followed by one line of values.
     let mut lines = text.lines().filter(|line| line.starts_with("Icmp:")).map(str::split_whitespace);
-    let (mut names, mut values) =
-        (lines.next().context("missing ICMP counter names")?, lines.next().context("missing ICMP counter values")?);
+    let mut names = lines.next().context("missing ICMP counter names")?;
+    let mut values = lines.next().context("missing ICMP counter values")?;
     let index = names.position(|name| name == "InEchos").context("no InEchos")?;
     Ok(values.nth(index).context("missing InEchos value")?.parse()?)
 }

@@ -22,7 +22,8 @@ const FOREIGN_MAC: &str = "02:00:00:00:00:66";
 const PAYLOAD_LEN: usize = 300_000;
 
 pub(super) fn replies_to_gateway_arp(fixture: &mut OvsFixture) -> anyhow::Result<()> {
-    let (node, switch) = (fixture.node.net.node, &fixture.switch);
+    let node = fixture.node.net.node;
+    let switch = &fixture.switch;
     let ping_with_fresh_arp = || {
         ip(node, "neigh flush dev up0")?;
         ping(node, Some(A.ip), TCP_FIRST_IP)
@@ -47,7 +48,8 @@ pub(super) fn replies_to_gateway_arp(fixture: &mut OvsFixture) -> anyhow::Result
 }
 
 pub(super) fn drops_spoofed_sources(fixture: &mut OvsFixture) -> anyhow::Result<()> {
-    let (node, external) = (fixture.node.net.node, fixture.node.net.world);
+    let node = fixture.node.net.node;
+    let external = fixture.node.net.world;
     check_source_is_blocked(fixture, UNASSIGNED_IP, node, "sup")?;
     // MAC spoofing must be blocked: posing as the gateway would capture traffic that other VPC hosts send to it.
     let before = flushed_ping_count(fixture)?;
@@ -76,11 +78,13 @@ pub(super) fn check_source_is_blocked(
     net: NetNs,
     port: &str,
 ) -> anyhow::Result<()> {
-    let (external, switch) = (fixture.node.net.world, &fixture.switch);
+    let external = fixture.node.net.world;
+    let switch = &fixture.switch;
     let drop_flow = format!("priority=10,in_port={port} ");
     let patterns = [drop_flow.as_str()];
     ip(net, &format!("route add local {address}/32 dev lo table local"))?;
-    let (before, dropped) = (flushed_ping_count(fixture)?, switch.flow(&patterns)?.packets);
+    let before = flushed_ping_count(fixture)?;
+    let dropped = switch.flow(&patterns)?.packets;
     ping(net, Some(address), TCP_FIRST_IP)?;
     ensure!(pings_received(external)? == before, "spoofed source address was not dropped");
     wait_for("the switch counts the dropped packets", SHORT_TIMEOUT, || {
@@ -97,10 +101,13 @@ pub(super) fn check_source_is_blocked(
 }
 
 pub(super) fn restricts_management_address(fixture: &mut OvsFixture) -> anyhow::Result<()> {
-    let (node, external, switch) = (fixture.node.net.node, fixture.node.net.world, &fixture.switch);
+    let node = fixture.node.net.node;
+    let external = fixture.node.net.world;
+    let switch = &fixture.switch;
     fixture.check_egress(X)?;
     wait_for("the switch counts the DNS query and reply", SHORT_TIMEOUT, || {
-        let (queries, replies) = (switch.flow(&["udp", "tp_dst=53"])?, switch.flow(&["udp", "tp_src=53"])?);
+        let queries = switch.flow(&["udp", "tp_dst=53"])?;
+        let replies = switch.flow(&["udp", "tp_src=53"])?;
         if queries.packets > 0 && replies.packets > 0 { Ok(()) } else { bail!("{queries:?}, {replies:?}") }
     })?;
     let before = flushed_ping_count(fixture)?;
@@ -144,8 +151,10 @@ pub(super) fn counters_match_audit_log(fixture: &mut OvsFixture) -> anyhow::Resu
     wait_for("switch and audit log agree", SHORT_TIMEOUT, || {
         for ((current, before), key) in read_flows()?.iter().zip(&before).zip(["bytes_in", "bytes_out"]) {
             let logged = record[key].as_u64().unwrap_or_default();
-            let (packets, bytes) = (current.packets - before.0, current.bytes - before.1);
-            let (min, max) = (logged + packets * 54, logged + logged / 20 + packets * 94);
+            let packets = current.packets - before.0;
+            let bytes = current.bytes - before.1;
+            let min = logged + packets * 54;
+            let max = logged + logged / 20 + packets * 94;
             ensure!(
                 packets > 0 && (min..=max).contains(&bytes),
                 "{key}: audit log has {logged}, switch has {bytes} in {packets} packets, expected {min} to {max}"

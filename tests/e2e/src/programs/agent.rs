@@ -161,7 +161,8 @@ async fn exec(
     let mut stdin_pipe = child.stdin.take().context("stdin")?;
     let mut stdout_pipe = child.stdout.take().context("stdout")?;
     let mut stderr_pipe = child.stderr.take().context("stderr")?;
-    let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+    let mut stdout = Vec::new();
+    let mut stderr = Vec::new();
     let result = tokio::time::timeout(timeout, async {
         let feed = async {
             // A command that ignores its input closes the pipe. Its exit code reports any real failure.
@@ -176,7 +177,8 @@ async fn exec(
     .await;
     let timed_out = result.is_err();
     let exit = result.ok().transpose()?.and_then(|status| status.code());
-    let (stdout_b64, stderr_b64) = (STANDARD.encode(stdout), STANDARD.encode(stderr));
+    let stdout_b64 = STANDARD.encode(stdout);
+    let stderr_b64 = STANDARD.encode(stderr);
     Ok(AgentResponse { exit, timed_out, stdout_b64, stderr_b64, ..AgentResponse::default() })
 }
 

@@ -129,7 +129,8 @@ async fn read_response(stream: &mut TlsStream<TcpStream>, outcome: &mut ClientOu
     let text = String::from_utf8_lossy(&bytes).into_owned();
     outcome.status = text.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)).and_then(|code| code.parse().ok());
     if let Some((head, body)) = text.split_once("\r\n\r\n") {
-        (outcome.head, outcome.body) = (head.to_owned(), body.to_owned());
+        outcome.head = head.to_owned();
+        outcome.body = body.to_owned();
     }
     match (result, outcome.status) {
         (Err(error), None) => Err(error).context("response"),

@@ -46,7 +46,8 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     }
     block_on(async move {
         let zone = std::rc::Rc::new(Zone { table, records: Records::with_file(args.records.as_deref())? });
-        let (udp, tcp) = (UdpSocket::bind(args.listen).await?, TcpListener::bind(args.listen).await?);
+        let udp = UdpSocket::bind(args.listen).await?;
+        let tcp = TcpListener::bind(args.listen).await?;
         let mut buffer = [0; 4096];
         loop {
             tokio::select! {

@@ -40,7 +40,10 @@ pub fn run(args: Args) -> anyhow::Result<()> {
     let repeat = STANDARD.decode(&args.repeat_b64)?;
     let hold = Duration::from_millis(args.hold_ms);
     block_on(async move {
-        let (mut running, mut established, mut refused, mut started) = (JoinSet::new(), 0, 0, 0);
+        let mut running = JoinSet::new();
+        let mut established = 0;
+        let mut refused = 0;
+        let mut started = 0;
         while started < args.connections || !running.is_empty() {
             while started < args.connections && running.len() < args.concurrency {
                 started += 1;

@@ -149,10 +149,12 @@ pub fn run(args: Args) -> anyhow::Result<()> {
             vec![if args.mode == ConnectionMode::Http2 { b"h2".to_vec() } else { b"http/1.1".to_vec() }];
         TlsConnector::from(Arc::new(config))
     });
-    let (clients, duration) = (args.clients, Duration::from_secs(args.seconds));
+    let clients = args.clients;
+    let duration = Duration::from_secs(args.seconds);
     let generator = Arc::new(LoadGenerator { args, tls, started: AtomicU64::new(0) });
     block_on(async move {
-        let (mut tasks, deadline) = (JoinSet::new(), Instant::now() + duration);
+        let mut tasks = JoinSet::new();
+        let deadline = Instant::now() + duration;
         for _ in 0..clients {
             tasks.spawn(run_client(Arc::clone(&generator), deadline));
         }
@@ -179,16 +181,18 @@ enum Connection {
 }
 
 async fn run_client(generator: Arc<LoadGenerator>, deadline: Instant) -> LoadOutcome {
-    let (mut outcome, mut idle_connection) = (LoadOutcome::default(), None);
+    let mut outcome = LoadOutcome::default();
+    let mut idle_connection = None;
     while Instant::now() < deadline {
-        let (number, started_ms) = (generator.started.fetch_add(1, Ordering::Relaxed), now_ms());
+        let number = generator.started.fetch_add(1, Ordering::Relaxed);
+        let started_ms = now_ms();
         let number = if generator.args.each { number.to_string() } else { String::new() };
         let response = timeout(REQUEST_TIMEOUT, generator.send_one(&mut idle_connection, &number)).await;
         let timed_out = response.is_err();
         let error = response.context("request timed out").flatten().err();
         if generator.args.each {
-            let (path, error) =
-                (generator.args.url.path().to_owned() + &number, error.as_ref().map(|error| format!("{error:#}")));
+            let path = generator.args.url.path().to_owned() + &number;
+            let error = error.as_ref().map(|error| format!("{error:#}"));
             outcome.calls.push(RequestResult { path, started_ms, ended_ms: now_ms(), timed_out, error });
         }
         match error {

@@ -47,7 +47,9 @@ pub fn run(args: Args) -> anyhow::Result<()> {
         let listener = TcpListener::bind(args.listen).await?;
         loop {
             let (stream, peer) = listener.accept().await?;
-            let (acceptor, name, records) = (acceptor.clone(), args.name.clone(), records.clone());
+            let acceptor = acceptor.clone();
+            let name = args.name.clone();
+            let records = records.clone();
             tokio::spawn(async move {
                 if let Err(error) = serve(&acceptor, stream, peer, &name, records.clone()).await {
                     records.push(json!({"app": name, "peer": peer.ip().to_string(), "error": error.to_string()}));

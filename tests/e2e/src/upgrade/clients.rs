@@ -52,7 +52,8 @@ impl BackgroundLoad {
         let stop = Arc::new(AtomicBool::new(false));
         let spawn_clients =
             |location: &ClientLocation, mode: &'static str, clients: &'static str, path: &'static str| {
-                let (location, stop) = (location.clone(), Arc::clone(&stop));
+                let location = location.clone();
+                let stop = Arc::clone(&stop);
                 std::thread::spawn(move || {
                     let mut total = LoadOutcome::default();
                     while !stop.load(Ordering::Relaxed) {
@@ -100,7 +101,8 @@ impl ClientLocation {
         }
         match self {
             Self::Outside { net, roots, identity } => {
-                let (to, url) = (format!("tcp:{}:443", A.ip), format!("https://{}{path}", A.host()));
+                let to = format!("tcp:{}:443", A.ip);
+                let url = format!("https://{}{path}", A.host());
                 let roots = roots.display().to_string();
                 argv.extend(["--to", &to, "--url", &url, "--roots", &roots]);
                 run_client(*net, &argv, Some(identity))

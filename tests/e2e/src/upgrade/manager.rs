@@ -86,7 +86,8 @@ pub(super) fn upgrade(node: &mut LabNode, script: &Path, program: &Path) -> anyh
 
 fn handle_requests(node: &mut LabNode) -> anyhow::Result<()> {
     for (slot, name) in INSTANCE_NAMES.into_iter().enumerate() {
-        let (stop, start) = (request_file(node, "stop", name), request_file(node, "start", name));
+        let stop = request_file(node, "stop", name);
+        let start = request_file(node, "start", name);
         let instance = node.supervisors.get_mut(slot).context("expected two instances")?;
         if stop.exists() {
             instance.stop()?;

@@ -115,7 +115,8 @@ fn refuses_bypasses_by_update(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 fn namespace_requires_class(cluster: &Cluster) -> anyhow::Result<()> {
-    let (label, ordinary) = ("nova.io/require-runtime-class", pod(json!({"spec": {"runtimeClassName": null}})));
+    let label = "nova.io/require-runtime-class";
+    let ordinary = pod(json!({"spec": {"runtimeClassName": null}}));
     cluster.kubectl(&format!("label namespace shop {label}=true --as=owner"))?;
     wait_until("the class is required", || refused(try_pod(cluster, &ordinary), "this namespace requires nova"))?;
     try_pod(cluster, &pod(json!({})))?;
@@ -189,7 +190,8 @@ fn grants_least_privilege(cluster: &Cluster) -> anyhow::Result<()> {
     }
     let [agent, controller] =
         ["node", "controller"].map(|name| format!("system:serviceaccount:{NAMESPACE}:nova-{name}"));
-    let (agent, controller) = (agent.as_str(), controller.as_str());
+    let agent = agent.as_str();
+    let controller = controller.as_str();
     for (user, verb, group, resource, namespace, expected) in [
         ("admin", "create", "nova.io", "policies", "shop", true),
         ("admin", "create", "nova.io", "syscallprofiles", "shop", true),

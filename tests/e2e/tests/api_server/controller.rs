@@ -155,7 +155,8 @@ impl Fixture {
     fn install(&self) -> anyhow::Result<()> {
         let mut approvers = VerifyKeys::default();
         for name in ["approver", "untrusted"] {
-            let (pair, path) = (KeyPair::es256()?, self.cluster.path(&format!("/run/{name}.key")));
+            let pair = KeyPair::es256()?;
+            let path = self.cluster.path(&format!("/run/{name}.key"));
             fs::write(&path, pair.private_pem.as_bytes())?;
             fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
             if name == "approver" {

@@ -66,7 +66,8 @@ pub(super) fn review_profiles(cluster: &Cluster, stage: &Artifacts) -> anyhow::R
 
 /// Applies a profile with one rule, which has the additional fields of `rule`.
 fn put(cluster: &Cluster, name: Option<&str>, names: &[&str], mut rule: Value) -> anyhow::Result<()> {
-    (rule["names"], rule["action"]) = (json!(names), json!("SCMP_ACT_ALLOW"));
+    rule["names"] = json!(names);
+    rule["action"] = json!("SCMP_ACT_ALLOW");
     let seccomp = json!({"defaultAction": "SCMP_ACT_ERRNO", "architectures": ["SCMP_ARCH_X86_64"], "syscalls": [rule]});
     let nova = json!({"programs": [], "execute": ["/bin"]});
     let profile = json!({
@@ -92,7 +93,8 @@ fn add_pod(cluster: &Cluster) -> anyhow::Result<()> {
 fn wait_status(cluster: &Cluster, name: &str, state: &str, text: &str) -> anyhow::Result<()> {
     wait_until(&format!("SyscallProfile {name} is {state} with {text:?}"), || {
         let profile = cluster.request("GET", &format!("{PROFILES}/{name}"), None)?;
-        let (status, message) = (&profile["status"], profile["status"]["message"].as_str().unwrap_or_default());
+        let status = &profile["status"];
+        let message = profile["status"]["message"].as_str().unwrap_or_default();
         ensure!(status["observedGeneration"] == profile["metadata"]["generation"], "{status}");
         ensure!(status["state"] == state && message.contains(text), "{status}");
         ensure!((status["conditions"][0]["status"] == "True") == (state == "Active"), "{status}");

@@ -231,7 +231,8 @@ impl Cluster {
     }
 
     fn write(&self, name: &str, text: &str) {
-        let (path, temporary) = (self.path(name), self.path("temporary"));
+        let path = self.path(name);
+        let temporary = self.path("temporary");
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&temporary, text).unwrap();
         fs::set_permissions(&temporary, fs::Permissions::from_mode(0o600)).unwrap();

@@ -31,7 +31,8 @@ pub(super) struct Load {
 impl Load {
     pub(super) fn start(url: &str, client: &mut Command) -> Self {
         let mut client = KillOnDrop(client.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap());
-        let (calls, output) = (Shared::<Vec<Call>>::default(), BufReader::new(client.0.stdout.take().unwrap()));
+        let calls = Shared::<Vec<Call>>::default();
+        let output = BufReader::new(client.0.stdout.take().unwrap());
         let sink = Arc::clone(&calls);
         std::thread::spawn(move || {
             for line in output.lines().map_while(Result::ok) {
@@ -69,7 +70,8 @@ impl Load {
 
     #[track_caller]
     pub(super) fn assert_no_failures(&self, since_ms: u64) {
-        let (failures, total) = (self.failures(since_ms), self.calls(since_ms).len());
+        let failures = self.failures(since_ms);
+        let total = self.calls(since_ms).len();
         assert!(total > 0 && failures.is_empty(), "{}: of {total} calls, these failed: {failures:#?}", self.url);
     }
 }

@@ -42,8 +42,8 @@ fn recovers_from_vanished_node() {
         rule
     }));
     let start = |url| cluster.load(url, &["--timeout", "3s"]);
-    let (internal, external) =
-        (URLS.map(start), ["http://api.example.com:8080/", "grpc://api.example.com:9090"].map(start));
+    let internal = URLS.map(start);
+    let external = ["http://api.example.com:8080/", "grpc://api.example.com:9090"].map(start);
     internal.iter().for_each(|load| load.wait_for_replicas(0, &["near", "far"]));
     external.iter().for_each(|load| load.wait_for_replicas(0, &["lost"]));
 

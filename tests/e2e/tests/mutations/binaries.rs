@@ -47,7 +47,8 @@ impl TestBinaries {
             .args(SUITES.iter().flat_map(|suite| ["--test", suite]));
         cargo.current_dir(&copy.root).env("CARGO_TARGET_DIR", &copy.target).env("CARGO_BUILD_BUILD_DIR", &copy.build);
         let output = cargo.stderr(Stdio::piped()).output().context("cargo")?;
-        let (mut tests, mut errors) = (Vec::new(), String::new());
+        let mut tests = Vec::new();
+        let mut errors = String::new();
         for line in String::from_utf8_lossy(&output.stdout).lines() {
             let message: Value = serde_json::from_str(line)?;
             if message["message"]["level"] == "error" {

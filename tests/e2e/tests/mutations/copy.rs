@@ -49,7 +49,8 @@ pub(crate) fn check(mutations: &[Mutation]) -> anyhow::Result<()> {
     let files = files("")?;
     for Mutation { name, test, .. } in mutations {
         let (module, function) = test.rsplit_once("::").unwrap_or(("", test));
-        let (module, signature) = (module.replace("::", "/"), format!("fn {function}("));
+        let module = module.replace("::", "/");
+        let signature = format!("fn {function}(");
         let candidates = files.iter().filter(|(path, _)| path.to_string_lossy().contains(&module));
         let found = candidates.filter(|(_, text)| text.contains(&signature)).count();
         ensure!(found == 1, "mutation {name:?}: {found} tests are named {test}; update {GUARDS_FILE}");
@@ -179,7 +180,8 @@ fn switch(Mutation { name, guard, without, .. }: &Mutation) -> String {
 
 fn with_switches(text: &str, mut switches: Vec<Switch>) -> anyhow::Result<String> {
     switches.sort_by_key(|switch| switch.range.start);
-    let (mut changed, mut copied) = (String::new(), 0);
+    let mut changed = String::new();
+    let mut copied = 0;
     for Switch { range, text: switch } in switches {
         let Some(between) = text.get(copied..range.start) else {
             bail!("guard `{}` overlaps another guard in {GUARDS_FILE}; shorten one of them", &text[range]);
@@ -193,7 +195,8 @@ fn with_switches(text: &str, mut switches: Vec<Switch>) -> anyhow::Result<String
 
 /// Recursively syncs `dir` from the workspace into the copy, substituting the files in `changed`.
 fn sync_dir(dir: &Path, root: &Path, changed: &BTreeMap<PathBuf, String>) -> anyhow::Result<()> {
-    let (from, to) = (workspace().join(dir), root.join(dir));
+    let from = workspace().join(dir);
+    let to = root.join(dir);
     fs::create_dir_all(&to)?;
     for stale in fs::read_dir(&to)?.flatten().filter(|old| !from.join(old.file_name()).exists()) {
         if stale.file_type()?.is_dir() { fs::remove_dir_all(stale.path())? } else { fs::remove_file(stale.path())? }

@@ -38,7 +38,8 @@ pub(crate) fn sibling_graph(sources: &[Source]) -> ImportGraph {
     let mut graph = ImportGraph::new();
     for (file, imports) in import_graph(sources) {
         for (target, item) in imports {
-            let (from, to) = (modules[&file], modules[&target]);
+            let from = modules[&file];
+            let to = modules[&target];
             if let Some(depth) = from.iter().zip(to).position(|(from, to)| from != to) {
                 let edges = graph.entry(from[..=depth].join("::")).or_default();
                 edges.entry(to[..=depth].join("::")).or_insert_with(|| format!("{item} in {file}"));

@@ -52,7 +52,8 @@ pub(crate) fn contains_token(code: &str, token: &str) -> bool {
 fn strip_comments_and_tests(text: &str) -> String {
     // An out-of-line test module may be declared anywhere. An inline one is the last item in its file.
     let text = text.replace("#[cfg(test)]\npub(crate) mod ", "#[cfg(test)]\nmod ");
-    let (mut rest, mut code) = (text.as_str(), String::new());
+    let mut rest = text.as_str();
+    let mut code = String::new();
     while let Some((before, tests)) = rest.split_once("#[cfg(test)]\nmod ") {
         code.push_str(before);
         rest = tests.split_once('\n').filter(|(name, _)| name.ends_with(';')).map_or("", |(_, after)| after);
@@ -103,7 +104,9 @@ pub(crate) fn members() -> Vec<String> {
 
 /// Returns the normal dependencies of the crate in `dir` and of the workspace crates that it uses.
 pub(crate) fn dependencies(dir: &str) -> BTreeSet<String> {
-    let (workspace, mut names, mut pending) = (manifest("."), BTreeSet::new(), vec![dir]);
+    let workspace = manifest(".");
+    let mut names = BTreeSet::new();
+    let mut pending = vec![dir];
     while let Some(dir) = pending.pop() {
         for name in manifest(dir)["dependencies"].as_table().unwrap().keys() {
             if names.insert(name.clone()) {

@@ -102,7 +102,8 @@ pub(super) fn renew_under_load(cluster: &Cluster) -> anyhow::Result<()> {
 /// Runs SPIRE on the first node. Entries are registered by hand, as the SPIRE controller manager would.
 pub(super) fn use_spire(cluster: &Cluster) -> anyhow::Result<()> {
     let programs = Artifacts::from_env()?.spire.context("SPIRE is not installed")?;
-    let (programs, configs) = (programs.display(), scripts_dir().join("../spire"));
+    let programs = programs.display();
+    let configs = scripts_dir().join("../spire");
     let spire = |script: &str| {
         let prelude = format!(
             r#"export DIR=/run/spire ADDRESS=127.0.0.1 TRUST_DOMAIN=cluster.local

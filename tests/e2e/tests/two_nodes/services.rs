@@ -57,7 +57,8 @@ fn pod(namespace: &str, name: &str, node: usize, extra: &Value) -> Value {
 }
 
 fn check_client(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
-    let (client, cases) = (CLIENTS[node].0, cases(cluster, node)?);
+    let client = CLIENTS[node].0;
+    let cases = cases(cluster, node)?;
     let urls: Vec<_> = cases.iter().map(|(url, _)| format!("'{url}'")).collect();
     let script = format!("python3 -c \"$SCRIPT\" call {}", urls.join(" "));
     // The servers may not listen yet. One run must then get every response right.

@@ -186,7 +186,8 @@ fn requires_fs_group(fixture: &mut Fixture) -> anyhow::Result<()> {
 }
 
 fn survives_restarts_without_loss(fixture: &mut Fixture) -> anyhow::Result<()> {
-    let (node, supervisor) = (&fixture.node, &fixture.supervisor);
+    let node = &fixture.node;
+    let supervisor = &fixture.supervisor;
     let pod = node.wait_running("first")?;
     let stop = AtomicBool::new(false);
     let (restarted, outcome) = std::thread::scope(|scope| {
@@ -201,7 +202,8 @@ fn survives_restarts_without_loss(fixture: &mut Fixture) -> anyhow::Result<()> {
     ensure!(outcome.succeeded > 100 && outcome.lost() == 0, "{outcome:?}");
     // The restarted kubelet has republished the existing volume. A second mount stacked on the first would block the
     // pod's termination.
-    let (uid, table) = (uid(&pod)?, mounts(node, "1")?);
+    let uid = uid(&pod)?;
+    let table = mounts(node, "1")?;
     for mount_point in
         [format!("{ROOT}/{uid}"), format!("/var/lib/kubelet/pods/{uid}/volumes/kubernetes.io~csi/uds/mount")]
     {
@@ -227,7 +229,8 @@ fn restart_components(node: &Cluster) -> anyhow::Result<()> {
 }
 
 fn survives_api_outage(fixture: &mut Fixture) -> anyhow::Result<()> {
-    let (node, pod) = (&fixture.node, fixture.node.wait_running("first")?);
+    let node = &fixture.node;
+    let pod = fixture.node.wait_running("first")?;
     let program = Artifacts::from_env()?.binary("nova-uds-csi");
     let ready = || node.command(&program).arg("--ready").output().context("failed to query driver readiness");
     // The first service IP is in the API server's certificate, but is not yet assigned to an interface.

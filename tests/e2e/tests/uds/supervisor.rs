@@ -53,8 +53,8 @@ impl Supervisor {
     /// Writes the supervisor's files. It will reach apps through `broker`.
     pub(crate) fn new(stage: &Artifacts, broker: &str) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("nova-uds-").tempdir()?;
-        let (ca, client_ca) =
-            (Ca::new("lab CA", Some("spiffe://dev.invalid"))?, Ca::new("callers CA", Some("spiffe://callers"))?);
+        let ca = Ca::new("lab CA", Some("spiffe://dev.invalid"))?;
+        let client_ca = Ca::new("callers CA", Some("spiffe://callers"))?;
         let client_identity = client_ca.leaf(Some("spiffe://callers/lab"), None)?;
         let path = dir.path();
         fs::write(path.join("roots.pem"), ca.certificate())?;
@@ -109,7 +109,8 @@ impl Supervisor {
 
     /// Sends requests over keep-alive connections, without retries, until `stop` is set.
     pub(crate) fn run_load(&self, node: &Cluster, pod: &Value, stop: &AtomicBool) -> anyhow::Result<LoadOutcome> {
-        let (to, url) = (format!("tcp:{}:443", pod_ip(pod)?), format!("https://{HOST}{PATH}"));
+        let to = format!("tcp:{}:443", pod_ip(pod)?);
+        let url = format!("https://{HOST}{PATH}");
         let mut total = LoadOutcome::default();
         while !stop.load(Ordering::Relaxed) {
             let handover = SecretPipe::new(&self.client_identity)?;

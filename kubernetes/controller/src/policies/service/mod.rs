@@ -62,7 +62,8 @@ pub(crate) fn aliased_namespaces<'a>(namespace: &str, workloads: &'a Workloads) 
 /// Returns the backends that the nodes of `namespace` need, by `NAMESPACE/NAME`: those of its own Services, and of
 /// other Services with a workload that `rules` call.
 pub(crate) fn callable(namespace: &str, rules: &[Rule], workloads: &Workloads) -> Backends {
-    let (selector, mut callees) = (Selector(workloads), BTreeSet::new());
+    let selector = Selector(workloads);
+    let mut callees = BTreeSet::new();
     for rule in rules.iter().filter(|rule| matches!(rule.peer_tenant, Some(PeerTenant::Callee(_)))) {
         let selected = selector.callees(rule).map(|variant| variant.workload());
         callees.extend(selected.map(|workload| (workload.tenant.as_str(), workload.id.as_str())));
@@ -107,7 +108,8 @@ impl<'a> Target<'a> {
         if self.info.is_omitted {
             return Err("is ignored, because its namespace has too many Services; delete some".to_owned());
         }
-        let (from, is_udp) = (&rule["from"], rule["to"]["protocol"] == "udp");
+        let from = &rule["from"];
+        let is_udp = rule["to"]["protocol"] == "udp";
         let outside_key = OUTSIDE_ONLY.into_iter().find(|key| rule.pointer(key).is_some());
         let mut rules = if is_udp || outside_key.is_some() { Vec::new() } else { self.workload_rules(rule, own)? };
         let is_own_caller = !(from["workload"].is_null() && from["labels"].is_null())
@@ -125,7 +127,8 @@ impl<'a> Target<'a> {
     }
 
     fn workload_rules(&self, rule: &Value, own: &str) -> Result<Vec<Value>, String> {
-        let (declared, backends) = (self.declared_port(&rule["to"]), &self.info.backends);
+        let declared = self.declared_port(&rule["to"]);
+        let backends = &self.info.backends;
         let mut targets = BTreeSet::new();
         for backend in backends {
             let port = match declared {
@@ -215,6 +218,7 @@ fn port_number(to: &Value) -> Option<i32> {
 /// Returns the namespace and name in `NAME.NAMESPACE.svc.DOMAIN`.
 fn parse_cluster_name(host: &str) -> Option<(&str, &str)> {
     let mut labels = host.split('.');
-    let (name, namespace) = (labels.next()?, labels.next()?);
+    let name = labels.next()?;
+    let namespace = labels.next()?;
     (labels.next() == Some("svc")).then_some((namespace, name))
 }

@@ -72,8 +72,8 @@ fn covers_pods_outside_nova_while_there_are_any() {
 
 #[test]
 fn follows_external_name_only_in_own_namespace() {
-    let (workloads, to) =
-        (shop(&[], &NamespacePods::default()), json!({"service": "db", "namespace": "shop", "port": 5432}));
+    let workloads = shop(&[], &NamespacePods::default());
+    let to = json!({"service": "db", "namespace": "shop", "port": 5432});
     assert_eq!(destinations(&workloads, "shop", to.clone()), Ok(json!([{"external": "db.example.com", "port": 5432}])));
     assert!(destinations(&workloads, "other", to).is_err());
 }

@@ -51,7 +51,8 @@ impl FakeAgent {
     }
 
     fn report_phase(&mut self, endpoint: &Endpoint, phase: Phase) {
-        let (pod_uid, generation) = (endpoint.pod_uid.clone(), endpoint.generation);
+        let pod_uid = endpoint.pod_uid.clone();
+        let generation = endpoint.generation;
         let status = EndpointStatus { pod_uid, generation, phase: phase as i32, ..EndpointStatus::default() };
         self.checker.on_status(0, &status);
     }
@@ -93,7 +94,9 @@ fn in_state(endpoint: &Endpoint, state: State) -> Endpoint {
 #[test]
 fn passes_conforming_agent() {
     let mut agent = FakeAgent::new();
-    let (first, second, other) = (pod("a", 1), pod("a", 2), pod("b", 1));
+    let first = pod("a", 1);
+    let second = pod("a", 2);
+    let other = pod("b", 1);
     agent.serve(&first);
     agent.checker.check_live_slots();
     agent.checker.on_disconnect(0, None);

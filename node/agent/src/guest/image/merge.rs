@@ -41,7 +41,8 @@ pub(super) fn stop_signal(image: &ImageConfig, launch: &ImageLaunch) -> Result<u
 
 /// Merges field by field. Zero means that a field is not set.
 pub(super) fn healthcheck(image: &ImageConfig, launch: &ImageLaunch) -> Option<Healthcheck> {
-    let (ours, its) = (&launch.healthcheck, image.healthcheck.clone().unwrap_or_default());
+    let ours = &launch.healthcheck;
+    let its = image.healthcheck.clone().unwrap_or_default();
     let args = match (if ours.test.is_empty() { &its.test } else { &ours.test }).split_first()? {
         (kind, args @ [_, ..]) if kind == "CMD" => args.to_vec(),
         (kind, args @ [_, ..]) if kind == "CMD-SHELL" => [&["/bin/sh".to_owned(), "-c".to_owned()], args].concat(),
@@ -94,8 +95,8 @@ mod tests {
     #[test]
     fn merges_healthcheck_fields() {
         let check = ImageHealthcheck { test: words("CMD-SHELL,true"), timeout_ns: 2_000_000, ..Default::default() };
-        let (image, mut launch) =
-            (ImageConfig { healthcheck: Some(check), ..Default::default() }, ImageLaunch::default());
+        let image = ImageConfig { healthcheck: Some(check), ..Default::default() };
+        let mut launch = ImageLaunch::default();
         launch.healthcheck.retries = Some(5);
         let args = words("/bin/sh,-c,true");
         let expected = Healthcheck { args, interval_ms: 30_000, timeout_ms: 2, start_period_ms: 0, retries: 5 };

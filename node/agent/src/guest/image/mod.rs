@@ -130,9 +130,11 @@ impl ImageHost {
         let mut console_token = [0; 16];
         getrandom::fill(&mut console_token).map_err(|error| GuestError::Program(error.to_string()))?;
 
-        let (protected, user) = (&self.options.protect, process.user.as_deref());
+        let protected = &self.options.protect;
+        let user = process.user.as_deref();
         let mut devices = Devices::new(&self.dir, launch.shares_kernel, &self.private, protected, user, image);
-        let (container_dir, mounts) = (dir.clone(), launch.mounts.clone());
+        let container_dir = dir.clone();
+        let mounts = launch.mounts.clone();
         let (root, mounts, devices) = off_thread(move || {
             let mounts = mounts.iter().map(|mount| devices.mount(mount)).collect::<Result<_, _>>()?;
             let root = RootFs { image: devices.image()?, writable: devices.writable(&container_dir)? };
@@ -152,7 +154,8 @@ impl ImageHost {
             millicpus: launch.millicpus,
             runtime: if launch.shares_kernel { "/run/nova/crun" } else { "/nova/crun" }.into(),
         };
-        let (wait_for_attach, virtiofsd) = (launch.attach && is_first_boot, self.options.virtiofsd.clone());
+        let wait_for_attach = launch.attach && is_first_boot;
+        let virtiofsd = self.options.virtiofsd.clone();
         Ok(Container { config, dir, devices, wait_for_attach, crun, virtiofsd, cache_dir: self.dir.join("initramfs") })
     }
 
@@ -169,7 +172,8 @@ impl ImageHost {
     }
 
     fn find_image(&self, placement: &Placement, launch: &ImageLaunch) -> Result<Image, GuestError> {
-        let (name, dir) = (&launch.name, self.dir.join("images"));
+        let name = &launch.name;
+        let dir = self.dir.join("images");
         let found = ImageStore::new(&dir).find(name).map_err(io_error("read the image store", &dir))?;
         let missing = || format!("image {name} is not in {}: add it with `nova pull`", dir.display());
         let image = found.ok_or_else(|| GuestError::Program(missing()))?;

@@ -71,8 +71,12 @@ impl Devices {
         user: Option<&str>,
         image: Image,
     ) -> Self {
-        let (state_dir, private, user) = (dir.to_owned(), private.to_vec(), user.map(str::to_owned));
-        let (protected, list, volumes) = (protected.to_vec(), Vec::new(), BTreeMap::new());
+        let state_dir = dir.to_owned();
+        let private = private.to_vec();
+        let user = user.map(str::to_owned);
+        let protected = protected.to_vec();
+        let list = Vec::new();
+        let volumes = BTreeMap::new();
         Self { state_dir, uses_directories, private, protected, user, image, list, volumes }
     }
 
@@ -131,7 +135,8 @@ impl Devices {
     }
 
     fn share(&mut self, path: &Path, read_only: bool) -> Result<MountSource, GuestError> {
-        let (private, protected) = (self.private.clone(), self.protected.clone());
+        let private = self.private.clone();
+        let protected = self.protected.clone();
         let share = Share { source: path.to_owned(), read_only, private, protected };
         let reject = |cause: String| GuestError::Placement(format!("cannot share {}: {cause}", path.display()));
         let inspect = || Ok((share.open_source()?.metadata()?, share.forbidden_ancestor()?));

@@ -159,7 +159,8 @@ impl FlowManager {
             ("database", database),
             ("bridge", name),
         ];
-        let (closing, flows_lost) = (Mutex::default(), tokio::sync::watch::Sender::new(()));
+        let closing = Mutex::default();
+        let flows_lost = tokio::sync::watch::Sender::new(());
         let flows = Self { bridge: bridge.clone(), shared, values, closing, flows_lost };
         for network in flows.networks().await {
             if !retained.contains(&IpAddr::from(network.0)) {

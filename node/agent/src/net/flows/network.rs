@@ -112,7 +112,8 @@ mod tests {
 
     #[tokio::test]
     async fn does_not_reuse_unremoved_network() {
-        let (flows, network) = (super::super::tests::flows(), DedicatedNetwork(Ipv4Addr::new(10, 64, 99, 130)));
+        let flows = super::super::tests::flows();
+        let network = DedicatedNetwork(Ipv4Addr::new(10, 64, 99, 130));
         // Fails because the bridge does not exist.
         assert!(flows.close_network(network).await.is_err());
         assert!(lock(&flows.closing).contains(&network));

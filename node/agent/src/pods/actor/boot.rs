@@ -16,7 +16,9 @@ impl PodActor {
         sandbox: Option<&str>,
     ) -> anyhow::Result<(Guest, Option<VolumeClaim>)> {
         let node = Arc::clone(&self.node);
-        let (uid, children, runtime) = (placement.pod_uid(), &node.children, node.runtime(placement));
+        let uid = placement.pod_uid();
+        let children = &node.children;
+        let runtime = node.runtime(placement);
         if let Some(flows) = &node.flows {
             // Clear leftover flows so that traffic for the address's previous holder cannot reach this pod.
             flows.remove(placement.endpoint.ip).await?;
@@ -51,7 +53,9 @@ impl PodActor {
             crate::syscalls::reject_recording(placement)?;
         }
         node.history.record(uid, generation, Step::DirectoriesCreated, "");
-        let (ports, dirs, container) = (&node.link_ports(placement), &self.dirs, container.as_ref());
+        let ports = &node.link_ports(placement);
+        let dirs = &self.dirs;
+        let container = container.as_ref();
         let boot = BootSpec { placement, token, ports, dirs, vmm_user, cid, children, sandbox, container };
         let guest = runtime.start(&boot).await?;
         if let Some(cid) = guest.cid() {
@@ -81,7 +85,8 @@ impl PodActor {
     /// Returns whether the guest has started its relay. Only VMs and containers take long enough to report it.
     pub(super) fn check_connected(&mut self) -> bool {
         let Some(instance) = &mut self.instance else { return false };
-        let (placement, runtime) = (&instance.placement, self.node.runtime(&instance.placement));
+        let placement = &instance.placement;
+        let runtime = self.node.runtime(&instance.placement);
         let reports = matches!(runtime, GuestRuntime::Microvm(_)) || placement.guest.image.is_some();
         instance.is_connected = instance.is_connected
             || !reports

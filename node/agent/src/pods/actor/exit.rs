@@ -90,8 +90,10 @@ impl PodActor {
 
     /// Returns when the restart policy starts the pod, if it does.
     pub(super) fn restart_time(&self) -> Option<Instant> {
-        let (ended, desired) = (self.ended.as_ref()?, self.desired_rx.borrow());
-        let (policy, count) = (desired.placement.guest.restart, self.status.borrow().restart_count);
+        let ended = self.ended.as_ref()?;
+        let desired = self.desired_rx.borrow();
+        let policy = desired.placement.guest.restart;
+        let count = self.status.borrow().restart_count;
         ended.restart_at.filter(|_| desired.is_up() && should_restart(policy, ended.outcome.exit_code, count))
     }
 
@@ -134,7 +136,8 @@ impl PodActor {
 
     /// Handles a guest that could not be started.
     pub(super) fn fail(&mut self, desired: &DesiredState, generation: u64, failure: FailureReason, cause: &str) {
-        let (placement, restarts) = (desired.placement.clone(), desired.restarts);
+        let placement = desired.placement.clone();
+        let restarts = desired.restarts;
         let outcome = Outcome::start_error(cause.to_owned());
         self.set_ended(EndedBoot {
             placement,
@@ -181,7 +184,8 @@ impl PodActor {
         else {
             return;
         };
-        let (generation, restart_at) = (record.generation, Some(Instant::now()));
+        let generation = record.generation;
+        let restart_at = Some(Instant::now());
         let failure = serde_json::from_value(failure).unwrap_or(FailureReason::GuestEnded);
         self.status.send_modify(|status| (status.exit_code, status.generation) = (outcome.exit_code, generation));
         self.ended = Some(EndedBoot { placement, restarts: 0, generation, outcome, failure, was_drained, restart_at });

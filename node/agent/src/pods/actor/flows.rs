@@ -20,7 +20,8 @@ impl PodActor {
     /// Admits as much traffic as the endpoint's phase allows. `READY` is published only once [`Self::is_open`] holds.
     pub(super) async fn update_flows(&mut self, desired: &Placement) {
         let Some(instance) = &self.instance else { return };
-        let (uid, table) = (self.uid(), Arc::clone(&self.node.table));
+        let uid = self.uid();
+        let table = Arc::clone(&self.node.table);
         let reached = |phases: &[Phase]| table.any_reached(&uid, instance.generation, phases);
         let has_svid = reached(&PHASES_WITH_SVID);
         let is_healthy = instance.published_state == State::Ready || reached(&[Phase::Healthy, Phase::Serving]);

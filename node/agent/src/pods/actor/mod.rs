@@ -114,7 +114,8 @@ impl PodInstance {
     /// Returns whether `next` changes a field that is immutable within a generation, such as the identity.
     fn changes_immutable_field(&self, next: &Placement, node: &Node) -> bool {
         let to_endpoint = |placement: &Placement| {
-            let (backend, socket) = (node.backend(placement), node.delivery.resolve(placement));
+            let backend = node.backend(placement);
+            let socket = node.delivery.resolve(placement);
             endpoint(placement, self.generation, &self.token, self.published_state, &backend, socket.as_ref())
         };
         self.placement != *next && changed_immutable_field(&to_endpoint(&self.placement), &to_endpoint(next)).is_some()
@@ -240,7 +241,8 @@ impl PodActor {
         };
         if let Some(resources) = &mut self.resources {
             resources.generation = generation;
-            (resources.flow_mode, resources.inherited) = (None, false);
+            resources.flow_mode = None;
+            resources.inherited = false;
         }
         self.instance = Some(PodInstance {
             placement,
@@ -270,7 +272,8 @@ impl PodActor {
     /// Leases the pod's IP address. Returns `false` if the desired state changes while waiting.
     async fn acquire_address(&mut self, placement: &Placement, generation: u64) -> bool {
         let node = Arc::clone(&self.node);
-        let (ip, uid) = (placement.endpoint.ip, placement.pod_uid());
+        let ip = placement.endpoint.ip;
+        let uid = placement.pod_uid();
         // During a restart the table still holds the previous generation, which is removed if this boot fails.
         let resources = self.resources.unwrap_or(PodResources::new(generation, ip));
         self.resources = Some(PodResources { address: ip, flow_update_failed: false, ..resources });
@@ -293,8 +296,9 @@ impl PodActor {
         let Some(instance) = &mut self.instance else { return };
         let changed = instance.placement != desired.placement;
         instance.placement = desired.placement.clone();
-        let (uid, generation, published_state) =
-            (instance.placement.pod_uid().to_owned(), instance.generation, instance.published_state);
+        let uid = instance.placement.pod_uid().to_owned();
+        let generation = instance.generation;
+        let published_state = instance.published_state;
         let table = Arc::clone(&self.node.table);
         let reached = |phases: &[control::Phase]| table.any_reached(&uid, generation, phases);
         if desired.placement.endpoint.state == nova_model::State::Pending {
@@ -357,8 +361,8 @@ impl PodActor {
         let Some(instance) = &mut self.instance else { return };
         instance.published_state = state;
         self.node.persist_instance(instance, self.resources.is_some_and(|resources| resources.routed));
-        let (backend, socket) =
-            (self.node.backend(&instance.placement), self.node.delivery.resolve(&instance.placement));
+        let backend = self.node.backend(&instance.placement);
+        let socket = self.node.delivery.resolve(&instance.placement);
         let entry =
             endpoint(&instance.placement, instance.generation, &instance.token, state, &backend, socket.as_ref());
         self.node.table.upsert(entry);

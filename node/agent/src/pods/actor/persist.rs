@@ -28,7 +28,8 @@ impl PodActor {
         self.resume_ended();
         let Some(mut adopted) = adopted else { return };
         self.node.runtime(&adopted.placement).resume_boot(&mut adopted.guest, &self.dirs, &adopted.placement);
-        let (generation, address) = (adopted.generation, adopted.placement.endpoint.ip);
+        let generation = adopted.generation;
+        let address = adopted.placement.endpoint.ip;
         let inherited = self.node.flows.is_some();
         // Reinstall the flows, since the switch may have lost them.
         self.resources =

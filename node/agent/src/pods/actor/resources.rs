@@ -132,7 +132,8 @@ impl PodActor {
         if instance.placement.sandbox.is_some() {
             instance.placement.endpoint.drain_timeout = SANDBOX_DRAIN_TIMEOUT;
         }
-        let (uid, generation) = (instance.placement.pod_uid().to_owned(), instance.generation);
+        let uid = instance.placement.pod_uid().to_owned();
+        let generation = instance.generation;
         let drain_start = instance.reconnect_deadline.max(Instant::now());
         let deadline = drain_start + instance.placement.endpoint.drain_timeout + self.node.drain_margin;
         self.set_status(Phase::Draining, generation, "");

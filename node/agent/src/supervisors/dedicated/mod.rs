@@ -279,7 +279,8 @@ impl DedicatedSupervisors {
         }
         let server = dedicated::serve(listener, instance, self.sources.clone(), Arc::clone(&self.table));
         let socket_task = AgentSocketTask(tokio::spawn(server));
-        let (name, Allocation { index, user }) = (instance_name(workload), allocation);
+        let name = instance_name(workload);
+        let Allocation { index, user } = allocation;
         launcher.records.update(&name, |record| (record.index, record.user) = (Some(index), user));
         let running =
             ManagedSupervisor::new(launcher, name, workload.to_string(), config, network, user, take_orphan());

@@ -19,7 +19,9 @@ fn fixture(dir: &Path, first: u32) -> (DedicatedSupervisors, Arc<SupervisorLaunc
         lifecycle_lock: RwLock::default(),
     };
     let records = RecordStore::open(dir, false).unwrap().0;
-    let (self_exe, program, run_dir) = ("/bin/true".into(), PathBuf::new(), dir.to_owned());
+    let self_exe = "/bin/true".into();
+    let program = PathBuf::new();
+    let run_dir = dir.to_owned();
     (supervisors, Arc::new(SupervisorLauncher { self_exe, program, namespace: None, run_dir, records }))
 }
 

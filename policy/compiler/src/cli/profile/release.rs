@@ -99,7 +99,8 @@ pub(super) fn sign(args: &SignArgs) -> anyhow::Result<ExitCode> {
     check_not_revoked(live.as_ref(), &args.revoked)?;
     let approvals: Vec<Approval> =
         args.approval.iter().map(|path| read_approval(path)).collect::<anyhow::Result<_>>()?;
-    let (owners, security) = (read_keys(args.owners.as_deref())?, read_keys(args.security.as_deref())?);
+    let owners = read_keys(args.owners.as_deref())?;
+    let security = read_keys(args.security.as_deref())?;
     let approvers = ApproverKeys { owners: &owners, security: &security };
     let key = SigningKey::from_file(&args.key)?;
     let file = nova_profile::sign(&profile, live.as_ref(), &approvals, approvers, &key, &args.key_id)?;

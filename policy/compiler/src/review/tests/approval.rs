@@ -95,7 +95,8 @@ fn approval_cannot_reinstate_revoked_grant() {
 
 #[test]
 fn approval_covers_credential_definition() {
-    let (boss, next) = (signer("boss"), edit("paths: [/status]}", "paths: [/status]}, credential: stripe-live"));
+    let boss = signer("boss");
+    let next = edit("paths: [/status]}", "paths: [/status]}, credential: stripe-live");
     let (mut gate, approval) = pending(&next, &boss);
     assert!(refusal(&mut gate, &next.edit("form: bearer", "form: basic"), &approval, &boss.keys).is_some());
 }

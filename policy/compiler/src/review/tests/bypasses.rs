@@ -63,13 +63,15 @@ fn flags_lost_credential_on_renamed_audit_rule() {
 fn flags_audit_pair_exposed_by_removed_rule() {
     let exact = external_rule("www.example.org", "http: {methods: [GET], paths: [/a]}, audit: true");
     let wildcard = external_rule("*.example.org", "http: {methods: [GET], paths: [/b]}");
-    let (both, one) = (with_rule(&exact).with_rule(&wildcard), with_rule(&exact));
+    let both = with_rule(&exact).with_rule(&wildcard);
+    let one = with_rule(&exact);
     assert_eq!(kinds(&both, &one), ["audit_on"]);
     assert_eq!(kinds(&one, &both), ["wildcard_host"]);
     // The reverse case: the exact rule is enforced.
     let exact = external_rule("www.example.org", "http: {methods: [GET], paths: [/a]}");
     let wildcard = external_rule("*.example.org", "http: {methods: [GET], paths: [/b]}, audit: true");
-    let (both, one) = (with_rule(&exact).with_rule(&wildcard), with_rule(&wildcard));
+    let both = with_rule(&exact).with_rule(&wildcard);
+    let one = with_rule(&wildcard);
     assert_eq!(kinds(&both, &one), ["audit_on"]);
 }
 
@@ -177,7 +179,8 @@ fn flags_private_range_moved_between_rules() {
 
 #[test]
 fn flags_only_lifted_profile_revocations() {
-    let (one, both) = (with_revoked("a"), with_revoked("ab"));
+    let one = with_revoked("a");
+    let both = with_revoked("ab");
     assert!(kinds(&unchanged(), &one).is_empty() && kinds(&one, &both).is_empty());
     assert_eq!(kinds(&both, &one), ["profile_unrevoked"]);
 }

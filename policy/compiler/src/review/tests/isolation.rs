@@ -8,7 +8,8 @@ const STUBS: &str = "credentials: [{name: k}]\nexternal_cas: [{name: ca}]\nrules
 
 fn propose(gate: &Gate, files: &[(&str, &str)]) -> Proposal {
     let load = |name: &str| {
-        let (first, second) = (include_str!("../../../tests/data/partner-ca.pem"), include_str!("second-ca.pem"));
+        let first = include_str!("../../../tests/data/partner-ca.pem");
+        let second = include_str!("second-ca.pem");
         Ok(if name == "one.pem" { first } else { second }.into())
     };
     let sources: Vec<_> = files.iter().map(|(file, text)| SourceText { file, text }).collect();
@@ -41,7 +42,8 @@ fn stub_in_other_file_does_not_block_removal() {
 
 #[test]
 fn approved_file_keeps_its_names() {
-    let (own, thief) = (format!("{KEY}{PAY}"), KEY.replace("tenant: t", "tenant: e") + "rules: []");
+    let own = format!("{KEY}{PAY}");
+    let thief = KEY.replace("tenant: t", "tenant: e") + "rules: []";
     let mut gate = approved(&[("v", &own)]);
     for text in [&own, "[", &own.replace("bearer", "oops")] {
         let result = update(&mut gate, &[("a", &thief), ("v", text)]);
@@ -61,7 +63,8 @@ fn objects_move_between_files() {
 
 #[test]
 fn second_name_for_ca_is_invalid() {
-    let (own, copy) = (cas(&[("ca", "one")]), cas(&[("copy", "one")]));
+    let own = cas(&[("ca", "one")]);
+    let copy = cas(&[("copy", "one")]);
     let invalid = |gate: &Gate| risk::join(propose(gate, &[("a", &copy), ("v", &own)]).invalid.into_keys());
     assert_eq!(invalid(&Gate::new("test")), "external_ca/ca");
     assert_eq!(invalid(&approved(&[("v", &own)])), "external_ca/copy");
@@ -83,7 +86,8 @@ fn review_limit_holds_only_its_tenant() {
         format!("- {{id: {id}, tenant: {tenant}, {pair}, http: {{methods: [GET], paths: [/{id}]}}{extra}}}\n")
     };
     let many = |tag: &str| (0..450).map(|index| rule("t", &format!("{tag}{index}"), "")).collect::<String>();
-    let (key, kept) = (format!("{KEY}rules: []"), rule("t", "kept", ""));
+    let key = format!("{KEY}rules: []");
+    let kept = rule("t", "kept", "");
     let heir = rule("t", "heir", ", credential: k").replace("/heir", "/a0");
     let mut gate = approved(&[("a", &(many("a") + &kept + &heir)), ("k", &key), ("v", &rule("v", "old", ""))]);
     let renamed = rule("v", "new", "").replace("/new", "/old");

@@ -106,7 +106,8 @@ impl Spec {
     }
 
     fn without_rule(mut self, rule: &str) -> Self {
-        let (id, before) = (format!("{{id: {rule},"), self.rules.lines().count());
+        let id = format!("{{id: {rule},");
+        let before = self.rules.lines().count();
         self.rules = self.rules.lines().filter(|line| !line.contains(&id)).collect::<Vec<_>>().join("\n") + "\n";
         assert_eq!(self.rules.lines().count() + 1, before, "{rule}");
         self
@@ -115,7 +116,8 @@ impl Spec {
     /// Parses the rules. The CA file `one.pem` has one certificate, and `two.pem` has a second.
     fn lenient_proposal(&self) -> Proposal {
         let load = |name: &str| {
-            let (first, second) = (include_str!("../../../tests/data/partner-ca.pem"), include_str!("second-ca.pem"));
+            let first = include_str!("../../../tests/data/partner-ca.pem");
+            let second = include_str!("second-ca.pem");
             Ok([first, if name == "two.pem" { second } else { "" }].concat().into_bytes())
         };
         parse_sources(&[SourceText { file: "rules.yaml", text: &self.rules }], false, &load)
@@ -155,7 +157,8 @@ fn review_proposal(gate: &mut Gate, proposal: &Proposal, table: &Table) -> Revie
 
 /// Reviews without any approval, and checks that a restart from the stored state gives the same result.
 fn review(gate: &mut Gate, next: &Spec) -> Review {
-    let (proposal, table) = (next.proposal(), next.table());
+    let proposal = next.proposal();
+    let table = next.table();
     let result = review_proposal(gate, &proposal, &table);
     let mut restarted: Gate = serde_json::from_str(&serde_json::to_string(gate).unwrap()).unwrap();
     let again = review_proposal(&mut restarted, &proposal, &table);
@@ -165,7 +168,9 @@ fn review(gate: &mut Gate, next: &Spec) -> Review {
 
 /// Approves the held changes of `next` whose object contains `filter`.
 fn approve(gate: &mut Gate, next: &Spec, filter: &str) -> Review {
-    let (boss, author, held) = (signer("boss"), signer("author"), review(gate, next).held);
+    let boss = signer("boss");
+    let author = signer("author");
+    let held = review(gate, next).held;
     let selected = held.iter().filter(|held| held.object.contains(filter));
     let approvals: Vec<_> = selected.map(|held| held.approve(&boss.key, boss.id).unwrap()).collect();
     let signer = BundleSigner::Key(&author.key);

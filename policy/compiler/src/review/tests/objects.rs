@@ -76,7 +76,8 @@ fn held_unrevocation_does_not_block_revocation() {
 #[test]
 fn removal_publishes_and_suspends_successor() {
     let plain = CHARGE.replace("id: charge", "id: plain").replace(", credential: stripe-live", "");
-    let (mut gate, next) = (with_rule(&plain).with_rule(CHARGE).approved(), with_rule(CHARGE));
+    let mut gate = with_rule(&plain).with_rule(CHARGE).approved();
+    let next = with_rule(CHARGE);
     let result = review(&mut gate, &next);
     assert_eq!(held_objects(&result), ["rule/t/charge"]);
     assert!(in_force(&result, "plain").is_none() && in_force(&result, "charge").is_none());
@@ -86,7 +87,8 @@ fn removal_publishes_and_suspends_successor() {
 #[test]
 fn removal_publishes_and_enforces_audit_rule() {
     let audit = "{id: audit, tenant: t, from: {labels: {app: q}}, to: {workload: far, port: https}, http: {paths: [/a]}, audit: true}";
-    let (mut gate, next) = (with_rule(audit).approved(), with_rule(audit).without_rule("x-to-far"));
+    let mut gate = with_rule(audit).approved();
+    let next = with_rule(audit).without_rule("x-to-far");
     let result = review(&mut gate, &next);
     assert_eq!(held_objects(&result), ["rule/t/audit"]);
     assert!(in_force(&result, "x-to-far").is_none() && !in_force(&result, "audit").unwrap().entry.audit);
@@ -96,7 +98,8 @@ fn removal_publishes_and_enforces_audit_rule() {
 #[test]
 fn held_reordering_keeps_both_rules() {
     let plain = CHARGE.replace("id: charge", "id: plain").replace(", credential: stripe-live", "");
-    let (mut gate, next) = (with_rule(&plain).with_rule(CHARGE).approved(), with_rule(CHARGE).with_rule(&plain));
+    let mut gate = with_rule(&plain).with_rule(CHARGE).approved();
+    let next = with_rule(CHARGE).with_rule(&plain);
     assert!(ids(&review(&mut gate, &next)).ends_with(&["plain", "charge"]));
     assert!(ids(&approve(&mut gate, &next, "")).ends_with(&["charge", "plain"]));
 }
@@ -124,7 +127,8 @@ fn reviews_many_rules_with_bounded_memory() {
         }
         Spec { rules, ..unchanged() }
     };
-    let (mut gate, table) = (spec("old", 3_000).approved(), unchanged().table());
+    let mut gate = spec("old", 3_000).approved();
+    let table = unchanged().table();
     let renamed = review_proposal(&mut gate, &spec("new", 3_000).edit("[GET]", "[PUT]").proposal(), &table);
     assert_eq!((held_objects(&renamed), renamed.rules.rules.len()), (vec!["rule/t/new0"], 2_999));
     assert_eq!(review_proposal(&mut gate, &spec("new", 2).proposal(), &table).rules.rules.len(), 1);

@@ -19,7 +19,8 @@ fn excluded(review: &Review) -> Vec<&str> {
 fn keeps_widened_rule_off_changed_port() {
     let live = with_rule(OPEN).with_rule(DORMANT);
     for (kind, rule) in [("mode: mtls, protocol: tcp", "open"), ("mode: tls, protocol: http", "dormant")] {
-        let (mut gate, next) = (live.approved(), change_https(live.clone(), kind));
+        let mut gate = live.approved();
+        let next = change_https(live.clone(), kind);
         let result = review(&mut gate, &next);
         assert_eq!((held_objects(&result), excluded(&result)), (vec!["port/t/service-a/https"], vec![rule]));
         let result = approve(&mut gate, &next, "");

@@ -176,7 +176,8 @@ proptest! {
         let mut next: Vec<_> = rules.iter().zip(choices).filter_map(|(rule, choice)| rule.clone().narrowed(choice)).collect();
         let middle = rotation.min(next.len());
         next.rotate_left(middle);
-        let (live, next) = (spec(&rules, [0; 3], "http"), spec(&next, [1; 3], "http"));
+        let live = spec(&rules, [0; 3], "http");
+        let next = spec(&next, [1; 3], "http");
         let result = review(&mut live.approved(), &next);
         prop_assert_eq!(&result.held, &[]);
         prop_assert_eq!(result.rules.rules, next.proposal().rules.rules);
@@ -189,11 +190,14 @@ proptest! {
         labels in random_labels(),
     ) {
         let next: Vec<_> = rules.iter().zip(choices).filter_map(|(rule, choice)| rule.clone().narrowed(choice)).collect();
-        let (live, next) = (spec(&rules, labels, "http"), spec(&next, labels, "http"));
-        let (mut gate, proposed) = (live.approved(), next.proposal().rules);
+        let live = spec(&rules, labels, "http");
+        let next = spec(&next, labels, "http");
+        let mut gate = live.approved();
+        let proposed = next.proposal().rules;
         let published = review(&mut gate, &next).rules;
         if is_consistent(&proposed, &next) {
-            let (published, proposed) = (node_data(&published, &next), node_data(&proposed, &next));
+            let published = node_data(&published, &next);
+            let proposed = node_data(&proposed, &next);
             for input in probes() {
                 prop_assert!(decide(&published, &input).is_none() || decide(&proposed, &input).is_some(), "{input:?}");
             }
@@ -219,12 +223,15 @@ proptest! {
         let mut next: Vec<_> = rules.iter().zip(choices).zip(others.iter().cycle()).flat_map(change).collect();
         let middle = rotation.min(next.len());
         next.rotate_left(middle);
-        let (live, next) = (spec(&rules, labels, "http"), spec(&next, labels, protocol));
-        let (mut gate, approved) = (live.approved(), live.proposal().rules);
+        let live = spec(&rules, labels, "http");
+        let next = spec(&next, labels, protocol);
+        let mut gate = live.approved();
+        let approved = live.proposal().rules;
         let result = review(&mut gate, &next);
         prop_assert!(result.held.iter().all(|held| !held.risks.is_empty()), "{:?}", result.held);
         if is_consistent(&approved, &live) {
-            let (before, after) = (node_data(&approved, &live), node_data(&result.rules, &next));
+            let before = node_data(&approved, &live);
+            let after = node_data(&result.rules, &next);
             for input in probes() {
                 prop_assert_eq!(new_risk(&before, &after, &input), None, "{:?}\n{}\n{}", input, live.rules, next.rules);
             }

@@ -105,7 +105,8 @@ fn denies_over_budget_then_recovers() {
     for engine in engines {
         let pool = std::sync::Arc::new(crate::engine::InstancePool::new(engine));
         let policy = crate::engine::Policy { loaded: std::sync::Arc::clone(&small.loaded), pool };
-        let (mut evaluator, name) = (Evaluator::new(), policy.engine_name());
+        let mut evaluator = Evaluator::new();
+        let name = policy.engine_name();
         for _ in 0..2 {
             let over_budget = evaluator.decide(&policy, &input_from("t/a"));
             assert_eq!((over_budget.allow, over_budget.reason.as_str()), (false, "engine_error"), "{name}");

@@ -108,7 +108,8 @@ impl Input {
     /// Returns the patch that turns the input implied by `fields` into this one.
     pub fn patch_against<'a>(&'a self, fields: &AuditFields<'a>) -> InputPatch<'a> {
         let src_ip = self.src_ip().filter(|text| fields.src.is_some() && text.parse().ok() == fields.src);
-        let (direction, phase) = (self.direction(), self.phase());
+        let direction = self.direction();
+        let phase = self.phase();
         let key = if self.is_for(fields.tenant, fields.workload) { self.workload() } else { "" };
         let fields = &AuditFields { workload: if fields.tenant.is_empty() { fields.workload } else { key }, ..*fields };
         InputPatch {
@@ -267,17 +268,21 @@ fn implied_strings<'a>(
     fields: &AuditFields<'a>,
     src_ip: Option<&'a str>,
 ) -> [Option<&'a str>; Input::STRING_FIELDS.len()] {
-    let (is_egress, is_request) = (direction == Direction::Egress, phase == Phase::Request);
+    let is_egress = direction == Direction::Egress;
+    let is_request = phase == Phase::Request;
     let by_certificate = !is_egress && !fields.peer.is_empty() && !fields.peer.starts_with(TOKEN_PREFIX);
     let when = |applies: bool, text: &'a str| (applies && !text.is_empty()).then_some(text);
-    let (source, target) = (when(is_egress, fields.workload), when(!is_egress, fields.workload));
+    let source = when(is_egress, fields.workload);
+    let target = when(!is_egress, fields.workload);
     // Connection records carry the port name in `dest_host`.
     let port = when(!is_egress && !is_request, fields.dest_host);
     let peer = when(by_certificate && fields.peer.starts_with("spiffe://"), fields.peer);
     let peer_ca = when(by_certificate, if fields.peer_ca.is_empty() { LOCAL_CA } else { fields.peer_ca });
     let peer_cn = fields.peer.strip_prefix(CN_PREFIX).filter(|_| by_certificate);
-    let (src_ip, dest_host) = (when(!is_egress, src_ip.unwrap_or_default()), when(is_egress, fields.dest_host));
-    let (method, path) = (when(is_request, fields.method), when(is_request, fields.path));
+    let src_ip = when(!is_egress, src_ip.unwrap_or_default());
+    let dest_host = when(is_egress, fields.dest_host);
+    let method = when(is_request, fields.method);
+    let path = when(is_request, fields.path);
     [source, target, port, peer, peer_ca, peer_cn, src_ip, dest_host, None, None, method, None, path, None]
 }
 
@@ -302,7 +307,8 @@ fn implied_input(record: &Value) -> Result<Value, AuditInputError> {
     let text = |name: &str| record[name].as_str().unwrap_or_default();
     let src: Option<std::net::SocketAddr> = text("src").parse().ok();
     let src_ip = src.map(|src| src.ip().to_canonical().to_string());
-    let (tenant, name) = (text("tenant"), text("workload"));
+    let tenant = text("tenant");
+    let name = text("workload");
     let workload = if tenant.is_empty() { name.to_owned() } else { format!("{tenant}/{name}") };
     let fields = AuditFields {
         workload: &workload,

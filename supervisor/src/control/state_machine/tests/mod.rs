@@ -198,7 +198,8 @@ fn drain_backs_off_and_meets_deadline() {
 fn hands_over_uds_app_before_shutdown() {
     let mut spec = EndpointSpec::clone(&make_spec(&[1], false, true));
     spec.guest.backend = Backend::Uds { file: SocketFile::new("app.sock").unwrap() };
-    let (half, spec) = (spec.drain_timeout / 2, Arc::new(spec));
+    let half = spec.drain_timeout / 2;
+    let spec = Arc::new(spec);
     for (reason, handed_over) in [(PhaseReason::Shutdown, true), (PhaseReason::Requested, false)] {
         let mut sim = serving_with(Arc::clone(&spec));
         sim.open = 1;

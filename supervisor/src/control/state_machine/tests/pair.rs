@@ -44,7 +44,8 @@ fn hands_over_after_guest_loss() {
 
 /// Sets whether requests can be authorized and whether the bundle contains the workload.
 fn set_policy(sim: &mut Simulator, decides: bool, is_known: bool) {
-    (sim.decides, sim.is_known) = (decides, is_known);
+    sim.decides = decides;
+    sim.is_known = is_known;
     sim.send(Event::Policy);
     sim.respond(true);
 }
@@ -98,7 +99,8 @@ impl InstancePair {
     }
 
     fn poll(&mut self, index: usize) {
-        let ((own, own_count), (other, other_count)) = (self.sims[index].advertised, self.sims[1 - index].advertised);
+        let (own, own_count) = self.sims[index].advertised;
+        let (other, other_count) = self.sims[1 - index].advertised;
         // An instance's own advertisement invalidates its view of the other.
         match self.observed[index].filter(|(observed_own, _)| *observed_own == own_count) {
             Some((_, observed_other)) if observed_other == other_count => {}

@@ -214,7 +214,8 @@ impl Simulator {
             Action::Advertise(is_served) => {
                 let listens = !self.handed_over && self.ports.values().all(|listens| *listens);
                 assert!(!is_served || listens && self.decides, "advertised as serving while unable to");
-                (self.advertised, self.other_notified) = ((Some(is_served), self.advertised.1 + 1), false);
+                self.advertised = (Some(is_served), self.advertised.1 + 1);
+                self.other_notified = false;
             }
             Action::HandOver => {
                 assert!(!terminating && self.other_serving && self.advertised.0 == Some(false));
@@ -238,7 +239,8 @@ impl Simulator {
     }
 
     fn assert_invariants(&self) {
-        let (terminating, is_revoked) = (self.desired.stop.is_some(), matches!(self.svid, SvidStatus::Revoked(_)));
+        let terminating = self.desired.stop.is_some();
+        let is_revoked = matches!(self.svid, SvidStatus::Revoked(_));
         assert!(!terminating || self.stage >= EndpointStage::Draining, "{:?}", self.stage);
         if !terminating && (self.desired.suspended || is_revoked && self.watches_svid) {
             assert_eq!(self.stage, EndpointStage::Waiting, "a suspended or revoked endpoint must not serve");
@@ -277,10 +279,12 @@ impl Simulator {
 
     pub(super) fn complete_route(&mut self, succeeds: bool) {
         if self.adds_route {
-            (self.adds_route, self.has_route) = (false, succeeds);
+            self.adds_route = false;
+            self.has_route = succeeds;
             self.send(Event::Routed(if succeeds { Ok(()) } else { Err(RouteError::Internal) }));
         } else if self.releases_route {
-            (self.releases_route, self.has_route) = (false, false);
+            self.releases_route = false;
+            self.has_route = false;
             self.send(Event::Released);
         }
     }

@@ -38,7 +38,8 @@ fn parked_spec_supersedes_earlier_epoch() {
 #[test]
 fn remove_while_parked_closes_old_endpoint() {
     let mut table = restored();
-    let (old, new) = (key(&a(5, "10.0.0.1")), key(&a(1, "10.0.0.2")));
+    let old = key(&a(5, "10.0.0.1"));
+    let new = key(&a(1, "10.0.0.2"));
     assert_eq!(table.apply(Update::Remove(new)), [Action::Close(old.clone(), PhaseReason::Requested)]);
     let actions = table.on_task_exit(&old);
     assert!(is_drained(&actions[0], "a", 1) && actions[1..] == [Action::Forget(old.pod)], "{actions:?}");
@@ -46,7 +47,8 @@ fn remove_while_parked_closes_old_endpoint() {
 
 #[test]
 fn new_epoch_may_reuse_generation() {
-    let (old, mut new) = (a(5, "10.0.0.1"), a(5, "10.0.0.1"));
+    let old = a(5, "10.0.0.1");
+    let mut new = a(5, "10.0.0.1");
     new.guest.boot_token = BootToken([8; 16]);
     // The old endpoint is either serving or terminating. If it is terminating, even an identical spec starts a new one.
     for (next, is_terminating) in [(&new, false), (&new, true), (&old, true)] {

@@ -166,7 +166,8 @@ impl Model {
     }
 
     fn start(&mut self, spec: EndpointSpec) {
-        let (pod, generation) = (spec.pod_uid.to_string(), spec.generation);
+        let pod = spec.pod_uid.to_string();
+        let generation = spec.generation;
         assert!(!self.running.contains_key(&pod), "{pod} is already running");
         let conflicting = self.running.values().find(|task| conflict(&spec, task).is_some());
         assert!(conflicting.is_none(), "{pod} conflicts with {conflicting:?}");

@@ -102,7 +102,8 @@ fn bounds_ca_count_and_keeps_oldest() {
 #[test]
 fn keeps_signers_when_names_are_added() {
     let guest = Guest::new();
-    let (mut hosts, mut signers) = (vec!["api.test"], Vec::new());
+    let mut hosts = vec!["api.test"];
+    let mut signers = Vec::new();
     for host in ["a.test", "b.test", "c.test", "d.test", "e.test"] {
         hosts.push(host);
         guest.cell.confirm(&guest.refresh(HOUR, &hosts));

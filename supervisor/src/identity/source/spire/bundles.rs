@@ -101,7 +101,8 @@ impl BundleStore {
     /// would keep trusting the roots that this one withdraws.
     fn update(&self, message: BTreeMap<String, Bytes>) {
         let mut state = self.lock_state();
-        let (mut roots, mut bundle_warnings) = (BTreeMap::new(), Vec::new());
+        let mut roots = BTreeMap::new();
+        let mut bundle_warnings = Vec::new();
         for (domain, der) in message {
             let (set, error) = parse_roots(&domain, &der);
             bundle_warnings.extend(error.map(|error| {
@@ -118,7 +119,8 @@ impl BundleStore {
             ));
             roots.extend(state.roots.remove_entry(self.local_domain.as_str()));
         }
-        (state.roots, state.bundle_warnings) = (roots, bundle_warnings);
+        state.roots = roots;
+        state.bundle_warnings = bundle_warnings;
         state.last_update = Some(Instant::now());
         if state.agent_error.take().is_some() {
             tracing::info!("the SPIRE agent is responding again");
@@ -234,7 +236,9 @@ fn strip_scheme(domain: &str) -> &str {
 /// Parses concatenated DER certificates. Returns the usable roots (`None` if there are no certificates) and the first
 /// error.
 fn parse_roots(domain: &str, mut der: &[u8]) -> (Option<RootSet>, Option<String>) {
-    let (mut usable, mut first_error, length) = (Vec::new(), None, der.len());
+    let mut usable = Vec::new();
+    let mut first_error = None;
+    let length = der.len();
     while let Ok((rest, _)) = Sequence::from_der(der) {
         let certificate = CertificateDer::from(der[..der.len() - rest.len()].to_vec());
         match RootSet::from_der(domain, vec![certificate.clone()]) {

@@ -148,7 +148,9 @@ impl IdentitySource for SpireSource {
         let task = async move {
             let command_rx = self.command_rx.lock().unwrap_or_else(PoisonError::into_inner).take();
             let Some(command_rx) = command_rx else { return };
-            let (config, timing, bundles) = (Arc::clone(&self.config), self.timing, Arc::clone(&self.bundles));
+            let config = Arc::clone(&self.config);
+            let timing = self.timing;
+            let bundles = Arc::clone(&self.bundles);
             let work = move || serve(config, timing, bundles, command_rx);
             if let Err(error) = secrets::run("spire", work).await {
                 tracing::error!(%error, "the identity source has stopped, so SVIDs will not be renewed; restart the supervisor");
@@ -205,7 +207,8 @@ async fn serve(
                     tasks.spawn(watcher.run());
                 }
                 Some(Command::Token(audience, reply_tx)) => {
-                    let (agent, config) = (Arc::clone(&agent), Arc::clone(&config));
+                    let agent = Arc::clone(&agent);
+                    let config = Arc::clone(&config);
                     tasks.spawn(async move { drop(reply_tx.send(token::fetch(&agent, &config, &audience).await)) });
                 }
                 None => return,

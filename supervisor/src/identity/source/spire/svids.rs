@@ -85,7 +85,9 @@ impl SvidWatcher {
     }
 
     async fn watch(&mut self) {
-        let (agent, selectors, mut trust) = (Arc::clone(&self.agent), self.selectors.clone(), self.trust.clone());
+        let agent = Arc::clone(&self.agent);
+        let selectors = self.selectors.clone();
+        let mut trust = self.trust.clone();
         let mut backoff = agent.backoff();
         loop {
             // SVIDs cannot be verified until the local roots arrive.
@@ -118,7 +120,8 @@ impl SvidWatcher {
     /// The agent omits an SVID while it signs a replacement, as when a CA is tainted or an entry is recreated. A new
     /// call then blocks until signing is done, whereas it returns immediately if there is no entry.
     async fn process_stream(&mut self, mut messages: SvidStream) -> StreamEnd {
-        let (agent, selectors) = (Arc::clone(&self.agent), self.selectors.clone());
+        let agent = Arc::clone(&self.agent);
+        let selectors = self.selectors.clone();
         // An agent that has just started may not know all of its entries yet, so it cannot confirm anything.
         let mut is_synced = false;
         loop {
@@ -261,7 +264,8 @@ fn evaluate(
 }
 
 fn missing_entry_message(request: &IdentityRequest, selectors: &[Selector], registered: &[String]) -> String {
-    let (id, selectors) = (&request.spiffe_id, format_selectors(selectors));
+    let id = &request.spiffe_id;
+    let selectors = format_selectors(selectors);
     if registered.is_empty() {
         return format!("SPIRE has no entry for {selectors} on this node; create one with the SPIFFE ID {id}");
     }

@@ -59,7 +59,9 @@ mod tests {
 
     #[test]
     fn rejects_tokens_of_other_identities() {
-        let (workload, supervisor, other) = ("/t/acme/w/orders", "/nova/supervisor", "/host/agent");
+        let workload = "/t/acme/w/orders";
+        let supervisor = "/nova/supervisor";
+        let other = "/host/agent";
         let select = |paths: &[&str], expected: Option<&str>| {
             let expected = expected.map(|path| SpiffeId::new(format!("spiffe://nova.test{path}")).unwrap());
             select_token(paths.iter().map(|path| svid(path)).collect(), expected.as_ref())

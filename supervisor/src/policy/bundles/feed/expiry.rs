@@ -14,7 +14,9 @@ impl BundleFeed {
     pub(super) fn expire(&self, poll_state: &mut PollState, now: SystemTime) -> bool {
         let mut state = lock(&self.state);
         let Some(live) = &state.active else { return false };
-        let (serial, revision, expires) = (live.serial, live.revision.clone(), live.expires);
+        let serial = live.serial;
+        let revision = live.revision.clone();
+        let expires = live.expires;
         if is_past(expires, self.grace, now) {
             tracing::error!(
                 serial,

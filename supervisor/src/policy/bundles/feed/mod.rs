@@ -269,7 +269,9 @@ impl BundleFeed {
     }
 
     fn activate(&self, policy: Policy, now: SystemTime) {
-        let (serial, revision, engine) = (policy.serial(), policy.revision().to_owned(), policy.engine_name());
+        let serial = policy.serial();
+        let revision = policy.revision().to_owned();
+        let engine = policy.engine_name();
         tracing::info!(serial, revision, engine, "policy bundle active");
         (self.on_activate)(&policy);
         lock(&self.resident).push(policy.downgrade());

@@ -27,7 +27,8 @@ impl BundleFeed {
     /// Polls the server forever. Any failure only causes a backoff.
     async fn fetch_loop(self: &Arc<Self>, source: &HttpSource) {
         let server = BundleClient::new(source, &self.timing);
-        let (mut etag, mut failures) = (None, 0_u32);
+        let mut etag = None;
+        let mut failures = 0_u32;
         loop {
             let started = tokio::time::Instant::now();
             let (succeeded, long_poll) = match server.fetch(etag.as_ref()).await {

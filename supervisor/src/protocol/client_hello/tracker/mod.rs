@@ -282,7 +282,8 @@ impl RecordReader {
         }
         self.header.extend_from_slice(taken);
         if let [kind, _, _, high, low] = self.header[..] {
-            (self.is_handshake, self.remaining) = (kind == HANDSHAKE, u16::from_be_bytes([high, low]).into());
+            self.is_handshake = kind == HANDSHAKE;
+            self.remaining = u16::from_be_bytes([high, low]).into();
             self.header.clear();
         }
         matches!(self.header.first(), None | Some(CHANGE_CIPHER_SPEC..=HEARTBEAT))

@@ -40,7 +40,8 @@ fn wrong_name() -> Result<(), SniError> {
 /// forwarded, and that the forbidden name never is.
 fn verdict(expected: ExpectedTls, bytes: &[u8]) -> Result<(), SniError> {
     let results = [1, 5, 100, bytes.len()].map(|size| {
-        let (mut tracker, mut forwarded) = (SniTracker::new(expected), Vec::new());
+        let mut tracker = SniTracker::new(expected);
+        let mut forwarded = Vec::new();
         let result = bytes.chunks(size).try_for_each(|read| {
             tracker.client_sent(read)?;
             forwarded.extend(tracker.take_checked());
@@ -86,7 +87,8 @@ fn checks_name_in_every_encoding() {
 #[test]
 fn checks_name_after_postgres_requests() {
     for preamble in [SSL_REQUEST.to_vec(), [GSSENC_REQUEST, SSL_REQUEST].concat(), SSL_REQUEST.repeat(3)] {
-        let (good, evil) = (client_hello(HOST), client_hello("evil.test"));
+        let good = client_hello(HOST);
+        let evil = client_hello("evil.test");
         assert_eq!(verdict(NAME, &[&preamble[..], &good].concat()), Ok(()));
         assert_eq!(verdict(NAME, &[&preamble[..], &evil].concat()), wrong_name());
         assert_eq!(verdict(NAME, &[&preamble[..], b"\0\0\0\x10\0\x03\0\0user\0u\0\0"].concat()), Ok(()));
@@ -117,7 +119,9 @@ fn unparsable_hello_is_not_a_missing_name() {
 
 #[test]
 fn accepts_exactly_one_matching_name() {
-    let (optional, allowed, evil) = (ExpectedTls::NameIfPresent(HOST), (0, HOST), (0, "evil.test"));
+    let optional = ExpectedTls::NameIfPresent(HOST);
+    let allowed = (0, HOST);
+    let evil = (0, "evil.test");
     assert_eq!(verdict(NAME, &hello_with(&[&[(0, "API.test.")]])), Ok(()));
     for address in ["169.254.169.254", "::1"] {
         assert_eq!(verdict(optional, &hello_with(&[&[(0, address)]])), Err(SniError::WrongName(address.to_owned())));
@@ -160,7 +164,8 @@ fn forwards_short_messages() {
 
 #[test]
 fn checks_second_hello() {
-    let (good, evil) = (client_hello(HOST), client_hello("evil.test"));
+    let good = client_hello(HOST);
+    let evil = client_hello("evil.test");
     for between in [Vec::new(), record(CHANGE_CIPHER_SPEC, &[1]), record(0x17, b"early data"), good.clone()] {
         assert_eq!(verdict(NAME, &[&good[..], &between, &evil].concat()), wrong_name());
         assert_eq!(verdict(NAME, &[&good[..], &between, &good].concat()), Ok(()));

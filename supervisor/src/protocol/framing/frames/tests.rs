@@ -55,7 +55,8 @@ fn enforces_each_budget_exactly() {
 
 #[test]
 fn limits_resets_of_authenticated_client() {
-    let (start, reset) = (Instant::now(), frame(RST_STREAM, 0, 4));
+    let start = Instant::now();
+    let reset = frame(RST_STREAM, 0, 4);
     let mut frames = client_tracker(start);
     frames.set_reset_budget(ResetBudget::AUTHENTICATED);
     for millis in 0..10_000 {
@@ -108,7 +109,8 @@ fn payload_earns_control_frames() {
 #[test]
 fn closed_streams_earn_no_control_frames() {
     let now = Instant::now();
-    let (reset, end) = (frame(RST_STREAM, 0, 4), frame(DATA, END_STREAM, 0));
+    let reset = frame(RST_STREAM, 0, 4);
+    let end = frame(DATA, END_STREAM, 0);
     for (sent, received) in [(&reset[..], &[][..]), (&[], &reset), (&[], &end)] {
         for filler in [&end, &frame(DATA, 0, 1), &frame(HEADERS, END_HEADERS, 1)] {
             let mut frames = client_tracker(now);

@@ -307,7 +307,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> GatedIo<S> {
             // hyper would abort in-flight requests if it saw EOF now.
             return Some(self.park(cx));
         }
-        let (handle, rejection_responder) = (&self.handle, self.rejection_responder);
+        let handle = &self.handle;
+        let rejection_responder = self.rejection_responder;
         let response = || {
             let Some(diagnostic) = handle.diagnostic() else { return Bytes::new() };
             let (id, response) = rejection_responder(diagnostic);

@@ -107,7 +107,9 @@ async fn transfer(
     caller: &mut CopySide,
     callee: &mut CopySide,
 ) -> io::Result<()> {
-    let (mut linger, mut flush_timer, mut last_total) = (LazyTimer::default(), LazyTimer::default(), 0);
+    let mut linger = LazyTimer::default();
+    let mut flush_timer = LazyTimer::default();
+    let mut last_total = 0;
     let result = poll_fn(|cx| {
         let polls = [up.poll(cx, caller, callee)?, down.poll(cx, callee, caller)?];
         let write_error = caller.write_error.or(callee.write_error).map(io::Error::from);
@@ -233,7 +235,8 @@ impl<'a> Transfer<'a> {
                     return Poll::Ready(Err(error));
                 }
                 // A write to this side had already failed, so treat the error as the end of its data.
-                (from.is_reset, self.read_eof) = (true, true);
+                from.is_reset = true;
+                self.read_eof = true;
             }
         }
         Poll::Ready(Ok(()))
@@ -268,7 +271,8 @@ impl<'a> Transfer<'a> {
             }
         }
         if to.write_error.is_some() {
-            (self.pending, self.pipe) = (Bytes::new(), None);
+            self.pending = Bytes::new();
+            self.pipe = None;
         }
         Poll::Ready(Ok(()))
     }

@@ -45,7 +45,8 @@ pub(crate) fn copy_limits() -> CopyLimits {
 #[tokio::test]
 async fn delivers_data_before_eof_or_reset() {
     for is_reset in [true, false] {
-        let ((mut app, caller), callee) = (tcp_pair().await, closed_upstream(is_reset).await);
+        let (mut app, caller) = tcp_pair().await;
+        let callee = closed_upstream(is_reset).await;
         app.write_all(b"more").await.unwrap();
         caller.readable().await.unwrap();
         let copy = copy_bidirectional(Stream::Tcp(caller).into(), Stream::Tcp(callee).into(), copy_limits(), pending());
@@ -63,7 +64,8 @@ async fn delivers_long_response_before_reset() {
     /// Small enough to fit in the kernel's socket buffers.
     const RESPONSE_LEN: usize = 3 * 1024 * 1024;
     for keeps_sending in [false, true] {
-        let ((mut app, caller), (mut callee, mut server)) = (tcp_pair().await, tcp_pair().await);
+        let (mut app, caller) = tcp_pair().await;
+        let (mut callee, mut server) = tcp_pair().await;
         callee.write_all(b"unread").await.unwrap();
         let respond = async move {
             server.write_all(&vec![7; RESPONSE_LEN]).await.unwrap();
@@ -73,7 +75,8 @@ async fn delivers_long_response_before_reset() {
             }
         };
         let reading = async move {
-            let (mut received, mut buffer) = (0, vec![0; 16 * 1024]);
+            let mut received = 0;
+            let mut buffer = vec![0; 16 * 1024];
             while let Ok(read @ 1..) = app.read(&mut buffer).await {
                 received += read;
                 if keeps_sending {

@@ -123,7 +123,8 @@ impl Connection {
             request.body_mut().wait_for_continue();
             request.headers_mut().insert(header::EXPECT, HeaderValue::from_static(headers::CONTINUE));
         }
-        let (quota, in_flight) = (Rc::clone(&self.quota), call.in_flight());
+        let quota = Rc::clone(&self.quota);
+        let in_flight = call.in_flight();
         let forward = ForwardRequest { request, meter, pool, quota, in_flight, secret };
         Ok((permit, forward, body_action))
     }
@@ -217,7 +218,8 @@ impl Connection {
     /// If no rule covers port 80 but one covers 443, a request without a port is upgraded to TLS, which the audit
     /// record notes. Requests are never downgraded.
     fn decide(&self, query: &PolicyQuery<'_>, path: &CanonicalPath, record: &mut Record) -> Result<Permit, Reason> {
-        let (decider, host) = (&self.guest.egress.decider, query.host);
+        let decider = &self.guest.egress.decider;
+        let host = query.host;
         let input_for_port = |port| query.input(&self.guest.workload, port, path);
         match query.port {
             Some(port) if query.is_https => return decider.decide_https(input_for_port(port), record),
@@ -253,7 +255,8 @@ fn is_dummy_authority(authority: &[u8]) -> bool {
 fn remove_dummy_authority(head: &mut request::Parts, is_dummy: impl Fn(&[u8]) -> bool) {
     if head.uri.authority().is_some_and(|authority| is_dummy(authority.as_str().as_bytes())) {
         let mut parts = std::mem::take(&mut head.uri).into_parts();
-        (parts.scheme, parts.authority) = (None, None);
+        parts.scheme = None;
+        parts.authority = None;
         // A path alone is a valid URI.
         head.uri = Uri::from_parts(parts).unwrap_or_default();
     }

@@ -51,7 +51,8 @@ pub(super) async fn open(
 ) -> Result<OpenTunnel, Reason> {
     let route = guest.route(host, port, false, record);
     let (callee, callee_port) = authorized(route.as_deref(), host, port);
-    let (decider, workload) = (&guest.egress.decider, &guest.workload);
+    let decider = &guest.egress.decider;
+    let workload = &guest.workload;
     let input = Input::egress_connect(Arc::clone(workload), callee, callee_port);
     let permit = match decider.decide(input.opaque(), record) {
         Ok(permit) => permit.with_route(route),
@@ -60,7 +61,8 @@ pub(super) async fn open(
             let connect_permit = decider.decide(input, record)?;
             let policy = connect_permit.policy().ok_or(Reason::NoPolicy)?;
             let targets = policy.egress_targets(workload, callee, callee_port);
-            let (mut to_workload, mut intercept) = (false, false);
+            let mut to_workload = false;
+            let mut intercept = false;
             for (_, target) in targets {
                 to_workload |= matches!(target, EgressTarget::Workload { .. });
                 intercept |= target.intercepts();

@@ -65,7 +65,8 @@ fn expected_tls(permit: &Permit) -> ExpectedTls<'_> {
         Some(EgressTarget::Workload { .. }) => ExpectedTls::NoTls,
         Some(EgressTarget::Cidr { .. }) => ExpectedTls::Any,
         Some(EgressTarget::External { sni_optional, .. }) if let Some(route) = permit.route() => {
-            let (service, is_optional) = (route.service.full_name.as_str(), *sni_optional);
+            let service = route.service.full_name.as_str();
+            let is_optional = *sni_optional;
             if route.is_external_name() {
                 ExpectedTls::NameOrService { host, service, is_optional }
             } else {

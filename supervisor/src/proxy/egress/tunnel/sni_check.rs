@@ -45,8 +45,10 @@ impl TunnelOpening {
     pub(super) async fn check(&mut self, expected: ExpectedTls<'_>, limits: &CopyLimits) -> Result<(), OpeningError> {
         let mut tracker = SniTracker::new(expected);
         tracker.client_sent(&std::mem::take(&mut self.caller.prefix))?;
-        let (mut caller_buf, mut callee_buf) = (Vec::with_capacity(4096), Vec::with_capacity(16 * 1024));
-        let (mut callee_closed, mut delay_elapsed) = (false, false);
+        let mut caller_buf = Vec::with_capacity(4096);
+        let mut callee_buf = Vec::with_capacity(16 * 1024);
+        let mut callee_closed = false;
+        let mut delay_elapsed = false;
         while !tracker.is_done() {
             let should_delay = tracker.has_likely_hello_prefix() && !std::mem::take(&mut delay_elapsed);
             let checked = if should_delay { Vec::new() } else { tracker.take_checked() };
@@ -136,7 +138,8 @@ mod tests {
 
     #[tokio::test]
     async fn flushes_upstream_data_before_reset() {
-        let ((mut app, caller), callee) = (tcp_pair().await, closed_upstream(true).await);
+        let (mut app, caller) = tcp_pair().await;
+        let callee = closed_upstream(true).await;
         let caller = PrefixedStream::new(client_hello("api.test").into(), Stream::Tcp(caller));
         let limits = copy_limits();
         let mut opening = TunnelOpening::new(caller, Stream::Tcp(callee));

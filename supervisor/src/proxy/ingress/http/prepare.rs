@@ -63,7 +63,8 @@ impl Connection<'_> {
         let (mut head, body) = request.into_parts();
         record.set_request(head.method.as_str(), "");
         check_fields(&head, &body, &self.limits.request_head, record)?;
-        let (port_name, port) = (self.port.name.as_str(), self.port.port);
+        let port_name = self.port.name.as_str();
+        let port = self.port.port;
         let authority = self.request_authority(&head, record).inspect_err(|_| record.set_dest(port_name, port))?;
         // Record the host from the request, but the port that the connection arrived on.
         record.set_dest(authority.authority.host().as_str(), port);
@@ -88,7 +89,8 @@ impl Connection<'_> {
         let rules = body_rules(&self.limits, &body, self.protocol);
         let (body, meter) = RequestBody::new(body, rules);
         let request = Box::new(Request::from_parts(head, body));
-        let (pool, quota) = (Rc::clone(&self.pool), Rc::clone(&self.quota));
+        let pool = Rc::clone(&self.pool);
+        let quota = Rc::clone(&self.quota);
         Ok((permit, ForwardRequest { request, meter, pool, quota, in_flight: call.in_flight(), secret: None }))
     }
 

@@ -26,7 +26,9 @@ pub(super) fn start(testbed: &mut Testbed, envoy: &Path, hosts: &Hosts, dns: Soc
     let dir = testbed.dir().to_owned();
     let file = dir.join("envoy.json");
     fs::write(&file, serde_json::to_vec_pretty(&config(&dir, hosts, dns))?)?;
-    let (envoy, workers, file) = (path_string(envoy), WORKERS.to_string(), path_string(&file));
+    let envoy = path_string(envoy);
+    let workers = WORKERS.to_string();
+    let file = path_string(&file);
     let argv = [&envoy, "--concurrency", &workers, "--disable-hot-restart", "--log-level", "error", "-c", &file];
     let pid = testbed.start("envoy", &argv)?;
     // envoy  version: <commit>/<version>/<state>/<build>/<TLS library>

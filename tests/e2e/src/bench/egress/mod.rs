@@ -117,7 +117,8 @@ fn credential(args: &Args) -> anyhow::Result<Table> {
 /// Measures TLS interception. Envoy terminates TLS without a tunnel, which does not affect its cost per request.
 fn intercepted(args: &Args) -> anyhow::Result<Table> {
     let egress = Egress::start(args)?;
-    let (host, pod_ca) = (egress.hosts.intercept_host(), fetch_pod_ca(&egress.testbed.guest_link("x"))?);
+    let host = egress.hosts.intercept_host();
+    let pod_ca = fetch_pod_ca(&egress.testbed.guest_link("x"))?;
     let row = |(name, proxy, transport), tunnel, ca| {
         let tls = Some(("look.bench.test", client_config(ca, None)?));
         let target = Target { transport, tunnel, tls, request: request_head(&format!("GET {ORDER}"), &host).into() };
@@ -160,7 +161,8 @@ impl Egress {
     /// Starts the upstream and the proxies.
     fn start(args: &Args) -> anyhow::Result<Self> {
         let mut testbed = Testbed::new(&args.bins, args.engine.as_deref())?;
-        let (dir, web_ca) = (testbed.dir(), Ca::new("web CA", None)?);
+        let dir = testbed.dir();
+        let web_ca = Ca::new("web CA", None)?;
         let identity = web_ca.leaf(None, Some("*.bench.test"))?;
         fs::write(dir.join("web-ca.pem"), web_ca.certificate())?;
         write_secret(&dir.join("web.pem"), &identity)?;
@@ -223,7 +225,8 @@ impl Egress {
 
 fn start_dns(testbed: &mut Testbed) -> anyhow::Result<SocketAddr> {
     let addr = free_address("127.0.0.1")?;
-    let (program, listen) = (path_string(&std::env::current_exe()?), addr.to_string());
+    let program = path_string(&std::env::current_exe()?);
+    let listen = addr.to_string();
     let records = ["plain", "raw", "tls", "key", "look"].map(|name| format!("{name}.bench.test=127.0.0.1"));
     let mut argv = vec![program.as_str(), "dns", "--listen", &listen];
     argv.extend(records.iter().flat_map(|record| ["--record", record.as_str()]));
@@ -254,7 +257,8 @@ fn caller(name: &str, ip: &str, half_close: bool) -> Value {
 fn rules(hosts: &Hosts) -> Value {
     let plain = |name| json!({"external": format!("{name}.bench.test"), "port": hosts.plain_port});
     let tls = |name| json!({"external": format!("{name}.bench.test"), "port": hosts.tls_port, "ca": "web-ca"});
-    let (from, http) = (json!({"labels": {"bench": "caller"}}), json!({"methods": ["GET"], "paths": ["/v1/**"]}));
+    let from = json!({"labels": {"bench": "caller"}});
+    let http = json!({"methods": ["GET"], "paths": ["/v1/**"]});
     json!({
         "external_cas": [{"name": "web-ca", "pem_file": "web-ca.pem"}],
         "credentials": [{"name": "key", "form": "bearer", "hosts": ["key.bench.test"], "owner": "bench"}],

@@ -20,9 +20,12 @@ const COMPARABLE_WORK: &str = r#"
 
 /// Starts HAProxy in front of the Unix socket `app`. Returns the comparable, the bare and the gRPC route.
 pub(super) fn start(testbed: &mut Testbed, app: &Path) -> anyhow::Result<[Route; 3]> {
-    let (dir, app) = (path_string(testbed.dir()), app.display());
+    let dir = path_string(testbed.dir());
+    let app = app.display();
     write_secret(&testbed.dir().join("server.pem"), &testbed.ca.leaf_named(CALLEE, None, Some(CALLEE))?)?;
-    let (http, bare, grpc) = (free_address("127.0.0.1")?, free_address("127.0.0.1")?, free_address("127.0.0.1")?);
+    let http = free_address("127.0.0.1")?;
+    let bare = free_address("127.0.0.1")?;
+    let grpc = free_address("127.0.0.1")?;
     let tls = format!("ssl crt {dir}/server.pem ca-file {dir}/svids/bundle.pem verify required");
     let client = "{ ssl_c_s_dn(cn) -m str x }";
     let config = format!(
@@ -58,7 +61,8 @@ listen grpc
     let build = stdout(Command::new("haproxy").arg("-vv"))?;
     let word_after =
         |prefix| build.split_once(prefix).and_then(|(_, rest)| rest.split(' ').next()).unwrap_or("unknown");
-    let (release, openssl) = (word_after("version "), word_after("Running on OpenSSL version : OpenSSL "));
+    let release = word_after("version ");
+    let openssl = word_after("Running on OpenSSL version : OpenSSL ");
     let version = format!("HAProxy {release} with OpenSSL {openssl}");
     let proxy = Proxy { pid, version, access_log: Some(testbed.dir().join("haproxy.log")), ..Proxy::default() };
     let routes = [(HAPROXY, http), (HAPROXY_BARE, bare), (HAPROXY, grpc)];

@@ -112,7 +112,8 @@ fn megabyte(args: &Args) -> anyhow::Result<Table> {
 }
 
 fn unique_path(args: &Args) -> anyhow::Result<Table> {
-    let (rego, wasm) = (Ingress::start_with(args, Some("rego"), 1)?, Ingress::start_with(args, Some("wasm"), 1)?);
+    let rego = Ingress::start_with(args, Some("rego"), 1)?;
+    let wasm = Ingress::start_with(args, Some("wasm"), 1)?;
     let rows = [rego.cache_rows("regorus, cached", REGO_UNIQUE), wasm.cache_rows("opa-wasm, cached", WASM_UNIQUE)];
     under_load(args, rows.concat())
 }
@@ -146,8 +147,10 @@ impl Ingress {
         upstream.serve()?;
         let [haproxy, haproxy_bare, haproxy_grpc] = haproxy::start(&mut testbed, &unix)?;
         let (_, relay_pids) = testbed.start_guest("service-b", Some(app))?;
-        let (direct, grpc) = (free_address("127.0.1.21")?, free_address("127.0.1.21")?);
-        let (relayed, on_node) = (free_address("127.0.1.31")?, free_address("127.0.1.41")?);
+        let direct = free_address("127.0.1.21")?;
+        let grpc = free_address("127.0.1.21")?;
+        let relayed = free_address("127.0.1.31")?;
+        let on_node = free_address("127.0.1.41")?;
         testbed.write_endpoints(&[
             endpoint("x", "127.0.1.11", false, &[]),
             endpoint("y", "127.0.1.12", false, &[]),
@@ -164,7 +167,8 @@ impl Ingress {
         for addr in [direct, grpc, relayed, on_node] {
             testbed.wait_for_port("supervisor", addr)?;
         }
-        let (ca, untrusted) = (&testbed.ca, workload_ca("untrusted CA")?);
+        let ca = &testbed.ca;
+        let untrusted = workload_ca("untrusted CA")?;
         let [x, y, forged] = [(ca, "x"), (ca, "y"), (&untrusted, "x")].map(|(issuer, name)| {
             client_config(ca.certificate(), Some(&issuer.leaf_named(name, Some(&spiffe_id(name)), None)?))
         });
@@ -172,7 +176,8 @@ impl Ingress {
         let mut nova_relayed = route(NOVA_RELAYED, relayed, "service-b.t.nova");
         nova_relayed.proxy.relay_pids = relay_pids;
         let nova_unix = route("nova, host app", on_node, "service-c.t.nova");
-        let (nova, nova_grpc) = (route(NOVA, direct, CALLEE), route(NOVA, grpc, CALLEE));
+        let nova = route(NOVA, direct, CALLEE);
+        let nova_grpc = route(NOVA, grpc, CALLEE);
         let clients = [x?, y?, forged?];
         Ok(Self { testbed, clients, haproxy, haproxy_bare, haproxy_grpc, nova, nova_grpc, nova_relayed, nova_unix })
     }

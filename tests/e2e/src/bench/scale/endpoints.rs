@@ -50,7 +50,8 @@ pub(super) fn measure(args: &Args) -> anyhow::Result<Table> {
 
 /// Creates the guests, endpoints and bundles. Returns an allowed request.
 fn prepare(testbed: &Testbed, pods: &[(String, SocketAddr)]) -> anyhow::Result<Target> {
-    let (mut upstream, guest) = (Upstream::new()?, testbed.dir().join("guest.sock"));
+    let mut upstream = Upstream::new()?;
+    let guest = testbed.dir().join("guest.sock");
     upstream.listen_unix(&guest, true)?;
     upstream.serve()?;
     let mut endpoints = Vec::new();
@@ -93,7 +94,9 @@ fn measure_round(
     let cpu = CpuTimer::start(&[pid])?;
     LINK_HANDSHAKES.store(0, Ordering::Relaxed);
     sleep(duration);
-    let (cores, checks, initial_kb) = (cpu.cores()?, LINK_HANDSHAKES.load(Ordering::Relaxed), memory_kb(pid)?);
+    let cores = cpu.cores()?;
+    let checks = LINK_HANDSHAKES.load(Ordering::Relaxed);
+    let initial_kb = memory_kb(pid)?;
     for serial in 2..=BUNDLES {
         testbed.publish_bundle(serial)?;
         testbed.wait_for_bundle(serial)?;

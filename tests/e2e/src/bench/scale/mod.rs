@@ -39,7 +39,8 @@ fn connections(args: &Args) -> anyhow::Result<Table> {
 }
 
 fn rules(args: &Args) -> anyhow::Result<Table> {
-    let (mut running, mut rows) = (Vec::new(), Vec::new());
+    let mut running = Vec::new();
+    let mut rows = Vec::new();
     for count in [1, 10, 100] {
         let ingress = Ingress::start_with(args, args.engine.as_deref(), count)?;
         rows.extend(ingress.cache_rows("cached", "unique").map(|row| Row { parameter: Some(count), ..row }));
